@@ -18,7 +18,10 @@ pub(crate) struct AckIds(Mutex<HashMap<Vec<u8>, String>>);
 impl AckIds {
     pub fn id_of(&self, body: &[u8], ids: &IdSource) -> String {
         let mut unanswered = self.0.lock().unwrap();
-        let id = unanswered.entry(body.to_vec()).or_insert_with(|| ids.next()).clone();
+        let id = unanswered
+            .entry(body.to_vec())
+            .or_insert_with(|| ids.next())
+            .clone();
         if unanswered.len() > UNANSWERED_MAX {
             let oldest = unanswered.values().min().cloned(); // ids ascend
             unanswered.retain(|_, other| Some(&*other) != oldest.as_ref());

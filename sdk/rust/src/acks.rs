@@ -39,7 +39,7 @@ pub(crate) struct AckSender {
     is_finishing: Event,
     ended: Event,
     waiters: Mutex<HashMap<i64, Vec<oneshot::Sender<Acknowledged>>>>, // by message
-    unanswered: Mutex<Vec<(Arc<Lease>, Vec<Handled>)>>,               // the broker recognizes only the same batch again
+    unanswered: Mutex<Vec<(Arc<Lease>, Vec<Handled>)>>, // the broker recognizes only the same batch again
 }
 
 impl AckSender {
@@ -55,7 +55,11 @@ impl AckSender {
     }
 
     /// The result of the acknowledgement of a message that is handled now. It is closed if the consumer has ended.
-    pub fn result_of(&self, msg_id: i64, consumer_ended: &Event) -> oneshot::Receiver<Acknowledged> {
+    pub fn result_of(
+        &self,
+        msg_id: i64,
+        consumer_ended: &Event,
+    ) -> oneshot::Receiver<Acknowledged> {
         let (sender, receiver) = oneshot::channel();
         let mut waiters = self.waiters.lock().unwrap();
         if !consumer_ended.happened() {
@@ -73,7 +77,14 @@ impl AckSender {
 impl Consumer {
     /// Send acknowledgements until `finish_acks` is called.
     pub async fn send_acks(self: Arc<Self>) {
-        if self.client.core.connection.run(self.clone().send_all()).await.is_none() {
+        if self
+            .client
+            .core
+            .connection
+            .run(self.clone().send_all())
+            .await
+            .is_none()
+        {
             // The connection has ended. Those who wait for an acknowledgement must get this error.
             self.state().inflight.on_all_unconfirmed();
             self.acks.has_work.set();
@@ -100,7 +111,9 @@ impl Consumer {
                     Ok(_) => pauses = Backoff::new(),
                     Err(failure) => {
                         warn!("cannot acknowledge messages: {failure}; retrying");
-                        acks.is_finishing.wait_for(pauses.next(rand::random())).await;
+                        acks.is_finishing
+                            .wait_for(pauses.next(rand::random()))
+                            .await;
                     }
                 }
             }
@@ -126,7 +139,11 @@ impl Consumer {
             if is_last {
                 return;
             }
-            let time = if unconfirmed.is_empty() { Duration::MAX } else { CONFIRM_AFTER.saturating_sub(since.elapsed()) };
+            let time = if unconfirmed.is_empty() {
+                Duration::MAX
+            } else {
+                CONFIRM_AFTER.saturating_sub(since.elapsed())
+            };
             acks.has_reports.wait_for(time).await;
         }
     }
@@ -134,18 +151,34 @@ impl Consumer {
     /// Wait until reports are durable. Each is a message, and the connection that has delivered it.
     async fn confirm(&self, reports: Vec<(i64, u64)>) {
         // A broker that was restarted replies too, but knows nothing of these deliveries.
-        let is_same_connection =
-            || reports.iter().all(|(_, generation)| *generation == self.client.core.connection.generation());
+        let is_same_connection = || {
+            reports
+                .iter()
+                .all(|(_, generation)| *generation == self.client.core.connection.generation())
+        };
         let ids: Vec<i64> = reports.iter().map(|(msg_id, _)| *msg_id).collect();
-        let acknowledging = self.client.acknowledge(self.mail_address(), &self.group_name, ids.clone(), AckOptions::default());
-        let is_confirmed = is_same_connection() && acknowledging.await.is_ok() && is_same_connection();
+        let acknowledging = self.client.acknowledge(
+            self.mail_address(),
+            &self.group_name,
+            ids.clone(),
+            AckOptions::default(),
+        );
+        let is_confirmed =
+            is_same_connection() && acknowledging.await.is_ok() && is_same_connection();
         let mut state = self.state();
         for msg_id in ids {
             if !is_confirmed {
                 state.inflight.on_unconfirmed(msg_id);
                 self.acks.has_work.set();
             } else if state.inflight.on_confirmed(msg_id) {
-                for waiter in self.acks.waiters.lock().unwrap().remove(&msg_id).unwrap_or_default() {
+                for waiter in self
+                    .acks
+                    .waiters
+                    .lock()
+                    .unwrap()
+                    .remove(&msg_id)
+                    .unwrap_or_default()
+                {
                     let _ = waiter.send(Ok(true));
                 }
             }
@@ -171,7 +204,11 @@ impl Consumer {
     /// Acknowledge what is handled, and return the number of its leases. Returns an error if a retry may help.
     async fn send_batch(self: &Arc<Self>, client: &Client) -> Result<usize, Error> {
         let unanswered = take(&mut *self.acks.unanswered.lock().unwrap());
-        let batches = if unanswered.is_empty() { self.state().inflight.pending_acks() } else { unanswered };
+        let batches = if unanswered.is_empty() {
+            self.state().inflight.pending_acks()
+        } else {
+            unanswered
+        };
         let count = batches.len();
         // Requests that the broker receives together share an fsync.
         let results = all(batches.into_iter().map(|(lease, messages)| {
@@ -180,14 +217,27 @@ impl Consumer {
         }));
         let results = results.await;
         self.has_room.set();
-        results.into_iter().collect::<Result<(), _>>().map(|()| count)
+        results
+            .into_iter()
+            .collect::<Result<(), _>>()
+            .map(|()| count)
     }
 
     /// Acknowledge messages of one lease. Returns an error if a retry may help.
-    async fn send_ack(&self, client: &Client, lease: &Arc<Lease>, messages: &[Handled]) -> Result<(), Error> {
+    async fn send_ack(
+        &self,
+        client: &Client,
+        lease: &Arc<Lease>,
+        messages: &[Handled],
+    ) -> Result<(), Error> {
         let ids = messages.iter().map(|(msg_id, _)| *msg_id).collect();
-        let options = AckOptions { fence: Some(lease.fence.clone()), ..Default::default() };
-        let result = client.acknowledge(&lease.mail_address, &lease.group_name, ids, options).await;
+        let options = AckOptions {
+            fence: Some(lease.fence.clone()),
+            ..Default::default()
+        };
+        let result = client
+            .acknowledge(&lease.mail_address, &lease.group_name, ids, options)
+            .await;
         let is_lost = matches!(result, Err(Error::DeliveryLost(_)));
         if is_lost && messages.len() > 1 {
             for message in messages {
@@ -198,22 +248,42 @@ impl Consumer {
         if let Err(failure) = &result
             && failure.is_retryable()
         {
-            self.acks.unanswered.lock().unwrap().push((lease.clone(), messages.to_vec()));
+            self.acks
+                .unanswered
+                .lock()
+                .unwrap()
+                .push((lease.clone(), messages.to_vec()));
             return result;
         }
         let mut state = self.state();
         for message in messages {
-            if is_lost && state.inflight.leases.get(&message.0).is_some_and(|other| other.fence != lease.fence) {
+            if is_lost
+                && state
+                    .inflight
+                    .leases
+                    .get(&message.0)
+                    .is_some_and(|other| other.fence != lease.fence)
+            {
                 continue; // it has arrived again, and the next batch acknowledges it under its new lease
             }
-            let waiters = self.acks.waiters.lock().unwrap().remove(&message.0).unwrap_or_default();
+            let waiters = self
+                .acks
+                .waiters
+                .lock()
+                .unwrap()
+                .remove(&message.0)
+                .unwrap_or_default();
             if is_lost {
                 state.inflight.on_ack_rejected(*message, waiters.is_empty());
             } else {
                 state.inflight.on_acknowledged(message.0);
             }
             for waiter in waiters {
-                let _ = waiter.send(if is_lost { Ok(false) } else { result.clone().map(|()| true) });
+                let _ = waiter.send(if is_lost {
+                    Ok(false)
+                } else {
+                    result.clone().map(|()| true)
+                });
             }
         }
         Ok(())

@@ -42,7 +42,7 @@ pub(crate) struct AgentState {
     is_report_due: AtomicBool,   // the broker may lack its latest report
     is_unavailable: AtomicBool,  // its latest report says that its last worker has failed
     pub must_report: Event,      // a heartbeat sets it
-    card: Map<String, Value>,    // as in the first REGISTER: reported fields would invalidate its signature
+    card: Map<String, Value>, // as in the first REGISTER: reported fields would invalidate its signature
     mailbox: AgentMailbox,
     settings: MailboxSettings,
     address: Mutex<String>, // with its owner token
@@ -57,7 +57,12 @@ pub(crate) struct AgentState {
 }
 
 impl Agent {
-    pub(crate) async fn start(client: Client, name: String, description: &str, options: AgentOptions) -> Result<Self, Error> {
+    pub(crate) async fn start(
+        client: Client,
+        name: String,
+        description: &str,
+        options: AgentOptions,
+    ) -> Result<Self, Error> {
         if clean_name(&name).is_empty() {
             return Err(Error::invalid_request("an agent needs a name"));
         }
@@ -71,9 +76,12 @@ impl Agent {
             card.insert("description".into(), description.into());
         }
         let instance = random_hex();
-        let report: Map<String, Value> =
-            Map::from_iter([("instance".into(), instance.clone().into()), ("program".into(), program_name().into())]);
-        card.entry("program").or_insert_with(|| report["program"].clone());
+        let report: Map<String, Value> = Map::from_iter([
+            ("instance".into(), instance.clone().into()),
+            ("program".into(), program_name().into()),
+        ]);
+        card.entry("program")
+            .or_insert_with(|| report["program"].clone());
         card.insert("instance".into(), instance.clone().into());
         let state = Arc::new(AgentState {
             client,
@@ -109,9 +117,18 @@ impl Agent {
         state.register().await?;
         state.client.core.heartbeats.add(&state);
         // So the agent stays online while a function blocks the runtime of the program.
-        state.client.core.connection.runtime().spawn(state.clone().stay_registered());
+        state
+            .client
+            .core
+            .connection
+            .runtime()
+            .spawn(state.clone().stay_registered());
         let address = public_address(&state.address()).into();
-        Ok(Self { name, address, state })
+        Ok(Self {
+            name,
+            address,
+            state,
+        })
     }
 
     /// Tell the registry the state of the agent: a map or a struct, for example with `status`. The fields stay until they
@@ -152,11 +169,15 @@ impl AgentState {
 
     /// Whether the broker has its latest report, and this one is still true.
     pub fn is_reported(&self) -> bool {
-        !self.is_report_due.load(Ordering::SeqCst) && self.is_unavailable.load(Ordering::SeqCst) == self.has_lost_workers()
+        !self.is_report_due.load(Ordering::SeqCst)
+            && self.is_unavailable.load(Ordering::SeqCst) == self.has_lost_workers()
     }
 
     fn has_lost_workers(&self) -> bool {
-        self.client.core.heartbeats.is_unserved(public_address(&self.address()))
+        self.client
+            .core
+            .heartbeats
+            .is_unserved(public_address(&self.address()))
     }
 
     fn name(&self) -> &str {
@@ -173,17 +194,26 @@ impl AgentState {
         self.client.core.own_agents.add(self.name(), &address);
         self.address.lock().unwrap().clone_from(&address);
         if self.settings != MailboxSettings::default() {
-            self.client.update_mailbox(&address, self.settings.clone()).await?;
+            self.client
+                .update_mailbox(&address, self.settings.clone())
+                .await?;
         }
         let mut card = self.card.clone();
         card.insert("mailbox".into(), address.into());
         let unconfirmed = Unconfirmed(&self.client.core.heartbeats);
-        let result = self.attach("AGENT.REGISTER", card, self.client.timeout.saturating_mul(MODEL_WAITS)).await;
+        let result = self
+            .attach(
+                "AGENT.REGISTER",
+                card,
+                self.client.timeout.saturating_mul(MODEL_WAITS),
+            )
+            .await;
         if !result.as_ref().is_err_and(Error::is_unavailable) {
             std::mem::forget(unconfirmed);
         }
         let reply = result?;
-        self.is_tracked.store(reply.get("instances").is_some(), Ordering::Relaxed);
+        self.is_tracked
+            .store(reply.get("instances").is_some(), Ordering::Relaxed);
         if let Some(program) = reply["other_programs"][0].as_str() {
             self.warning.call_once(|| self.warn_of(program));
         }
@@ -191,14 +221,26 @@ impl AgentState {
     }
 
     /// Send a REGISTER or a REPORT, which also attaches the agent to the lease, unless it has stopped.
-    async fn attach(&self, command: &str, fields: Map<String, Value>, wait: Duration) -> Result<Value, Error> {
+    async fn attach(
+        &self,
+        command: &str,
+        fields: Map<String, Value>,
+        wait: Duration,
+    ) -> Result<Value, Error> {
         let lease_id = self.client.core.heartbeats.lease_id();
-        let mut request = Request { wait, ..Request::new(subject(command, &[])?) };
+        let mut request = Request {
+            wait,
+            ..Request::new(subject(command, &[])?)
+        };
         if self.is_running() {
             request.headers.insert("mq9-lease".into(), lease_id.clone());
         }
         let reply = self.client.send_command(request, &fields.into()).await?;
-        *self.lease_id.lock().unwrap() = if reply["leased"] == true { lease_id } else { String::new() };
+        *self.lease_id.lock().unwrap() = if reply["leased"] == true {
+            lease_id
+        } else {
+            String::new()
+        };
         Ok(reply)
     }
 
@@ -214,7 +256,10 @@ impl AgentState {
         let number = self.reports_sent.fetch_add(1, Ordering::SeqCst) + 1;
         self.is_report_due.store(true, Ordering::SeqCst);
         let mut report = self.report.lock().unwrap().clone();
-        report.extend([("name".into(), self.name().into()), ("mailbox".into(), self.address().into())]);
+        report.extend([
+            ("name".into(), self.name().into()),
+            ("mailbox".into(), self.address().into()),
+        ]);
         report.insert("instance".into(), self.instance.clone().into());
         let is_unavailable = self.has_lost_workers();
         if is_unavailable {
@@ -230,14 +275,27 @@ impl AgentState {
     /// Returns false if the agent is closing: no REGISTER may follow its UNREGISTER.
     async fn register_again(&self) -> Result<bool, Error> {
         let _registering = self.registering.lock().await;
-        if self.closing.happened() { Ok(false) } else { self.register().await.map(|()| true) }
+        if self.closing.happened() {
+            Ok(false)
+        } else {
+            self.register().await.map(|()| true)
+        }
     }
 
     /// For a broker that does not track instances: whether no other one has registered.
     async fn is_only_instance(&self) -> Result<bool, Error> {
         let any_text = if self.name().ends_with('*') { "*" } else { "" }; // a star at the end stands for any text
-        let reply = self.client.call("AGENT.DISCOVER", &[], json!({"name": format!("{}{any_text}", self.name())})).await?;
-        Ok(list(&reply["agents"]).iter().any(|agent| agent["revision"] == 1 && agent["instance"] == self.instance))
+        let reply = self
+            .client
+            .call(
+                "AGENT.DISCOVER",
+                &[],
+                json!({"name": format!("{}{any_text}", self.name())}),
+            )
+            .await?;
+        Ok(list(&reply["agents"])
+            .iter()
+            .any(|agent| agent["revision"] == 1 && agent["instance"] == self.instance))
     }
 
     /// Copies of one program share an agent on purpose. Two different ones probably have the same name by accident.
@@ -255,7 +313,10 @@ impl AgentState {
             Ok(()) | Err(Error::NotFound(_)) => {} // a repeated request does not find the agent any more
             Err(failure) => {
                 self.client.core.heartbeats.replace_lease();
-                warn!("agent {} is not unregistered, and expires later: {failure}", self.card["name"]);
+                warn!(
+                    "agent {} is not unregistered, and expires later: {failure}",
+                    self.card["name"]
+                );
             }
         }
         self.ended.set();
@@ -266,7 +327,10 @@ impl AgentState {
             self.must_report.wait().await;
             let _turn = self.client.core.heartbeats.turns.acquire().await;
             if let Err(failure) = self.report().await {
-                warn!("cannot send a heartbeat of agent {}: {failure}; retrying", self.card["name"]);
+                warn!(
+                    "cannot send a heartbeat of agent {}: {failure}; retrying",
+                    self.card["name"]
+                );
             }
             self.must_report.clear();
         }
@@ -277,13 +341,21 @@ impl AgentState {
         if !self.is_tracked.load(Ordering::Relaxed) && !self.is_only_instance().await? {
             return Ok(());
         }
-        let fields = json!({"mailbox": self.address(), "name": self.name(), "instance": self.instance});
-        self.client.call("AGENT.UNREGISTER", &[], fields).await.map(drop)
+        let fields =
+            json!({"mailbox": self.address(), "name": self.name(), "instance": self.instance});
+        self.client
+            .call("AGENT.UNREGISTER", &[], fields)
+            .await
+            .map(drop)
     }
 }
 
 /// The file name of the program, so that others see who runs the agent.
 fn program_name() -> String {
     let path = std::env::args_os().next().map(std::path::PathBuf::from);
-    path.as_deref().and_then(std::path::Path::file_name).unwrap_or_default().to_string_lossy().into()
+    path.as_deref()
+        .and_then(std::path::Path::file_name)
+        .unwrap_or_default()
+        .to_string_lossy()
+        .into()
 }

@@ -43,14 +43,20 @@ fn variable(name: &str) -> String {
 /// The key, or an empty text if there is none. This creates no file.
 pub(crate) fn known_key() -> String {
     let key = variable(VARIABLE);
-    if key.is_empty() { folder().and_then(|folder| read_key(&folder.join(FILE))).unwrap_or_default() } else { key }
+    if key.is_empty() {
+        folder()
+            .and_then(|folder| read_key(&folder.join(FILE)))
+            .unwrap_or_default()
+    } else {
+        key
+    }
 }
 
 fn folder() -> Result<PathBuf, Error> {
     let settings = match variable("XDG_CONFIG_HOME") {
-        folder if folder.is_empty() => {
-            std::env::home_dir().ok_or_else(|| Error::other("the user has no home folder"))?.join(".config")
-        }
+        folder if folder.is_empty() => std::env::home_dir()
+            .ok_or_else(|| Error::other("the user has no home folder"))?
+            .join(".config"),
         folder => PathBuf::from(folder),
     };
     Ok(settings.join("mq9"))
@@ -64,7 +70,10 @@ fn file_key() -> Result<String, Error> {
         return Ok(known);
     }
     if is_temporary(&folder) {
-        return Err(Error::other(format!("{} does not outlive this container or machine", folder.display())));
+        return Err(Error::other(format!(
+            "{} does not outlive this container or machine",
+            folder.display()
+        )));
     }
     fs::create_dir_all(&folder)?;
     let draft = folder.join(format!("{FILE}.{}", random_hex()));
@@ -87,25 +96,40 @@ fn read_key(file: &Path) -> Result<String, Error> {
             None => "save the file as UTF-8".into(),
         },
     };
-    Err(Error::new(ErrorKind::InvalidData, format!("cannot read {}: {reason}", file.display())))
+    Err(Error::new(
+        ErrorKind::InvalidData,
+        format!("cannot read {}: {reason}", file.display()),
+    ))
 }
 
 /// The text of a file without its byte-order mark. Editors also write UTF-16.
 fn decode_text(data: Vec<u8>) -> Option<String> {
     let decode = |unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = data[2..].chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
+        let units: Vec<u16> = data[2..]
+            .chunks_exact(2)
+            .map(|pair| unit([pair[0], pair[1]]))
+            .collect();
         String::from_utf16(&units).ok()
     };
     match data.as_slice() {
         [0xff, 0xfe, ..] => decode(u16::from_le_bytes),
         [0xfe, 0xff, ..] => decode(u16::from_be_bytes),
-        _ => String::from_utf8(data).ok().map(|text| text.trim_start_matches('\u{feff}').into()),
+        _ => String::from_utf8(data)
+            .ok()
+            .map(|text| text.trim_start_matches('\u{feff}').into()),
     }
 }
 
 fn write_key(file: &Path) -> Result<(), Error> {
     let mut file = create_private(file)?;
-    writeln!(file, "{}{}{}{}", random_hex(), random_hex(), random_hex(), random_hex())?;
+    writeln!(
+        file,
+        "{}{}{}{}",
+        random_hex(),
+        random_hex(),
+        random_hex(),
+        random_hex()
+    )?;
     file.sync_all()
 }
 
@@ -122,11 +146,20 @@ fn is_temporary(folder: &Path) -> bool {
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let kinds = mounts.lines().filter_map(|mount| {
         let (place, source) = mount.split_once(" - ")?;
-        Some((PathBuf::from(place.split(' ').nth(4)?.replace("\\040", " ")), source.split(' ').next()?))
+        Some((
+            PathBuf::from(place.split(' ').nth(4)?.replace("\\040", " ")),
+            source.split(' ').next()?,
+        ))
     });
     let kinds: HashMap<PathBuf, &str> = kinds.collect(); // a later mount hides an earlier one
     let folder = std::path::absolute(folder).unwrap_or_default();
     // A folder that does not exist is no mount.
-    let existing = folder.ancestors().find_map(|folder| folder.canonicalize().ok()).unwrap_or_default();
-    existing.ancestors().find_map(|folder| kinds.get(folder)).is_some_and(|kind| TEMPORARY.contains(kind))
+    let existing = folder
+        .ancestors()
+        .find_map(|folder| folder.canonicalize().ok())
+        .unwrap_or_default();
+    existing
+        .ancestors()
+        .find_map(|folder| kinds.get(folder))
+        .is_some_and(|kind| TEMPORARY.contains(kind))
 }

@@ -8,7 +8,9 @@ use serde_json::Value;
 use tracing::warn;
 
 use crate::agent_key::VARIABLE;
-use crate::agent_names::{ADDRESS_BYTES_MAX, address_of, clean_name, earlier_address, hashed_address, owner_token};
+use crate::agent_names::{
+    ADDRESS_BYTES_MAX, address_of, clean_name, earlier_address, hashed_address, owner_token,
+};
 use crate::client::Client;
 use crate::errors::Error;
 use crate::message::{MailboxInfo, public_address};
@@ -20,7 +22,11 @@ const RETRY_DELAY_S: [u64; 8] = [1, 2, 5, 10, 30, 60, 120, 300]; // the last one
 fn dead_letter_address(address: &str) -> String {
     let target = public_address(address);
     let is_long = target.len() + ".dead".len() > ADDRESS_BYTES_MAX;
-    let start = if is_long { hashed_address(target) } else { target.into() };
+    let start = if is_long {
+        hashed_address(target)
+    } else {
+        target.into()
+    };
     format!("{start}.dead{}", &address[target.len()..])
 }
 
@@ -36,22 +42,38 @@ static ALL: LazyLock<Mutex<HashMap<String, Arc<OwnAgents>>>> = LazyLock::new(Mut
 
 impl OwnAgents {
     pub fn of(servers: &str) -> Arc<Self> {
-        ALL.lock().unwrap().entry(servers.into()).or_default().clone()
+        ALL.lock()
+            .unwrap()
+            .entry(servers.into())
+            .or_default()
+            .clone()
     }
 
     pub fn add(&self, name: &str, address: &str) {
-        self.names.lock().unwrap().insert(name.into(), address.into());
-        let addresses = [address.into(), dead_letter_address(address)].map(|each| (public_address(&each).into(), each));
+        self.names
+            .lock()
+            .unwrap()
+            .insert(name.into(), address.into());
+        let addresses = [address.into(), dead_letter_address(address)]
+            .map(|each| (public_address(&each).into(), each));
         self.mailboxes.lock().unwrap().extend(addresses);
     }
 
     /// This program can read the mailbox at this complete address.
     pub fn open(&self, address: String) {
-        self.mailboxes.lock().unwrap().insert(public_address(&address).into(), address);
+        self.mailboxes
+            .lock()
+            .unwrap()
+            .insert(public_address(&address).into(), address);
     }
 
     pub fn complete(&self, address: &str) -> String {
-        self.mailboxes.lock().unwrap().get(address).cloned().unwrap_or_else(|| address.into())
+        self.mailboxes
+            .lock()
+            .unwrap()
+            .get(address)
+            .cloned()
+            .unwrap_or_else(|| address.into())
     }
 
     pub fn has(&self, address: &str) -> bool {
@@ -60,7 +82,14 @@ impl OwnAgents {
 
     /// The public address for an address, or for the name of one of these agents.
     pub fn address_for(&self, text: &str) -> String {
-        public_address(self.names.lock().unwrap().get(text).map_or(text, String::as_str)).into()
+        public_address(
+            self.names
+                .lock()
+                .unwrap()
+                .get(text)
+                .map_or(text, String::as_str),
+        )
+        .into()
     }
 
     /// The body of a command about an agent, with the complete address if this program runs the agent.
@@ -84,15 +113,30 @@ pub(crate) struct AgentMailbox {
 
 impl AgentMailbox {
     pub fn new(name: &str, chosen: Option<String>, key: String) -> Self {
-        Self { name: clean_name(name), chosen, key }
+        Self {
+            name: clean_name(name),
+            chosen,
+            key,
+        }
     }
 
     /// Open the mailbox of the agent, or create it. Returns its complete address.
     pub async fn open(&self, client: &Client) -> Result<String, Error> {
-        let first = self.chosen.clone().unwrap_or_else(|| address_of(&self.name));
-        let own = self.chosen.clone().unwrap_or_else(|| hashed_address(&self.name)); // nobody else would choose it
+        let first = self
+            .chosen
+            .clone()
+            .unwrap_or_else(|| address_of(&self.name));
+        let own = self
+            .chosen
+            .clone()
+            .unwrap_or_else(|| hashed_address(&self.name)); // nobody else would choose it
         let mut is_taken = false; // another agent has the first address
-        let mut candidates = vec![self.with_token(&first), first.clone(), self.with_token(&own), own.clone()];
+        let mut candidates = vec![
+            self.with_token(&first),
+            first.clone(),
+            self.with_token(&own),
+            own.clone(),
+        ];
         candidates.truncate(if first == own { 2 } else { 4 });
         candidates.dedup(); // without a key
         for address in candidates {
@@ -102,23 +146,40 @@ impl AgentMailbox {
             }
             is_taken |= info.is_some();
         }
-        let earlier = if self.chosen.is_none() { earlier_address(&self.name) } else { String::new() };
+        let earlier = if self.chosen.is_none() {
+            earlier_address(&self.name)
+        } else {
+            String::new()
+        };
         if !earlier.is_empty() {
-            let is_earlier = |info: MailboxInfo| self.is_own(&info) && info.dead_letter == format!("{earlier}.dead");
+            let is_earlier = |info: MailboxInfo| {
+                self.is_own(&info) && info.dead_letter == format!("{earlier}.dead")
+            };
             if info(client, &earlier).await?.is_some_and(is_earlier) {
                 return self.open_existing(client, &earlier).await;
             }
         }
-        let created = if is_taken { None } else { Some(self.create(client, &self.with_token(&first)).await) };
+        let created = if is_taken {
+            None
+        } else {
+            Some(self.create(client, &self.with_token(&first)).await)
+        };
         let result = match created {
             Some(result) if first == own || !matches!(result, Err(Error::Forbidden(_))) => result,
             // The permission to manage an agent includes its own address.
             _ => self.create(client, &self.with_token(&own)).await,
         };
         if let Err(existing @ Error::AlreadyExists(_)) = &result {
-            let reason = format!("the mailbox of the agent {:?} belongs to another agent key ({})", self.name, existing.text());
+            let reason = format!(
+                "the mailbox of the agent {:?} belongs to another agent key ({})",
+                self.name,
+                existing.text()
+            );
             let advice = format!("set {VARIABLE} to the key of the program that has created it");
-            return Err(Error::new("FORBIDDEN", format!("not allowed: {reason}; {advice}")));
+            return Err(Error::new(
+                "FORBIDDEN",
+                format!("not allowed: {reason}; {advice}"),
+            ));
         }
         result
     }
@@ -135,21 +196,38 @@ impl AgentMailbox {
     }
 
     async fn open_existing(&self, client: &Client, address: &str) -> Result<String, Error> {
-        if !self.key.is_empty() && !address.contains('~') && !client.core.connection.needs_credentials() {
+        if !self.key.is_empty()
+            && !address.contains('~')
+            && !client.core.connection.needs_credentials()
+        {
             warn!(
                 "every client can read the mailbox {address} of the agent {}, because it has no owner. To make it private, remove \
                  it when it is empty, and start the agent again",
                 self.name
             );
         }
-        self.create(client, &client.core.own_agents.complete(address)).await
+        self.create(client, &client.core.own_agents.complete(address))
+            .await
     }
 
     async fn create(&self, client: &Client, address: &str) -> Result<String, Error> {
         let delays = RETRY_DELAY_S.map(Duration::from_secs).to_vec();
-        let mailbox = client.mailbox_create().name(address).exist_ok(true).max_deliver(MAX_DELIVER).retry_delay(delays);
-        let agent = if self.chosen.is_none() { self.name.as_str() } else { "" };
-        Ok(mailbox.dead_letter(dead_letter_address(address)).agent(agent).await?.address)
+        let mailbox = client
+            .mailbox_create()
+            .name(address)
+            .exist_ok(true)
+            .max_deliver(MAX_DELIVER)
+            .retry_delay(delays);
+        let agent = if self.chosen.is_none() {
+            self.name.as_str()
+        } else {
+            ""
+        };
+        Ok(mailbox
+            .dead_letter(dead_letter_address(address))
+            .agent(agent)
+            .await?
+            .address)
     }
 }
 

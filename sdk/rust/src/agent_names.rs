@@ -23,7 +23,10 @@ fn is_address_letter(letter: char) -> bool {
 
 /// The parts of a text that are not empty, joined by `joint`.
 fn rejoin(text: &str, is_between: impl Fn(char) -> bool, joint: &str) -> String {
-    text.split(is_between).filter(|part| !part.is_empty()).collect::<Vec<_>>().join(joint)
+    text.split(is_between)
+        .filter(|part| !part.is_empty())
+        .collect::<Vec<_>>()
+        .join(joint)
 }
 
 /// The name without what people cannot see: spaces at its ends, repeated spaces, and two ways to write one accent.
@@ -34,8 +37,14 @@ pub(crate) fn clean_name(name: &str) -> String {
 /// The address of the agent with this name. Different names have different addresses.
 pub(crate) fn address_of(name: &str) -> String {
     let name = clean_name(name);
-    let is_address = name.split('.').all(|part| !part.is_empty() && part.chars().all(is_address_letter));
-    if is_address && name.len() <= ADDRESS_BYTES_MAX { name } else { hashed_address(&name) }
+    let is_address = name
+        .split('.')
+        .all(|part| !part.is_empty() && part.chars().all(is_address_letter));
+    if is_address && name.len() <= ADDRESS_BYTES_MAX {
+        name
+    } else {
+        hashed_address(&name)
+    }
 }
 
 /// The address that earlier releases have made from the name. Different names can have the same one.
@@ -46,21 +55,38 @@ pub(crate) fn earlier_address(name: &str) -> String {
 /// An address that belongs to this name only: nobody else would choose it.
 pub(crate) fn hashed_address(name: &str) -> String {
     let name = clean_name(name);
-    let letters: String = name.nfkd().filter(|letter| !('\u{300}'..='\u{36f}').contains(letter)).collect();
+    let letters: String = name
+        .nfkd()
+        .filter(|letter| !('\u{300}'..='\u{36f}').contains(letter))
+        .collect();
     let readable = shortened(&letters.to_ascii_lowercase(), READABLE_CHARS_MAX);
-    format!("{}.{}", if readable.is_empty() { "agent" } else { &readable }, hash(&name))
+    format!(
+        "{}.{}",
+        if readable.is_empty() {
+            "agent"
+        } else {
+            &readable
+        },
+        hash(&name)
+    )
 }
 
 /// The Latin letters and digits of a text, with dots between them.
 fn shortened(text: &str, length: usize) -> String {
     let words = rejoin(text, |letter| !is_address_letter(letter), ".");
-    words[..words.len().min(length)].trim_end_matches('.').into()
+    words[..words.len().min(length)]
+        .trim_end_matches('.')
+        .into()
 }
 
 fn hash(name: &str) -> String {
     let digest = digest::digest(&digest::SHA256, name.as_bytes());
-    let bits = digest.as_ref()[..8].iter().fold(0, |bits: u64, byte| bits << 8 | u64::from(*byte));
-    (0..HASH_CHARS).map(|place| char::from(BASE32[(bits >> (59 - 5 * place) & 31) as usize])).collect()
+    let bits = digest.as_ref()[..8]
+        .iter()
+        .fold(0, |bits: u64, byte| bits << 8 | u64::from(*byte));
+    (0..HASH_CHARS)
+        .map(|place| char::from(BASE32[(bits >> (59 - 5 * place) & 31) as usize]))
+        .collect()
 }
 
 /// The owner token of the mailbox at `address`, for the programs that know the key of the agent.

@@ -30,27 +30,48 @@ impl RunningTask {
     /// The first call does not return: the run ends here, and its future is dropped. When the answer has arrived, the
     /// function starts again, and this call returns the answer. So the work before it belongs into [steps](Self::step). The
     /// question must be the same in each run, unless it has a [`name`](crate::Ask::name).
-    pub async fn ask<T: DeserializeOwned>(&self, question: &(impl Serialize + ?Sized)) -> Result<T, Error> {
-        self.decode_answer(self.answer_to(Json::named(question, "question"), None, &Rules::default()).await?).await
+    pub async fn ask<T: DeserializeOwned>(
+        &self,
+        question: &(impl Serialize + ?Sized),
+    ) -> Result<T, Error> {
+        self.decode_answer(
+            self.answer_to(Json::named(question, "question"), None, &Rules::default())
+                .await?,
+        )
+        .await
     }
 
-    pub(crate) async fn decode_answer<T: DeserializeOwned>(&self, answer: Outcome) -> Result<T, Error> {
+    pub(crate) async fn decode_answer<T: DeserializeOwned>(
+        &self,
+        answer: Outcome,
+    ) -> Result<T, Error> {
         self.scope().run.decode(answer, "invalid answer").await
     }
 
     pub(crate) async fn answer_to(
-        &self, question: Result<Json, Error>, name: Option<&str>, rules: &Rules,
+        &self,
+        question: Result<Json, Error>,
+        name: Option<&str>,
+        rules: &Rules,
     ) -> Result<Outcome, Error> {
         if self.id.is_empty() {
-            return Err(Error::task_failed("nobody can answer, because the message was not sent with `submit`"));
+            return Err(Error::task_failed(
+                "nobody can answer, because the message was not sent with `submit`",
+            ));
         }
         let question = self.link().own_call(question)?.0;
         let question = serde_json::from_str(&question.to_string()).unwrap_or(question); // as the next run finds it
-        self.link().own_call(ask(self.scope(), question, name, rules).await)
+        self.link()
+            .own_call(ask(self.scope(), question, name, rules).await)
     }
 }
 
-async fn ask(scope: Scope, question: Value, name: Option<&str>, rules: &Rules) -> Result<Outcome, Error> {
+async fn ask(
+    scope: Scope,
+    question: Value,
+    name: Option<&str>,
+    rules: &Rules,
+) -> Result<Outcome, Error> {
     let run = &scope.run;
     let fields = rules.for_broker(run.link.head().is_some())?;
     scope.check_wait("ask")?;
@@ -63,27 +84,57 @@ async fn ask(scope: Scope, question: Value, name: Option<&str>, rules: &Rules) -
         exact: name.is_none(),
         ..scope.call(ANSWER, name.unwrap_or("question"), &input_json(&question))
     };
-    let (asked, rules) = (Asked { question, rules: fields, ..Asked::default() }, Rules(rules.0.clone()));
-    run.perform(call, None, |call| async move { call.ask(asked, rules).await }).await
+    let (asked, rules) = (
+        Asked {
+            question,
+            rules: fields,
+            ..Asked::default()
+        },
+        Rules(rules.0.clone()),
+    );
+    run.perform(
+        call,
+        None,
+        |call| async move { call.ask(asked, rules).await },
+    )
+    .await
 }
 
 impl Execution {
     /// Give the call an answer from the snapshot, or else ask.
     async fn ask(&self, asked: Asked, rules: Rules) -> Result<(), Error> {
-        while let Some(Row { value, reference, .. }) = self.next_answer(&asked.question).await {
+        while let Some(Row {
+            value, reference, ..
+        }) = self.next_answer(&asked.question).await
+        {
             if value["default"] == true || rules.permit(&result_in(value.clone())) {
-                self.in_turn(unix_ms(self.run.link.current.create_time)).await?;
-                self.end_with(Row { value, reference, ..self.row(ANSWER) });
+                self.in_turn(unix_ms(self.run.link.current.create_time))
+                    .await?;
+                self.end_with(Row {
+                    value,
+                    reference,
+                    ..self.row(ANSWER)
+                });
                 return Ok(()); // otherwise the caller gets the question again
             }
         }
         self.begin_new_work().await?;
-        self.wait(Wait { question: Some(Arc::new(self.new_question(asked))), ..Wait::default() }, pending()).await
+        self.wait(
+            Wait {
+                question: Some(Arc::new(self.new_question(asked))),
+                ..Wait::default()
+            },
+            pending(),
+        )
+        .await
     }
 
     /// The next answer to this call that has no row.
     async fn next_answer(&self, question: &Value) -> Option<Row> {
-        let (began, found) = (&self.record.began, self.take_answer(|each| self.has_asked(each, question)));
+        let (began, found) = (
+            &self.record.began,
+            self.take_answer(|each| self.has_asked(each, question)),
+        );
         if found.is_some() || began.place == 0 {
             return found;
         }
@@ -91,14 +142,23 @@ impl Execution {
             sleep(SETTLE).await; // a branch with the same wording goes first
         }
         self.take_answer(|each| {
-            each.call == 0 && !each.is_saved && each.row.name == began.name && each.row.place == began.place
+            each.call == 0
+                && !each.is_saved
+                && each.row.name == began.name
+                && each.row.place == began.place
         })
     }
 
     fn take_answer(&self, belongs: impl Fn(&Asked) -> bool) -> Option<Row> {
-        let State { snapshot, machine, .. } = &mut *self.run.state();
-        let is_free = |each: &Asked| !each.is_used && (!each.is_saved || machine.matcher.uses_saved());
-        let answer = snapshot.answers.iter_mut().find(|each| is_free(each) && belongs(each))?;
+        let State {
+            snapshot, machine, ..
+        } = &mut *self.run.state();
+        let is_free =
+            |each: &Asked| !each.is_used && (!each.is_saved || machine.matcher.uses_saved());
+        let answer = snapshot
+            .answers
+            .iter_mut()
+            .find(|each| is_free(each) && belongs(each))?;
         answer.is_used = true;
         machine.matcher.starts_from_top &= answer.is_saved;
         Some(answer.row.clone())
@@ -118,14 +178,29 @@ impl Execution {
     /// A question that another wait has interrupted keeps its deadline.
     fn new_question(&self, mut asked: Asked) -> Asked {
         let (is_durable, state) = (self.run.waits.is_durable(), self.run.state());
-        let earlier = state.snapshot.interrupted.as_ref().filter(|earlier| self.has_asked(earlier, &asked.question));
+        let earlier = state
+            .snapshot
+            .interrupted
+            .as_ref()
+            .filter(|earlier| self.has_asked(earlier, &asked.question));
         // The record of a run that is not durable has no marks unless it needs them.
         let references = state.snapshot.answers.iter().map(|each| each.row.reference);
-        let reference =
-            if is_durable { rand::random_range(1..REFERENCE_END) } else { references.max().unwrap_or_default() + 1 };
-        (asked.row, asked.call, asked.is_open) =
-            (Row { reference, ..self.row(ANSWER) }, self.record.began.id, earlier.is_some());
-        let Some(timeout_ms) = asked.rules["timeout_ms"].as_i64().filter(|_| is_durable) else { return asked };
+        let reference = if is_durable {
+            rand::random_range(1..REFERENCE_END)
+        } else {
+            references.max().unwrap_or_default() + 1
+        };
+        (asked.row, asked.call, asked.is_open) = (
+            Row {
+                reference,
+                ..self.row(ANSWER)
+            },
+            self.record.began.id,
+            earlier.is_some(),
+        );
+        let Some(timeout_ms) = asked.rules["timeout_ms"].as_i64().filter(|_| is_durable) else {
+            return asked;
+        };
         let now_ms = self.run.store.now_ms();
         asked.until_ms = now_ms.saturating_add(timeout_ms);
         if let Some(earlier) = earlier.filter(|earlier| earlier.until_ms != 0) {

@@ -27,14 +27,23 @@ impl RunningTask {
     /// for IO outside steps. Branches can be nested.
     pub fn branch(&self, name: &str) -> Self {
         let scope = self.scope();
-        Self::new(Scope { path: format!("{}{name}\n", scope.path), ..scope })
+        Self::new(Scope {
+            path: format!("{}{name}\n", scope.path),
+            ..scope
+        })
     }
 }
 
 impl Run {
     /// Await a request that a replay may skip. The next call of this branch has the same cause with and without it.
     pub async fn keeping_cause<T>(&self, request: impl Future<Output = T>) -> T {
-        let origin = self.state().branches.by_task.get(&try_id()).copied().unwrap_or_default();
+        let origin = self
+            .state()
+            .branches
+            .by_task
+            .get(&try_id())
+            .copied()
+            .unwrap_or_default();
         let was_reacting = self.state().branches.is_reacting;
         let result = request.await;
         self.change(|State { branches, .. }| {
@@ -57,7 +66,11 @@ pub(crate) struct FunctionWaker {
 impl Wake for FunctionWaker {
     fn wake(self: Arc<Self>) {
         self.is_woken.store(true, Ordering::SeqCst);
-        self.outer.lock().unwrap().iter().for_each(Waker::wake_by_ref);
+        self.outer
+            .lock()
+            .unwrap()
+            .iter()
+            .for_each(Waker::wake_by_ref);
     }
 }
 
@@ -67,7 +80,9 @@ impl FunctionWaker {
         poll_fn(|context| {
             *self.outer.lock().unwrap() = Some(context.waker().clone());
             self.is_woken.store(false, Ordering::SeqCst);
-            function.as_mut().poll(&mut Context::from_waker(&self.clone().into()))
+            function
+                .as_mut()
+                .poll(&mut Context::from_waker(&self.clone().into()))
         })
         .await
     }
@@ -136,7 +151,13 @@ impl Branches {
     /// A call without a known cause follows the previous equal one, as in a loop. Returns false if only timing says so.
     pub fn continue_loop(&self, call: &mut Call) -> bool {
         let has_no_cause = call.began.cause == 0 && call.began.late_ms != 0;
-        let Some(&(id, has_rival)) = self.last_equal.get(&call.by_input()).filter(|_| has_no_cause) else { return true };
+        let Some(&(id, has_rival)) = self
+            .last_equal
+            .get(&call.by_input())
+            .filter(|_| has_no_cause)
+        else {
+            return true;
+        };
         call.began.cause = id;
         !has_rival || call.began.kind == SLEEP
     }
@@ -147,12 +168,22 @@ impl Branches {
     }
 
     fn late_ms(&self, since: Instant) -> u64 {
-        if self.is_reacting && !self.is_spawned() { 0 } else { 1 + since.elapsed().as_millis() as u64 }
+        if self.is_reacting && !self.is_spawned() {
+            0
+        } else {
+            1 + since.elapsed().as_millis() as u64
+        }
     }
 
     pub fn on_received(&mut self, id: CallId, call: &Call, has_rival: bool) {
         let cause = call.record.unwrap_or_default();
-        self.by_task.insert(try_id(), Origin { follows: Some(id), cause });
+        self.by_task.insert(
+            try_id(),
+            Origin {
+                follows: Some(id),
+                cause,
+            },
+        );
         self.is_reacting |= !self.is_spawned();
         self.last_received = Instant::now();
         if call.blind {
@@ -171,11 +202,23 @@ impl Branches {
 /// it, this call does not handle one.
 pub(crate) fn separate_jobs(machine: &mut Machine) {
     let mut counts = HashMap::<Key, usize>::new();
-    let follows_error = |call: &Call| call.follows.and_then(|earlier| machine.record(earlier)?.error()).is_some();
-    for call in machine.calls.values().filter(|call| !call.began.main && !follows_error(call)) {
+    let follows_error = |call: &Call| {
+        call.follows
+            .and_then(|earlier| machine.record(earlier)?.error())
+            .is_some()
+    };
+    for call in machine
+        .calls
+        .values()
+        .filter(|call| !call.began.main && !follows_error(call))
+    {
         *counts.entry(call.began.by(By::Name)).or_default() += 1;
     }
-    for call in machine.calls.values_mut().filter(|call| counts.get(&call.began.by(By::Name)) > Some(&1)) {
+    for call in machine
+        .calls
+        .values_mut()
+        .filter(|call| counts.get(&call.began.by(By::Name)) > Some(&1))
+    {
         (call.follows, call.joins) = (None, false);
     }
 }

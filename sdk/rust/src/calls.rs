@@ -28,7 +28,13 @@ use crate::waits::{QUESTION_MAX, Wait, run_has_ended};
 impl Scope {
     /// Describe a call that the function makes now.
     pub fn call(&self, kind: &str, name: &str, input: &[u8]) -> Call {
-        let mut call = Call { began: Began { kind: kind.into(), ..Began::default() }, ..Call::default() };
+        let mut call = Call {
+            began: Began {
+                kind: kind.into(),
+                ..Began::default()
+            },
+            ..Call::default()
+        };
         self.run.state().branches.describe(&mut call);
         self.renamed(call, name, input)
     }
@@ -71,27 +77,49 @@ impl Run {
 
     /// Make a call. Unless the journal has its outcome, `work` calls `Execution::end` or returns an error.
     pub fn perform<F: Future<Output = Result<(), Error>> + Send + 'static>(
-        self: &Arc<Self>, call: Call, prepare: Option<Prepare>, work: impl FnOnce(Arc<Execution>) -> F + Send + 'static,
+        self: &Arc<Self>,
+        call: Call,
+        prepare: Option<Prepare>,
+        work: impl FnOnce(Arc<Execution>) -> F + Send + 'static,
     ) -> Pending<'static, Outcome> {
-        let spawn = |call: Arc<Execution>| tokio::spawn(async move { call.on_worked(work(call.clone()).await) }).abort_handle();
-        Box::pin(self.open(call, Start::Spawn(Box::new(spawn)), prepare).outcome())
+        let spawn = |call: Arc<Execution>| {
+            tokio::spawn(async move { call.on_worked(work(call.clone()).await) }).abort_handle()
+        };
+        Box::pin(
+            self.open(call, Start::Spawn(Box::new(spawn)), prepare)
+                .outcome(),
+        )
     }
 
     /// The result in an outcome. Another run would get the same value, so a new one of the wrong type ends the task.
-    pub async fn decode<T: DeserializeOwned>(self: &Arc<Self>, outcome: Outcome, problem: &str) -> Result<T, Error> {
-        let failure = match without_content(result_in(outcome.value).decode(), self.link.head().is_some()) {
+    pub async fn decode<T: DeserializeOwned>(
+        self: &Arc<Self>,
+        outcome: Outcome,
+        problem: &str,
+    ) -> Result<T, Error> {
+        let failure = match without_content(
+            result_in(outcome.value).decode(),
+            self.link.head().is_some(),
+        ) {
             Ok(result) => return Ok(result),
             Err(failure) => failure,
         };
-        Err(self.does_not_fit(outcome.replayed, format!("{problem}: {}", failure.text())).await)
+        Err(self
+            .does_not_fit(outcome.replayed, format!("{problem}: {}", failure.text()))
+            .await)
     }
 
     /// The program cannot decode a value. A recorded one pauses the task.
     pub async fn does_not_fit(&self, replayed: Option<CallId>, reason: String) -> Error {
-        let Some(call) = replayed else { return Error::task_failed(reason) };
+        let Some(call) = replayed else {
+            return Error::task_failed(reason);
+        };
         self.change(|state| {
-            let mismatch = Difference::Type.between(state.machine.record(call), state.machine.calls.get(&call));
-            state.paused.get_or_insert(mismatch.because(self.public_text(&reason)));
+            let mismatch = Difference::Type
+                .between(state.machine.record(call), state.machine.calls.get(&call));
+            state
+                .paused
+                .get_or_insert(mismatch.because(self.public_text(&reason)));
         });
         self.halt().await
     }
@@ -102,7 +130,12 @@ impl OpenCall {
     pub async fn receive<T>(&self, mut receiver: oneshot::Receiver<T>) -> Option<T> {
         let received = poll_fn(|context| {
             let is_direct = self.run.waker.is(context.waker());
-            self.run.state().dispatcher.slots.entry(self.id).and_modify(|slot| slot.is_direct = is_direct);
+            self.run
+                .state()
+                .dispatcher
+                .slots
+                .entry(self.id)
+                .and_modify(|slot| slot.is_direct = is_direct);
             Pin::new(&mut receiver).poll(context)
         });
         received.await.ok()
@@ -112,12 +145,23 @@ impl OpenCall {
         let receiver = self.outcome.take().ok_or_else(run_has_ended)?;
         let result = self.receive(receiver).await.ok_or_else(run_has_ended)?;
         // `select!` polls in random order. If several outcomes have waited for it, the oldest one must win.
-        let earlier = self.run.state().dispatcher.delivered.iter().position(|call| *call == self.id);
+        let earlier = self
+            .run
+            .state()
+            .dispatcher
+            .delivered
+            .iter()
+            .position(|call| *call == self.id);
         for _ in 0..earlier.unwrap_or_default() {
             yield_now().await;
         }
-        let is_executed = self.run.change(|state| state.on_received(self.id, result.as_ref().err()));
-        Ok(Outcome { value: result?, replayed: (!is_executed).then_some(self.id) })
+        let is_executed = self
+            .run
+            .change(|state| state.on_received(self.id, result.as_ref().err()));
+        Ok(Outcome {
+            value: result?,
+            replayed: (!is_executed).then_some(self.id),
+        })
     }
 }
 
@@ -152,7 +196,8 @@ impl Execution {
 
     /// This does not return if the run may do nothing new.
     pub async fn begin_new_work(&self) -> Result<(), Error> {
-        let is_held_back = self.record.began.kind == STEP && self.run.link.consumer.is_stopping.happened();
+        let is_held_back =
+            self.record.began.kind == STEP && self.run.link.consumer.is_stopping.happened();
         self.run.state().is_released |= is_held_back && !self.run.is_dry;
         if self.run.is_dry || is_held_back || self.run.state().paused.is_some() {
             return self.wait(Wait::default(), std::future::pending()).await;
@@ -173,18 +218,31 @@ impl Execution {
             sleep(age).await;
             Ok(())
         };
-        let wait = Wait { until_ms: self.run.store.now_ms(), name: self.record.began.name.clone(), ..Wait::default() };
+        let wait = Wait {
+            until_ms: self.run.store.now_ms(),
+            name: self.record.began.name.clone(),
+            ..Wait::default()
+        };
         Box::pin(self.wait(wait, pause)).await
     }
 
     /// Whether the call keeps its run from ending.
     pub fn set_working(&self, is_working: bool) {
         let work = is_working.then(|| self.run.waits.work());
-        self.run.state().dispatcher.slots.entry(self.id).and_modify(|slot| slot.work = work);
+        self.run
+            .state()
+            .dispatcher
+            .slots
+            .entry(self.id)
+            .and_modify(|slot| slot.work = work);
     }
 
     /// The run can end meanwhile.
-    pub async fn wait<T>(&self, wait: Wait, outcome: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    pub async fn wait<T>(
+        &self,
+        wait: Wait,
+        outcome: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
         self.stop_looking();
         let waiting = async {
             self.set_working(false);
@@ -197,7 +255,8 @@ impl Execution {
 
     /// The wait has not ended yet, so it holds up no other one.
     pub fn stop_looking(&self) {
-        self.run.change(|state| state.dispatcher.stop_waiting(self.id));
+        self.run
+            .change(|state| state.dispatcher.stop_waiting(self.id));
     }
 
     /// Return when all waits that have ended before this one have their outcomes. These may cancel it.

@@ -33,30 +33,49 @@ impl RunningTask {
     ///
     /// Call this before the step that it undoes, because the task can end during that step. The step runs after the future of
     /// the function is dropped, so its closure must own what it needs.
-    pub fn on_abort<T, E, F>(&self, name: &str, function: impl FnMut() -> F + Send + 'static) -> Step<'static, ()>
+    pub fn on_abort<T, E, F>(
+        &self,
+        name: &str,
+        function: impl FnMut() -> F + Send + 'static,
+    ) -> Step<'static, ()>
     where
         F: Future<Output = Result<T, E>> + Send + 'static,
         T: Serialize + 'static,
         E: Into<Failure>,
     {
-        Step { scope: self.scope(), plan: Plan::new(name, function, |_, _| true), begin: begin_on_abort }
+        Step {
+            scope: self.scope(),
+            plan: Plan::new(name, function, |_, _| true),
+            begin: begin_on_abort,
+        }
     }
 }
 
 /// The row tells the broker that the task needs a clean-up.
 fn begin_on_abort(scope: Scope, plan: Plan<'static>) -> Pending<'static, ()> {
     let run = scope.run.clone();
-    if let Err(failure) = run.link.own_call(plan.check("on_abort")).and_then(|()| scope.check_wait("on_abort")) {
+    if let Err(failure) = run
+        .link
+        .own_call(plan.check("on_abort"))
+        .and_then(|()| scope.check_wait("on_abort"))
+    {
         return Box::pin(async { Err(failure) });
     }
     run.waits.become_durable();
-    let call = Call { placed: true, blind: false, ..plan.call(&scope, CLEANUP) }; // it has no value that could reach another branch
+    let call = Call {
+        placed: true,
+        blind: false,
+        ..plan.call(&scope, CLEANUP)
+    }; // it has no value that could reach another branch
     if run.is_dry && !run.link.is_for_check && !run.waits.is_closed() {
         run.state().cleanups.push(plan);
     }
     let recording = run.perform(call, None, |call| async move {
         let value = call.run.state().base_of_cleanup().into();
-        call.end_with(Row { value, ..call.row(CLEANUP) });
+        call.end_with(Row {
+            value,
+            ..call.row(CLEANUP)
+        });
         Ok(())
     });
     Box::pin(async move { recording.await.map(drop) })
@@ -65,16 +84,31 @@ fn begin_on_abort(scope: Scope, plan: Plan<'static>) -> Pending<'static, ()> {
 impl State {
     /// A task that has freed rows cannot replay from its start. So its next clean-up has the snapshot from which a replay reaches it.
     fn base_of_cleanup(&self) -> Option<Value> {
-        let has_freed = self.snapshot.floor != 0 && self.rows.last()?.number > self.rows.len() as i64;
+        let has_freed =
+            self.snapshot.floor != 0 && self.rows.last()?.number > self.rows.len() as i64;
         let is_first = self.rows_after_read().iter().all(|row| row.kind != CLEANUP);
-        (has_freed && is_first).then(|| json!({"base": {"snapshot": self.snapshot.value, "steps": self.snapshot.floor}}))
+        (has_freed && is_first).then(
+            || json!({"base": {"snapshot": self.snapshot.value, "steps": self.snapshot.floor}}),
+        )
     }
 
     /// Each run from a snapshot can record a clean-up again, with the same key.
     fn unreached_cleanups(&self) -> Vec<String> {
-        let records = || self.machine.journal().records.values().filter(|record| record.row_of(CLEANUP).is_some());
-        let reached: HashSet<_> = records().filter(|record| record.is_claimed).map(|record| record.began.by_key()).collect();
-        records().filter(|record| !reached.contains(&record.began.by_key())).map(|record| record.began.name.clone()).collect()
+        let records = || {
+            self.machine
+                .journal()
+                .records
+                .values()
+                .filter(|record| record.row_of(CLEANUP).is_some())
+        };
+        let reached: HashSet<_> = records()
+            .filter(|record| record.is_claimed)
+            .map(|record| record.began.by_key())
+            .collect();
+        records()
+            .filter(|record| !reached.contains(&record.began.by_key()))
+            .map(|record| record.began.name.clone())
+            .collect()
     }
 }
 
@@ -83,8 +117,13 @@ pub(crate) async fn hold_cleanup(run: Arc<Run>, lease: Duration) {
     let link = &run.link;
     let tokens = [link.consumer.mail_address(), &link.task];
     // After an error, the clean-up waits for one lease.
-    let report =
-        |stopping| link.client().call("TASK.UPDATE", &tokens, json!({"fence": link.current.fence, "stopping": stopping}));
+    let report = |stopping| {
+        link.client().call(
+            "TASK.UPDATE",
+            &tokens,
+            json!({"fence": link.current.fence, "stopping": stopping}),
+        )
+    };
     let mut due = Instant::now();
     while !run.state().writer.running_names().is_empty() {
         if due <= Instant::now() {
@@ -103,7 +142,10 @@ async fn load_for_cleanup(link: &Arc<Link>, name: &str) -> Result<Arc<Run>, Erro
     for row in &rows {
         if row.kind == CLEANUP && snapshot.floor == 0 {
             let value = store.value(row).await?;
-            (snapshot.value, snapshot.floor) = (value["base"]["snapshot"].clone(), integer(&value["base"]["steps"]));
+            (snapshot.value, snapshot.floor) = (
+                value["base"]["snapshot"].clone(),
+                integer(&value["base"]["steps"]),
+            );
         }
     }
     let run = Run::new(link, store, rows, snapshot, true);
@@ -127,12 +169,21 @@ impl Drop for Collecting {
 }
 
 /// Run the steps for the task `name`. One that has failed for good does not stop the others.
-pub(crate) async fn clean_up(run: &Arc<Run>, function: &Function, name: &str) -> Result<(), Failure> {
+pub(crate) async fn clean_up(
+    run: &Arc<Run>,
+    function: &Function,
+    name: &str,
+) -> Result<(), Failure> {
     let collecting = Collecting(load_for_cleanup(&run.link, name).await?);
     let collected = &collecting.0;
     let ending = collected.execute(call_function(collected, function)).await;
     let missing = collected.state().unreached_cleanups();
-    if let Some(mismatch) = collected.state().paused.clone().filter(|_| !missing.is_empty()) {
+    if let Some(mismatch) = collected
+        .state()
+        .paused
+        .clone()
+        .filter(|_| !missing.is_empty())
+    {
         run.waits.become_durable();
         run.state().paused = Some(mismatch);
         return Ok(());
@@ -152,10 +203,17 @@ pub(crate) async fn clean_up(run: &Arc<Run>, function: &Function, name: &str) ->
         }
     }
     if !missing.is_empty() {
-        problems.push(format!("the function has not reached `on_abort` for {}: its code has changed", missing.join(", ")));
+        problems.push(format!(
+            "the function has not reached `on_abort` for {}: its code has changed",
+            missing.join(", ")
+        ));
     }
     if problems.is_empty() {
         return Ok(());
     }
-    Err(Error::task_failed(format!("the clean-up is not complete: {}", problems.join("; "))).into())
+    Err(Error::task_failed(format!(
+        "the clean-up is not complete: {}",
+        problems.join("; ")
+    ))
+    .into())
 }

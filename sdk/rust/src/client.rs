@@ -70,7 +70,10 @@ pub fn connect(servers: &str) -> Connect<Reply<Client>> {
         let timeout = options.timeout.unwrap_or(Duration::from_secs(5));
         let sealer = Sealer::new(options.key.clone(), options.agents.clone())?;
         let connection = Connection::open(&servers, options).await?;
-        Ok(Client { core: Arc::new(Core::new(connection, sealer, LINGER)), timeout })
+        Ok(Client {
+            core: Arc::new(Core::new(connection, sealer, LINGER)),
+            timeout,
+        })
     })
 }
 
@@ -122,14 +125,22 @@ impl Core {
     }
 
     fn consumers(&self) -> Vec<Arc<Consumer>> {
-        self.consumers.lock().unwrap().iter().filter_map(Weak::upgrade).collect()
+        self.consumers
+            .lock()
+            .unwrap()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .collect()
     }
 }
 
 impl Client {
     /// The same client with another deadline for its calls, instead of [`Connect::timeout`].
     pub fn with_timeout(&self, timeout: Duration) -> Self {
-        Self { core: self.core.clone(), timeout }
+        Self {
+            core: self.core.clone(),
+            timeout,
+        }
     }
 
     /// Get the next message of a mailbox. Waits until one arrives.
@@ -144,20 +155,38 @@ impl Client {
             if sealed_only {
                 client.core.sealer.own_key()?;
             }
-            client.core.inboxes.receive(&client, &address, &group_name, options.timeout, sealed_only).await
+            client
+                .core
+                .inboxes
+                .receive(&client, &address, &group_name, options.timeout, sealed_only)
+                .await
         })
     }
 
     /// Send a message that opens a task. `ttl` is the deadline of the task. With the same `msg_id`, a caller that was
     /// restarted gets its task again: while it is open, and for one day after.
-    pub fn submit(&self, mail_address: &str, payload: impl Into<Payload>) -> SendMessage<Reply<Task>> {
+    pub fn submit(
+        &self,
+        mail_address: &str,
+        payload: impl Into<Payload>,
+    ) -> SendMessage<Reply<Task>> {
         let (client, to, mut payload) = (self.clone(), mail_address.to_owned(), payload.into());
         SendMessage::call(move |mut options| async move {
-            client.attach_files(&to, &mut payload, &mut options, None).await?;
+            client
+                .attach_files(&to, &mut payload, &mut options, None)
+                .await?;
             let (client, payload, options) = (&client, &payload, &options);
             let submit = |address: String| async move {
                 let seal = MessageSeal::of(&address, options);
-                let reply = client.post(&address, payload, options.clone(), &[("mq9-task", "new")], seal.clone()).await?;
+                let reply = client
+                    .post(
+                        &address,
+                        payload,
+                        options.clone(),
+                        &[("mq9-task", "new")],
+                        seal.clone(),
+                    )
+                    .await?;
                 client.submitted(&address, &reply, seal)
             };
             client.at_address(&to, submit).await
@@ -165,14 +194,33 @@ impl Client {
     }
 
     /// The task that a reply names.
-    pub(crate) fn submitted(&self, address: &str, reply: &Value, seal: Option<MessageSeal>) -> Result<Task, Error> {
+    pub(crate) fn submitted(
+        &self,
+        address: &str,
+        reply: &Value,
+        seal: Option<MessageSeal>,
+    ) -> Result<Task, Error> {
         let name = text(&reply["task"]);
         let id = match seal {
             // The id says what the values of the task must belong to.
             Some(MessageSeal { recipient, head }) => {
-                format!("{}/{name}.{}.{}", public_address(address), self.core.sealer.recipient(&recipient)?.id, head.id)
+                format!(
+                    "{}/{name}.{}.{}",
+                    public_address(address),
+                    self.core.sealer.recipient(&recipient)?.id,
+                    head.id
+                )
             }
-            None => [public_address(optional_text(&reply["mail_address"]).as_deref().unwrap_or(address)), "/", &name].concat(),
+            None => [
+                public_address(
+                    optional_text(&reply["mail_address"])
+                        .as_deref()
+                        .unwrap_or(address),
+                ),
+                "/",
+                &name,
+            ]
+            .concat(),
         };
         Ok(self.task(&id)?.with_given_address(address))
     }
@@ -189,7 +237,9 @@ impl Client {
     /// and `payment.agent.6ukutjwg` for "Payment Agent". Only programs with the same key can run the agent and read its mailbox.
     pub fn agent(&self, name: &str, description: &str) -> StartAgent<Reply<Agent>> {
         let (client, name, description) = (self.clone(), name.to_owned(), description.to_owned());
-        StartAgent::call(move |options| async move { Agent::start(client, name, &description, options).await })
+        StartAgent::call(move |options| async move {
+            Agent::start(client, name, &description, options).await
+        })
     }
 
     /// Finish the running work, then close. Call this at the end of the program.
@@ -214,13 +264,21 @@ impl Client {
     async fn drain_now(&self, limit: Duration) {
         let caller = try_id();
         let _ = timeout(limit, async {
-            all(self.core.consumers().into_iter().map(|consumer| consumer.drain(caller))).await;
+            all(self
+                .core
+                .consumers()
+                .into_iter()
+                .map(|consumer| consumer.drain(caller)))
+            .await;
             self.close_readers(true).await;
             self.core.closing.set();
             let mut calls = self.core.calls.subscribe();
             loop {
                 self.core.connection.end_fetches();
-                if timeout(END_PAUSE, calls.wait_for(|calls| *calls == 0)).await.is_ok() {
+                if timeout(END_PAUSE, calls.wait_for(|calls| *calls == 0))
+                    .await
+                    .is_ok()
+                {
                     break;
                 }
             }
@@ -241,7 +299,13 @@ impl Client {
     /// Close everything that reads. The last FETCH of each consumer ends, so that it gets no returned message.
     async fn close_readers(&self, is_handled: bool) {
         self.core.inboxes.close(self, is_handled).await;
-        all(self.core.heartbeats.agents().into_iter().map(AgentState::close)).await;
+        all(self
+            .core
+            .heartbeats
+            .agents()
+            .into_iter()
+            .map(AgentState::close))
+        .await;
         all(self.core.consumers().into_iter().map(Consumer::close)).await;
     }
 }

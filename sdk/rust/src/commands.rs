@@ -19,18 +19,23 @@ use crate::client::Client;
 use crate::consumer::LEASE;
 use crate::context::take_context;
 use crate::errors::Error;
-use crate::message::{Agents, GroupInfo, Json, Mailbox, MailboxInfo, Message, MsgIds, Page, Payload, Receipt, public_address};
+use crate::message::{
+    Agents, GroupInfo, Json, Mailbox, MailboxInfo, Message, MsgIds, Page, Payload, Receipt,
+    public_address,
+};
 use crate::options::{
-    Ack, AckOptions, CreateMailbox, Discover, Fetch, FetchOptions, Headers, ListMailboxes, MailboxOptions, MailboxSettings,
-    Nack, Query, Reply, SendMessage, SendOptions, Unregister, UpdateMailbox,
+    Ack, AckOptions, CreateMailbox, Discover, Fetch, FetchOptions, Headers, ListMailboxes,
+    MailboxOptions, MailboxSettings, Nack, Query, Reply, SendMessage, SendOptions, Unregister,
+    UpdateMailbox,
 };
 use crate::replay::journal::FORMAT;
 use crate::retry::{Backoff, either, is_late};
 use crate::sealing::MessageSeal;
 use crate::times::{duration_s, seconds, seconds_list, unix_s};
 use crate::wire::{
-    body, encode_message, integer, leased_from, list, messages_from, milliseconds, not_empty, optional_text, reply_fields,
-    send_headers, short_reason, subject, target, text, time_s, unix_ms,
+    body, encode_message, integer, leased_from, list, messages_from, milliseconds, not_empty,
+    optional_text, reply_fields, send_headers, short_reason, subject, target, text, time_s,
+    unix_ms,
 };
 
 // A broker may first load its language model, so REGISTER and DISCOVER wait this many more deadlines.
@@ -38,8 +43,14 @@ pub(crate) const MODEL_WAITS: u32 = 3;
 const ACK_IDS_MAX: usize = 1000; // in one request
 pub(crate) const FETCH_WAIT: Duration = Duration::from_millis(500);
 // Without MSG.CANCEL: the broker remembers a cancellation, so "not found" for a repeated one means that it was too late.
-const REMOVALS: [&str; 6] =
-    ["MAILBOX.REMOVE", "GROUP.REMOVE", "MSG.DELETE", "AGENT.UNREGISTER", "SCHEDULE.REMOVE", "WEBHOOK.REMOVE"];
+const REMOVALS: [&str; 6] = [
+    "MAILBOX.REMOVE",
+    "GROUP.REMOVE",
+    "MSG.DELETE",
+    "AGENT.UNREGISTER",
+    "SCHEDULE.REMOVE",
+    "WEBHOOK.REMOVE",
+];
 
 /// The reply to a FETCH.
 pub(crate) struct Batch {
@@ -62,7 +73,12 @@ pub(crate) struct Request {
 
 impl Request {
     pub fn new(subject: String) -> Self {
-        Self { subject, headers: Headers::new(), wait: Duration::ZERO, is_final: false }
+        Self {
+            subject,
+            headers: Headers::new(),
+            wait: Duration::ZERO,
+            is_final: false,
+        }
     }
 }
 
@@ -76,7 +92,10 @@ impl Client {
     /// `body` gets whether the response of an earlier attempt was lost. Then the caller cannot know the effect of that
     /// attempt. The second result says the same.
     pub(crate) async fn exchange<T>(
-        &self, request: &Request, body: impl Fn(bool) -> Vec<u8>, decode: impl Fn(&[u8]) -> Result<T, Error>,
+        &self,
+        request: &Request,
+        body: impl Fn(bool) -> Vec<u8>,
+        decode: impl Fn(&[u8]) -> Result<T, Error>,
     ) -> (Result<T, Error>, bool) {
         if self.core.closing.happened() {
             return (Err(Error::invalid_request("the client is closed")), false);
@@ -89,11 +108,16 @@ impl Client {
             let (mut pauses, token, start) = (Backoff::new(), rand::random(), Instant::now());
             loop {
                 if !connection.is_connected() {
-                    at_deadline = Some(Error::unavailable(format_args!("not connected to {}", connection.servers())));
+                    at_deadline = Some(Error::unavailable(format_args!(
+                        "not connected to {}",
+                        connection.servers()
+                    )));
                     connection.connected().await?;
                 }
                 at_deadline = None;
-                let response = connection.request(&request.subject, &request.headers, body(is_lost), token).await;
+                let response = connection
+                    .request(&request.subject, &request.headers, body(is_lost), token)
+                    .await;
                 let failure = match response.and_then(|reply| decode(&reply)) {
                     Ok(result) => return Ok(result),
                     Err(failure) => failure,
@@ -113,18 +137,41 @@ impl Client {
             }
         };
         let result = timeout(limit, pin!(attempts)).await;
-        let no_reply = || Error::new("TIMEOUT", format!("no reply within {} s", limit.as_millis() as f64 / 1000.0));
-        (result.unwrap_or_else(|_| Err(at_deadline.unwrap_or_else(no_reply))), is_lost)
+        let no_reply = || {
+            Error::new(
+                "TIMEOUT",
+                format!("no reply within {} s", limit.as_millis() as f64 / 1000.0),
+            )
+        };
+        (
+            result.unwrap_or_else(|_| Err(at_deadline.unwrap_or_else(no_reply))),
+            is_lost,
+        )
     }
 
     /// Send a command and return the fields of its reply. The first token is an address or a name.
-    pub(crate) async fn call(&self, command: &str, tokens: &[&str], fields: Value) -> Result<Value, Error> {
-        let ([to, others @ ..], fields) = (tokens, &fields) else { return self.call_exact(command, tokens, &fields).await };
-        let call = |address: String| async move { self.call_exact(command, &[&[&*address], others].concat(), fields).await };
+    pub(crate) async fn call(
+        &self,
+        command: &str,
+        tokens: &[&str],
+        fields: Value,
+    ) -> Result<Value, Error> {
+        let ([to, others @ ..], fields) = (tokens, &fields) else {
+            return self.call_exact(command, tokens, &fields).await;
+        };
+        let call = |address: String| async move {
+            self.call_exact(command, &[&[&*address], others].concat(), fields)
+                .await
+        };
         self.at_address(to, call).await
     }
 
-    async fn call_exact(&self, command: &str, tokens: &[&str], fields: &Value) -> Result<Value, Error> {
+    async fn call_exact(
+        &self,
+        command: &str,
+        tokens: &[&str],
+        fields: &Value,
+    ) -> Result<Value, Error> {
         let (mut result, mut is_lost) = self.call_once(command, tokens, fields).await?;
         if let (Err(failure), [address, ..]) = (&result, tokens)
             && self.opens_with_key(failure, address).await
@@ -132,8 +179,10 @@ impl Client {
             (result, is_lost) = self.call_once(command, tokens, fields).await?;
         }
         // For an object in a mailbox, a missing mailbox does not count: the address can be wrong.
-        let is_removed =
-            |code: &str| REMOVALS.contains(&command) && (code != "MAILBOX_NOT_FOUND" || command == "MAILBOX.REMOVE");
+        let is_removed = |code: &str| {
+            REMOVALS.contains(&command)
+                && (code != "MAILBOX_NOT_FOUND" || command == "MAILBOX.REMOVE")
+        };
         match result {
             // An earlier attempt has removed the object.
             Err(ref failure @ Error::NotFound(_)) if is_lost && is_removed(failure.code()) => Ok(Value::Null),
@@ -163,42 +212,92 @@ impl Client {
     }
 
     /// The outer error: nothing was sent. Otherwise the result of `exchange`.
-    async fn call_once(&self, command: &str, tokens: &[&str], fields: &Value) -> Result<(Result<Value, Error>, bool), Error> {
+    async fn call_once(
+        &self,
+        command: &str,
+        tokens: &[&str],
+        fields: &Value,
+    ) -> Result<(Result<Value, Error>, bool), Error> {
         let target = match tokens {
             [address, others @ ..] => self.target(command, address, others)?,
             [] => subject(command, &[])?,
         };
-        Ok(self.exchange(&Request::new(target), |_| body(fields), reply_fields).await)
+        Ok(self
+            .exchange(&Request::new(target), |_| body(fields), reply_fields)
+            .await)
     }
 
     /// The subject of a command for the owner of a mailbox. For the agents of this program, the public address is enough.
-    pub(crate) fn target(&self, command: &str, mail_address: &str, tokens: &[&str]) -> Result<String, Error> {
+    pub(crate) fn target(
+        &self,
+        command: &str,
+        mail_address: &str,
+        tokens: &[&str],
+    ) -> Result<String, Error> {
         let address = self.core.own_agents.complete(mail_address);
         subject(command, &[&[address.as_str()], tokens].concat())
     }
 
-    pub(crate) async fn send_command(&self, request: Request, fields: &Value) -> Result<Value, Error> {
-        self.exchange(&request, |_| body(fields), reply_fields).await.0
+    pub(crate) async fn send_command(
+        &self,
+        request: Request,
+        fields: &Value,
+    ) -> Result<Value, Error> {
+        self.exchange(&request, |_| body(fields), reply_fields)
+            .await
+            .0
     }
 
     pub(crate) async fn call_model(&self, command: &str, fields: &Value) -> Result<Value, Error> {
         let wait = self.timeout.saturating_mul(MODEL_WAITS);
-        self.send_command(Request { wait, ..Request::new(subject(command, &[])?) }, fields).await
+        self.send_command(
+            Request {
+                wait,
+                ..Request::new(subject(command, &[])?)
+            },
+            fields,
+        )
+        .await
     }
 
     /// Send a command about a task or a task group, for whose reply the broker may wait.
-    pub(crate) async fn read(&self, command: &str, to: &str, id: &str, wait: Duration, fields: &Value) -> Result<Value, Error> {
+    pub(crate) async fn read(
+        &self,
+        command: &str,
+        to: &str,
+        id: &str,
+        wait: Duration,
+        fields: &Value,
+    ) -> Result<Value, Error> {
         let read = |address: String| async move {
-            self.send_command(Request { wait, ..Request::new(self.target(command, &address, &[id])?) }, fields).await
+            self.send_command(
+                Request {
+                    wait,
+                    ..Request::new(self.target(command, &address, &[id])?)
+                },
+                fields,
+            )
+            .await
         };
         self.at_address(to, read).await
     }
 
     /// Send a command that has no method of its own, for example `command("TASK.SIGNALS", &[address, id], &())`. Returns the
     /// fields of the reply.
-    pub async fn command<T: Serialize + ?Sized>(&self, name: &str, tokens: &[&str], fields: &T) -> Result<Json, Error> {
+    pub async fn command<T: Serialize + ?Sized>(
+        &self,
+        name: &str,
+        tokens: &[&str],
+        fields: &T,
+    ) -> Result<Json, Error> {
         let fields = Json::new(fields)?.0;
-        self.call(name, tokens, if fields.is_null() { json!({}) } else { fields }).await.map(Json::plain)
+        self.call(
+            name,
+            tokens,
+            if fields.is_null() { json!({}) } else { fields },
+        )
+        .await
+        .map(Json::plain)
     }
 
     // --- Mailboxes --------------------------------------------------------------------------------------------------
@@ -244,33 +343,57 @@ impl Client {
     pub fn mailbox_list(&self) -> ListMailboxes<Reply<Page<MailboxInfo>>> {
         let client = self.clone();
         ListMailboxes::call(move |options| async move {
-            let fields = json!({"prefix": options.prefix, "limit": options.limit, "after": options.after});
+            let fields =
+                json!({"prefix": options.prefix, "limit": options.limit, "after": options.after});
             let reply = client.call("MAILBOX.LS", &[], fields).await?;
             let items = list(&reply["mailboxes"]).iter().map(mailbox_info).collect();
-            Ok(Page { items, next: optional_text(&reply["next"]) })
+            Ok(Page {
+                items,
+                next: optional_text(&reply["next"]),
+            })
         })
     }
 
     /// Get the settings, sizes and consumer groups of one mailbox.
     pub async fn mailbox_info(&self, mail_address: &str) -> Result<MailboxInfo, Error> {
-        self.call("MAILBOX.INFO", &[mail_address], json!({})).await.map(|reply| mailbox_info(&reply))
+        self.call("MAILBOX.INFO", &[mail_address], json!({}))
+            .await
+            .map(|reply| mailbox_info(&reply))
     }
 
     /// The same, without the agent key.
-    pub(crate) async fn exact_mailbox_info(&self, mail_address: &str) -> Result<MailboxInfo, Error> {
-        self.call_once("MAILBOX.INFO", &[mail_address], &json!({})).await?.0.map(|reply| mailbox_info(&reply))
+    pub(crate) async fn exact_mailbox_info(
+        &self,
+        mail_address: &str,
+    ) -> Result<MailboxInfo, Error> {
+        self.call_once("MAILBOX.INFO", &[mail_address], &json!({}))
+            .await?
+            .0
+            .map(|reply| mailbox_info(&reply))
     }
 
     /// Change the settings that the options name, and keep the others. Returns what [`mailbox_info`](Self::mailbox_info) returns.
     pub fn mailbox_update(&self, mail_address: &str) -> UpdateMailbox<Reply<MailboxInfo>> {
         let (client, address) = (self.clone(), mail_address.to_owned());
-        UpdateMailbox::call(move |settings| async move { client.update_mailbox(&address, settings).await })
+        UpdateMailbox::call(move |settings| async move {
+            client.update_mailbox(&address, settings).await
+        })
     }
 
-    pub(crate) async fn update_mailbox(&self, address: &str, mut settings: MailboxSettings) -> Result<MailboxInfo, Error> {
+    pub(crate) async fn update_mailbox(
+        &self,
+        address: &str,
+        mut settings: MailboxSettings,
+    ) -> Result<MailboxInfo, Error> {
         self.resolve_option(&mut settings.dead_letter).await?;
         // In an UPDATE, 0 changes nothing, and -1 restores the default.
-        let task_keep = settings.task_keep.map(|time| if time.is_zero() { -1 } else { seconds(time).ceil() as i64 });
+        let task_keep = settings.task_keep.map(|time| {
+            if time.is_zero() {
+                -1
+            } else {
+                seconds(time).ceil() as i64
+            }
+        });
         let fields = json!({
             "max_deliver": settings.max_deliver, "dead_letter": settings.dead_letter,
             "ack_wait": settings.ack_wait.map(seconds), "retry_delay": settings.retry_delay.map(seconds_list),
@@ -278,17 +401,27 @@ impl Client {
             "rate_limit": rate(settings.rate_limit)?, "overtake_limit": settings.overtake_limit,
             "task_keep": task_keep, "retention": settings.retention, "hold_key": settings.hold_key,
         });
-        self.call("MAILBOX.UPDATE", &[address], fields).await.map(|reply| mailbox_info(&reply))
+        self.call("MAILBOX.UPDATE", &[address], fields)
+            .await
+            .map(|reply| mailbox_info(&reply))
     }
 
     /// Remove a mailbox and all its messages.
     pub async fn mailbox_remove(&self, mail_address: &str) -> Result<(), Error> {
-        self.call("MAILBOX.REMOVE", &[mail_address], json!({})).await.map(drop)
+        self.call("MAILBOX.REMOVE", &[mail_address], json!({}))
+            .await
+            .map(drop)
     }
 
     /// Remove an unused consumer group. The mailbox then stores no messages for it any more.
     pub async fn group_remove(&self, mail_address: &str, group_name: &str) -> Result<(), Error> {
-        self.call("GROUP.REMOVE", &[mail_address], json!({"group_name": group_name})).await.map(drop)
+        self.call(
+            "GROUP.REMOVE",
+            &[mail_address],
+            json!({"group_name": group_name}),
+        )
+        .await
+        .map(drop)
     }
 
     // --- Messages ---------------------------------------------------------------------------------------------------
@@ -297,16 +430,29 @@ impl Client {
     ///
     /// Retries within the call are safe, because every attempt has the same id. To make retries safe across calls and
     /// processes, set your own [`msg_id`](SendMessage::msg_id).
-    pub fn send(&self, mail_address: &str, payload: impl Into<Payload>) -> SendMessage<Reply<Receipt>> {
+    pub fn send(
+        &self,
+        mail_address: &str,
+        payload: impl Into<Payload>,
+    ) -> SendMessage<Reply<Receipt>> {
         let (client, address, payload) = (self.clone(), mail_address.to_owned(), payload.into());
         SendMessage::call(move |options| async move {
             let (client, payload, options) = (&client, &payload, &options);
             let post = |address: String| async move {
-                client.post(&address, payload, options.clone(), &[], MessageSeal::of(&address, options)).await
+                client
+                    .post(
+                        &address,
+                        payload,
+                        options.clone(),
+                        &[],
+                        MessageSeal::of(&address, options),
+                    )
+                    .await
             };
             let reply = client.at_address(&address, post).await?;
             let msg_id = reply["msg_id"].as_i64().unwrap_or_default();
-            let (duplicate, quarantined) = (reply["duplicate"] == true, reply["quarantined"] == true);
+            let (duplicate, quarantined) =
+                (reply["duplicate"] == true, reply["quarantined"] == true);
             Ok(Receipt {
                 msg_id,
                 duplicate,
@@ -319,17 +465,32 @@ impl Client {
 
     /// Send a message with extra headers of the protocol.
     pub(crate) async fn post(
-        &self, mail_address: &str, payload: &Payload, mut options: SendOptions, extra: &[(&str, &str)],
+        &self,
+        mail_address: &str,
+        payload: &Payload,
+        mut options: SendOptions,
+        extra: &[(&str, &str)],
         seal: Option<MessageSeal>,
     ) -> Result<Value, Error> {
         self.resolve_option(&mut options.session).await?;
         let mut headers = send_headers(options, Some(self.core.ids.next()))?;
-        headers.extend(extra.iter().map(|(name, value)| ((*name).into(), (*value).into())));
+        headers.extend(
+            extra
+                .iter()
+                .map(|(name, value)| ((*name).into(), (*value).into())),
+        );
         let subject = target(mail_address, &mut headers)?;
         let data = encode_message(payload, &mut headers, seal, &self.core.sealer)?; // once for all attempts
-        let request = Request { headers, ..Request::new(subject) };
+        let request = Request {
+            headers,
+            ..Request::new(subject)
+        };
         let is_answer = request.headers.contains_key("mq9-if-generation"); // it cannot be a file
-        match self.exchange(&request, |_| data.to_vec(), reply_fields).await.0 {
+        match self
+            .exchange(&request, |_| data.to_vec(), reply_fields)
+            .await
+            .0
+        {
             Err(failure) if failure.code() == "PAYLOAD_TOO_LARGE" && !is_answer => {
                 Err(failure.with_note("; send it as a file, with `send_file` or `submit_file`"))
             }
@@ -355,35 +516,61 @@ impl Client {
                     result.closed().await;
                     client.core.closing.wait().await;
                 };
-                let Some(fetched) = either(client.fetch_messages(&address, options), is_abandoned).await else {
+                let Some(fetched) =
+                    either(client.fetch_messages(&address, options), is_abandoned).await
+                else {
                     return;
                 };
                 if let Err(Ok(messages)) = result.send(fetched) {
-                    client.release(&client.known_address(&address), &group_name, &messages).await;
+                    client
+                        .release(&client.known_address(&address), &group_name, &messages)
+                        .await;
                 }
             });
-            receiver.await.unwrap_or_else(|_| Err(Error::canceled("the client is closed")))
+            receiver
+                .await
+                .unwrap_or_else(|_| Err(Error::canceled("the client is closed")))
         })
     }
 
     /// Return messages that no program has seen. If this fails, the group gets them when their lease expires.
     pub(crate) async fn release(&self, mail_address: &str, group_name: &str, messages: &[Message]) {
-        let Some(first) = messages.first() else { return };
+        let Some(first) = messages.first() else {
+            return;
+        };
         let fence = Some(first.fence.clone()).filter(|fence| !fence.is_empty());
-        let options = AckOptions { outcome: Some("release".into()), fence, ..Default::default() };
+        let options = AckOptions {
+            outcome: Some("release".into()),
+            fence,
+            ..Default::default()
+        };
         let ids = messages.iter().map(|message| message.msg_id).collect();
-        let _ = self.acknowledge(mail_address, group_name, ids, options).await;
+        let _ = self
+            .acknowledge(mail_address, group_name, ids, options)
+            .await;
     }
 
-    pub(crate) async fn fetch_messages(&self, mail_address: &str, options: FetchOptions) -> Result<Vec<Message>, Error> {
-        self.fetch_leased(mail_address, options).await.map(|batch| batch.messages)
+    pub(crate) async fn fetch_messages(
+        &self,
+        mail_address: &str,
+        options: FetchOptions,
+    ) -> Result<Vec<Message>, Error> {
+        self.fetch_leased(mail_address, options)
+            .await
+            .map(|batch| batch.messages)
     }
 
-    pub(crate) async fn fetch_leased(&self, mail_address: &str, options: FetchOptions) -> Result<Batch, Error> {
+    pub(crate) async fn fetch_leased(
+        &self,
+        mail_address: &str,
+        options: FetchOptions,
+    ) -> Result<Batch, Error> {
         let options = &options;
         let fetch = |address: String| async move {
             match self.fetch_once(&address, options).await {
-                Err(failure) if self.opens_with_key(&failure, &address).await => self.fetch_once(&address, options).await,
+                Err(failure) if self.opens_with_key(&failure, &address).await => {
+                    self.fetch_once(&address, options).await
+                }
                 result => result,
             }
         };
@@ -392,27 +579,60 @@ impl Client {
 
     async fn fetch_once(&self, mail_address: &str, options: &FetchOptions) -> Result<Batch, Error> {
         let wait = options.max_wait.unwrap_or(FETCH_WAIT);
-        let request = Request { wait, ..Request::new(self.target("MSG.FETCH", mail_address, &[])?) };
+        let request = Request {
+            wait,
+            ..Request::new(self.target("MSG.FETCH", mail_address, &[])?)
+        };
         let data = |is_lost| body(&fetch_fields(options, is_lost));
         let decode = |reply: &[u8]| Ok((leased_from(reply)?, reply.len()));
         let ((mut messages, lease), size_bytes) = self.exchange(&request, data, decode).await.0?;
-        self.on_fetched(&mut messages, mail_address, options.group_name.as_ref().is_some_and(|name| !name.is_empty())).await;
-        Ok(Batch { messages, lease: options.ack_wait.or(lease).unwrap_or(LEASE), size_bytes })
+        self.on_fetched(
+            &mut messages,
+            mail_address,
+            options
+                .group_name
+                .as_ref()
+                .is_some_and(|name| !name.is_empty()),
+        )
+        .await;
+        Ok(Batch {
+            messages,
+            lease: options.ack_wait.or(lease).unwrap_or(LEASE),
+            size_bytes,
+        })
     }
 
     /// Prepare messages for the program: open them, and complete the ids of their tasks.
-    pub(crate) async fn on_fetched(&self, messages: &mut [Message], mail_address: &str, has_group: bool) {
+    pub(crate) async fn on_fetched(
+        &self,
+        messages: &mut [Message],
+        mail_address: &str,
+        has_group: bool,
+    ) {
         self.open(messages, mail_address, has_group).await;
-        for message in messages.iter_mut().filter(|message| !message.task.is_empty()) {
+        for message in messages
+            .iter_mut()
+            .filter(|message| !message.task.is_empty())
+        {
             message.task = [public_address(mail_address), "/", &message.task].concat();
         }
     }
 
     /// Open the sealed messages, and read the context of the others.
     async fn open(&self, messages: &mut [Message], mail_address: &str, has_group: bool) {
-        messages.iter_mut().for_each(|message| message.mail_address = public_address(mail_address).into());
-        for message in messages.iter_mut().filter(|message| !message.headers.is_empty()) {
-            if self.core.sealer.open_message(message, mail_address, has_group, self.core.connection.tenant.as_deref()) {
+        messages
+            .iter_mut()
+            .for_each(|message| message.mail_address = public_address(mail_address).into());
+        for message in messages
+            .iter_mut()
+            .filter(|message| !message.headers.is_empty())
+        {
+            if self.core.sealer.open_message(
+                message,
+                mail_address,
+                has_group,
+                self.core.connection.tenant.as_deref(),
+            ) {
                 yield_now().await; // a large reply must not delay the renewal of leases
             }
             take_context(message);
@@ -425,8 +645,18 @@ impl Client {
     /// One id without options acknowledges that message and all messages before it in the same FETCH. In all other cases,
     /// the acknowledgement is for exactly these messages. The error is `DeliveryLost` if the broker delivers some of the
     /// messages again. Without `fence`, it has acknowledged the others.
-    pub fn ack(&self, mail_address: &str, group_name: &str, msg_ids: impl Into<MsgIds>) -> Ack<Reply<()>> {
-        let (client, address, group, msg_ids) = (self.clone(), mail_address.to_owned(), group_name.to_owned(), msg_ids.into());
+    pub fn ack(
+        &self,
+        mail_address: &str,
+        group_name: &str,
+        msg_ids: impl Into<MsgIds>,
+    ) -> Ack<Reply<()>> {
+        let (client, address, group, msg_ids) = (
+            self.clone(),
+            mail_address.to_owned(),
+            group_name.to_owned(),
+            msg_ids.into(),
+        );
         Ack::call(move |mut options| async move {
             for item in options.sends.iter_mut().flatten() {
                 item.0["to"] = client.look_up(&text(&item.0["to"])).await?.into();
@@ -434,10 +664,16 @@ impl Client {
             let (client, group, msg_ids, options) = (&client, &group, &msg_ids, &options);
             let ack = |address: String| async move {
                 if *options != AckOptions::default() || !msg_ids.is_single {
-                    return client.acknowledge(&address, group, msg_ids.ids.clone(), options.clone()).await;
+                    return client
+                        .acknowledge(&address, group, msg_ids.ids.clone(), options.clone())
+                        .await;
                 }
-                let fields = json!({"group_name": group, "mail_address": address, "msg_id": msg_ids.ids[0]});
-                client.call_exact("MSG.ACK", &[&address], &fields).await.map(drop)
+                let fields =
+                    json!({"group_name": group, "mail_address": address, "msg_id": msg_ids.ids[0]});
+                client
+                    .call_exact("MSG.ACK", &[&address], &fields)
+                    .await
+                    .map(drop)
             };
             client.at_address(&address, ack).await
         })
@@ -445,13 +681,23 @@ impl Client {
 
     /// Acknowledge exactly these messages.
     pub(crate) async fn acknowledge(
-        &self, mail_address: &str, group_name: &str, msg_ids: Vec<i64>, options: AckOptions,
+        &self,
+        mail_address: &str,
+        group_name: &str,
+        msg_ids: Vec<i64>,
+        options: AckOptions,
     ) -> Result<(), Error> {
-        let outcome = options.outcome.as_deref().filter(|outcome| *outcome != "done");
+        let outcome = options
+            .outcome
+            .as_deref()
+            .filter(|outcome| *outcome != "done");
         let reason = options.reason.as_deref().map(short_reason);
-        let sends = not_empty(options.sends).map(|sends| sends.into_iter().map(|item| item.0).collect::<Vec<_>>());
+        let sends = not_empty(options.sends)
+            .map(|sends| sends.into_iter().map(|item| item.0).collect::<Vec<_>>());
         if sends.is_some() && !(1..=ACK_IDS_MAX).contains(&msg_ids.len()) {
-            return Err(Error::invalid_request(format_args!("an ACK with sends needs 1 to {ACK_IDS_MAX} ids")));
+            return Err(Error::invalid_request(format_args!(
+                "an ACK with sends needs 1 to {ACK_IDS_MAX} ids"
+            )));
         }
         let fence = options.fence.filter(|fence| !fence.is_empty());
         let mut lost = Ok(());
@@ -466,9 +712,16 @@ impl Client {
             let mut request = Request::new(self.target("MSG.ACK", mail_address, &[])?);
             let needs_id = fence.is_some() && outcome != Some("working");
             if needs_id {
-                request.headers = [("mq9-msg-id".into(), self.core.ack_ids.id_of(&data, &self.core.ids))].into_iter().collect();
+                request.headers = [(
+                    "mq9-msg-id".into(),
+                    self.core.ack_ids.id_of(&data, &self.core.ids),
+                )]
+                .into_iter()
+                .collect();
             }
-            let (result, _) = self.exchange(&request, |_| data.clone(), reply_fields).await;
+            let (result, _) = self
+                .exchange(&request, |_| data.clone(), reply_fields)
+                .await;
             if needs_id && !result.as_ref().is_err_and(Error::is_retryable) {
                 self.core.ack_ids.on_answered(&data);
             }
@@ -482,7 +735,12 @@ impl Client {
     }
 
     /// Return messages to a group: the broker delivers them again, at once or after `delay`.
-    pub fn nack(&self, mail_address: &str, group_name: &str, msg_ids: impl Into<MsgIds>) -> Nack<Reply<()>> {
+    pub fn nack(
+        &self,
+        mail_address: &str,
+        group_name: &str,
+        msg_ids: impl Into<MsgIds>,
+    ) -> Nack<Reply<()>> {
         let mut ack = self.ack(mail_address, group_name, msg_ids).outcome("retry");
         Nack::call(move |options| async move {
             ack.options.reason = options.reason;
@@ -498,14 +756,18 @@ impl Client {
                 "key": options.key, "limit": options.limit, "since": since(options.since), "tags": not_empty(options.tags),
                 "encoding": "base64",
             }));
-            client.at_address(&address, |address| client.query_at(address, &data)).await
+            client
+                .at_address(&address, |address| client.query_at(address, &data))
+                .await
         })
     }
 
     async fn query_at(&self, address: String, data: &[u8]) -> Result<Vec<Message>, Error> {
         let send = async || {
             let request = Request::new(self.target("MSG.QUERY", &address, &[])?);
-            self.exchange(&request, |_| data.to_vec(), messages_from).await.0
+            self.exchange(&request, |_| data.to_vec(), messages_from)
+                .await
+                .0
         };
         let mut messages = match send().await {
             Err(failure) if self.opens_with_key(&failure, &address).await => send().await,
@@ -517,27 +779,50 @@ impl Client {
 
     /// Delete one message.
     pub async fn delete(&self, mail_address: &str, msg_id: i64) -> Result<(), Error> {
-        self.call("MSG.DELETE", &[mail_address, &msg_id.to_string()], json!({})).await.map(drop)
+        self.call(
+            "MSG.DELETE",
+            &[mail_address, &msg_id.to_string()],
+            json!({}),
+        )
+        .await
+        .map(drop)
     }
 
     // --- Agents and access control ----------------------------------------------------------------------------------
 
     /// Register or replace an agent. The card contains `name` or `mailbox`, and any fields that describe the agent.
     pub async fn agent_register<T: Serialize + ?Sized>(&self, agent_card: &T) -> Result<(), Error> {
-        self.call_model("AGENT.REGISTER", &self.core.own_agents.with_owner(Json::new(agent_card)?.0)).await.map(drop)
+        self.call_model(
+            "AGENT.REGISTER",
+            &self.core.own_agents.with_owner(Json::new(agent_card)?.0),
+        )
+        .await
+        .map(drop)
     }
 
     /// Update the status of an agent, selected by its `name` or `mailbox`. This also renews its lifetime.
     pub async fn agent_report<T: Serialize + ?Sized>(&self, report: &T) -> Result<(), Error> {
-        self.call("AGENT.REPORT", &[], self.core.own_agents.with_owner(Json::new(report)?.0)).await.map(drop)
+        self.call(
+            "AGENT.REPORT",
+            &[],
+            self.core.own_agents.with_owner(Json::new(report)?.0),
+        )
+        .await
+        .map(drop)
     }
 
     /// Remove an agent, selected by its mailbox or its name, from the registry.
     pub fn agent_unregister(&self) -> Unregister<Reply<()>> {
         let client = self.clone();
         Unregister::call(move |options| async move {
-            let selection = client.core.own_agents.with_owner(json!({"mailbox": options.mailbox, "name": options.name}));
-            client.call("AGENT.UNREGISTER", &[], selection).await.map(drop)
+            let selection = client
+                .core
+                .own_agents
+                .with_owner(json!({"mailbox": options.mailbox, "name": options.name}));
+            client
+                .call("AGENT.UNREGISTER", &[], selection)
+                .await
+                .map(drop)
         })
     }
 
@@ -553,28 +838,56 @@ impl Client {
                 "owner": options.owner.filter(|owner| !owner.is_empty()),
                 "verified": options.verified.filter(|verified| *verified),
             });
-            fields[if options.keywords == Some(true) { "text" } else { "semantic" }] = query.into();
+            fields[if options.keywords == Some(true) {
+                "text"
+            } else {
+                "semantic"
+            }] = query.into();
             let reply = client.call_model("AGENT.DISCOVER", &fields).await?;
             let found = list(&reply["agents"]);
             // Older brokers ignore the filter.
-            let is_wanted = |agent: &&Value| options.verified != Some(true) || agent["verified"] == true;
-            let agents: Vec<_> = found.iter().filter(is_wanted).cloned().map(Json::plain).collect();
-            let total = if agents.len() < found.len() { agents.len() as _ } else { integer(&reply["total"]) };
-            Ok(Agents { agents, total, partial: reply["partial"] == true })
+            let is_wanted =
+                |agent: &&Value| options.verified != Some(true) || agent["verified"] == true;
+            let agents: Vec<_> = found
+                .iter()
+                .filter(is_wanted)
+                .cloned()
+                .map(Json::plain)
+                .collect();
+            let total = if agents.len() < found.len() {
+                agents.len() as _
+            } else {
+                integer(&reply["total"])
+            };
+            Ok(Agents {
+                agents,
+                total,
+                partial: reply["partial"] == true,
+            })
         })
     }
 
     /// Get the access document: the users and the grants, one in each line.
     pub async fn access_get(&self) -> Result<String, Error> {
-        self.call("ACCESS.GET", &[], json!({})).await.map(|reply| text(&reply["document"]))
+        self.call("ACCESS.GET", &[], json!({}))
+            .await
+            .map(|reply| text(&reply["document"]))
     }
 
     /// Replace the access document. `previous` is the document that `access_get` returned before the change.
     ///
     /// The error is `Unavailable` if somebody else has changed the document meanwhile. Then read it and repeat the change.
     pub async fn access_set(&self, document: &str, previous: &str) -> Result<(), Error> {
-        let request = Request { is_final: true, ..Request::new(subject("ACCESS.SET", &[])?) };
-        self.send_command(request, &json!({"document": document, "previous": previous})).await.map(drop)
+        let request = Request {
+            is_final: true,
+            ..Request::new(subject("ACCESS.SET", &[])?)
+        };
+        self.send_command(
+            request,
+            &json!({"document": document, "previous": previous}),
+        )
+        .await
+        .map(drop)
     }
 }
 
@@ -607,9 +920,9 @@ pub(crate) fn fetch_fields(options: &FetchOptions, is_lost: bool) -> Value {
 /// JSON would contain `null` for a number that is not finite, and the setting would have no effect.
 pub(crate) fn rate(limit: Option<f64>) -> Result<Option<f64>, Error> {
     match limit {
-        Some(rate) if !rate.is_finite() => {
-            Err(Error::invalid_request(format_args!("rate_limit must be a number, or 0 for no limit; it is {rate}")))
-        }
+        Some(rate) if !rate.is_finite() => Err(Error::invalid_request(format_args!(
+            "rate_limit must be a number, or 0 for no limit; it is {rate}"
+        ))),
         _ => Ok(limit),
     }
 }
@@ -646,7 +959,10 @@ fn mailbox_info(fields: &Value) -> MailboxInfo {
         overtake_limit: integer(&fields["overtake_limit"]),
         attempt_timeout: duration_s(&fields["attempt_timeout"]),
         ack_wait: duration_s(&fields["ack_wait"]),
-        retry_delay: list(&fields["retry_delay"]).iter().map(duration_s).collect(),
+        retry_delay: list(&fields["retry_delay"])
+            .iter()
+            .map(duration_s)
+            .collect(),
         task_keep: duration_s(&fields["task_keep"]),
     }
 }

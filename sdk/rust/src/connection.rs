@@ -34,7 +34,12 @@ use crate::wire::random_hex;
 
 const FETCH: &str = "$mq9.AI.MSG.FETCH.";
 // An address and an id follow.
-const TASK_WAITS: [&str; 4] = ["$mq9.AI.TASK.GET.", "$mq9.AI.TASK.STREAM.", "$mq9.AI.TASK.SIGNALS.", "$mq9.AI.TASKGROUP.GET."];
+const TASK_WAITS: [&str; 4] = [
+    "$mq9.AI.TASK.GET.",
+    "$mq9.AI.TASK.STREAM.",
+    "$mq9.AI.TASK.SIGNALS.",
+    "$mq9.AI.TASKGROUP.GET.",
+];
 const SUGGESTION: &str = "move"; // the token of the subject that gets the address of a better broker
 const INBOX_END: &str = "-p-move"; // asks for suggestions, and promises that the client stays on its path
 const LEAVE: &str = "$mq9.AI.CONNECTION.MOVE";
@@ -75,12 +80,14 @@ struct Shared {
     status: watch::Sender<(Status, u64)>, // with the number of connections so far
     pending: Mutex<HashMap<Token, Pending>>,
     open: Mutex<HashMap<Token, mpsc::UnboundedSender<Option<async_nats::Message>>>>, // see `OpenRequest`
-    nats: Mutex<Option<Arc<async_nats::Client>>>,                                    // of the latest link
-    unsent: Mutex<Option<Vec<Unsent>>>,                                              // none while a link is in use
+    nats: Mutex<Option<Arc<async_nats::Client>>>, // of the latest link
+    unsent: Mutex<Option<Vec<Unsent>>>,           // none while a link is in use
 }
 
 /// Returns the reply for the subject, the headers and the payload of a request.
-pub(crate) type InMemory = Box<dyn Fn(&str, &Headers, &[u8]) -> Pin<Box<dyn Future<Output = Vec<u8>> + Send>> + Send + Sync>;
+pub(crate) type InMemory = Box<
+    dyn Fn(&str, &Headers, &[u8]) -> Pin<Box<dyn Future<Output = Vec<u8>> + Send>> + Send + Sync,
+>;
 
 pub(crate) struct Connection {
     pub tenant: Option<String>,
@@ -93,13 +100,21 @@ pub(crate) struct Connection {
 impl Connection {
     /// The largest message that the server accepts.
     pub fn payload_max(&self) -> usize {
-        self.shared.nats().map_or(USUAL_PAYLOAD_MAX, |nats| nats.max_payload())
+        self.shared
+            .nats()
+            .map_or(USUAL_PAYLOAD_MAX, |nats| nats.max_payload())
     }
 
     /// A connection without a socket and a thread. It has only requests with one reply.
     pub fn in_memory(server: InMemory) -> Self {
         let shared = Shared::new(String::new(), "a simulation".into(), Status::Connected);
-        Self { tenant: None, in_memory: Some(server), runtime: Handle::current(), shared, stop: Mutex::default() }
+        Self {
+            tenant: None,
+            in_memory: Some(server),
+            runtime: Handle::current(),
+            shared,
+            stop: Mutex::default(),
+        }
     }
 
     /// Connect, in a thread of its own.
@@ -112,12 +127,22 @@ impl Connection {
         add_credentials(&mut options, &addresses);
         let tenant = options.tenant.take().filter(|name| !name.is_empty());
         if let Some(name) = &tenant {
-            if name.len() > 32 || !name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9')) {
-                return Err(Error::invalid_request("the name of a tenant has 1 to 32 lowercase letters or digits"));
+            if name.len() > 32
+                || !name
+                    .bytes()
+                    .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9'))
+            {
+                return Err(Error::invalid_request(
+                    "the name of a tenant has 1 to 32 lowercase letters or digits",
+                ));
             }
             options.inbox_prefix = Some(format!("_INBOX_TENANT.{name}"));
         }
-        let inbox = format!("{}.{}{INBOX_END}.", options.inbox_prefix.as_deref().unwrap_or("_INBOX"), random_hex());
+        let inbox = format!(
+            "{}.{}{INBOX_END}.",
+            options.inbox_prefix.as_deref().unwrap_or("_INBOX"),
+            random_hex()
+        );
         if inbox.contains(char::is_whitespace) || inbox.starts_with('.') || inbox.contains("..") {
             return Err(Error::invalid_request("`inbox_prefix` is not a subject"));
         }
@@ -132,11 +157,25 @@ impl Connection {
             }
             connecting.on_closed();
         };
-        let cannot_start = |failure| Error::unavailable(format_args!("cannot start a thread: {failure}"));
-        thread::Builder::new().name("mq9".into()).spawn(run).map_err(cannot_start)?;
+        let cannot_start =
+            |failure| Error::unavailable(format_args!("cannot start a thread: {failure}"));
+        thread::Builder::new()
+            .name("mq9".into())
+            .spawn(run)
+            .map_err(cannot_start)?;
         let runtime = opening.await.unwrap_or_else(|_| Err(shared.closed()))?;
-        let _ = shared.status.subscribe().wait_for(|(status, _)| *status != Status::Disconnected).await;
-        Ok(Self { tenant, in_memory: None, runtime, shared, stop: Mutex::new(Some(stop)) })
+        let _ = shared
+            .status
+            .subscribe()
+            .wait_for(|(status, _)| *status != Status::Disconnected)
+            .await;
+        Ok(Self {
+            tenant,
+            in_memory: None,
+            runtime,
+            shared,
+            stop: Mutex::new(Some(stop)),
+        })
     }
 
     /// The runtime of the connection. Its tasks also run while the program blocks all threads of its own runtime. They end with
@@ -146,7 +185,10 @@ impl Connection {
     }
 
     /// Run a future in that runtime. Dropping the call cancels it. `None` means that the connection has ended.
-    pub async fn run<T: Send + 'static>(&self, future: impl Future<Output = T> + Send + 'static) -> Option<T> {
+    pub async fn run<T: Send + 'static>(
+        &self,
+        future: impl Future<Output = T> + Send + 'static,
+    ) -> Option<T> {
         let mut tasks = JoinSet::new();
         tasks.spawn_on(future, &self.runtime);
         tasks.join_next().await?.ok()
@@ -158,7 +200,9 @@ impl Connection {
 
     /// Whether the server checks who its clients are.
     pub fn needs_credentials(&self) -> bool {
-        self.shared.nats().is_some_and(|nats| nats.server_info().auth_required)
+        self.shared
+            .nats()
+            .is_some_and(|nats| nats.server_info().auth_required)
     }
 
     /// The number of connections so far.
@@ -173,7 +217,11 @@ impl Connection {
     /// Wait until the connection is established.
     pub async fn connected(&self) -> Result<(), Error> {
         let mut status = self.shared.status.subscribe();
-        match status.wait_for(|(status, _)| *status != Status::Disconnected).await.map(|status| status.0) {
+        match status
+            .wait_for(|(status, _)| *status != Status::Disconnected)
+            .await
+            .map(|status| status.0)
+        {
             Ok(Status::Connected) => Ok(()),
             _ => Err(self.shared.closed()),
         }
@@ -190,25 +238,53 @@ impl Connection {
 
     /// Wait until the connection is closed. The tasks of its runtime then end too.
     pub async fn ended(&self) {
-        let _ = self.shared.status.subscribe().wait_for(|(status, _)| *status == Status::Closed).await;
+        let _ = self
+            .shared
+            .status
+            .subscribe()
+            .wait_for(|(status, _)| *status == Status::Closed)
+            .await;
     }
 
     /// A server closes the connection of a client that exceeds its limits.
     fn check_sizes(&self, subject: &str, headers: &Headers, payload: usize) -> Result<(), Error> {
         if subject.len() > SUBJECT_BYTES_MAX {
-            let text = format!("the subject has {} bytes, and the limit is {SUBJECT_BYTES_MAX}", subject.len());
-            return Err(Error::new("INVALID_ADDRESS", format!("invalid mail_address: {text}")));
+            let text = format!(
+                "the subject has {} bytes, and the limit is {SUBJECT_BYTES_MAX}",
+                subject.len()
+            );
+            return Err(Error::new(
+                "INVALID_ADDRESS",
+                format!("invalid mail_address: {text}"),
+            ));
         }
-        let lines: usize = headers.iter().map(|(name, value)| name.len() + value.len() + 4).sum();
-        let size = if headers.is_empty() { 0 } else { lines + "NATS/1.0\r\n\r\n".len() };
+        let lines: usize = headers
+            .iter()
+            .map(|(name, value)| name.len() + value.len() + 4)
+            .sum();
+        let size = if headers.is_empty() {
+            0
+        } else {
+            lines + "NATS/1.0\r\n\r\n".len()
+        };
         if size > HEADERS_BYTES_MAX {
-            let name = headers.iter().max_by_key(|(_, value)| value.len()).map_or("", |(name, _)| name);
-            let text = format!("all headers together have {size} bytes, and the limit is {HEADERS_BYTES_MAX}");
-            return Err(Error::new("INVALID_HEADER", format!("invalid header {name:?}: {text}")));
+            let name = headers
+                .iter()
+                .max_by_key(|(_, value)| value.len())
+                .map_or("", |(name, _)| name);
+            let text = format!(
+                "all headers together have {size} bytes, and the limit is {HEADERS_BYTES_MAX}"
+            );
+            return Err(Error::new(
+                "INVALID_HEADER",
+                format!("invalid header {name:?}: {text}"),
+            ));
         }
         let limit = self.payload_max();
         if payload + size > limit {
-            let text = format!("payload too large: {payload} bytes and {size} bytes of headers, limit {limit}");
+            let text = format!(
+                "payload too large: {payload} bytes and {size} bytes of headers, limit {limit}"
+            );
             return Err(Error::new("PAYLOAD_TOO_LARGE", text));
         }
         Ok(())
@@ -217,7 +293,11 @@ impl Connection {
     /// Publish a request and return the payload of its reply. The reply subject ends with `token`, which is random, and the same for all
     /// attempts of a call: so the broker recognizes a repeated FETCH.
     pub async fn request(
-        &self, subject: &str, headers: &Headers, payload: Vec<u8>, token: Token,
+        &self,
+        subject: &str,
+        headers: &Headers,
+        payload: Vec<u8>,
+        token: Token,
     ) -> Result<impl Deref<Target = [u8]> + use<>, Error> {
         self.check_sizes(subject, headers, payload.len())?;
         if let Some(server) = &self.in_memory {
@@ -232,14 +312,29 @@ impl Connection {
         }
         let (reply, response) = oneshot::channel();
         let subject = Subject::from(subject);
-        self.shared.pending().insert(token, Pending { subject: subject.clone(), reply });
-        let _forget = Forget { connection: self, token };
+        self.shared.pending().insert(
+            token,
+            Pending {
+                subject: subject.clone(),
+                reply,
+            },
+        );
+        let _forget = Forget {
+            connection: self,
+            token,
+        };
         let Some(nats) = self.is_connected().then(|| self.shared.nats()).flatten() else {
             // The connection broke before this request was pending, so its end has not failed the request.
-            return Err(Error::unavailable(format_args!("not connected to {}", self.shared.servers)));
+            return Err(Error::unavailable(format_args!(
+                "not connected to {}",
+                self.shared.servers
+            )));
         };
         let inbox = self.shared.reply_subject(token);
-        if let Err(failure) = nats.publish_with_reply_and_headers(subject, inbox, map, payload.into()).await {
+        if let Err(failure) = nats
+            .publish_with_reply_and_headers(subject, inbox, map, payload.into())
+            .await
+        {
             return Err(match failure.kind() {
                 PublishErrorKind::MaxPayloadExceeded => {
                     Error::new("PAYLOAD_TOO_LARGE", format!("payload too large: {failure}"))
@@ -248,24 +343,47 @@ impl Connection {
                 PublishErrorKind::Send => Error::response_lost(),
             });
         }
-        response.await.unwrap_or_else(|_| Err(self.shared.closed())).map(|reply| reply.payload)
+        response
+            .await
+            .unwrap_or_else(|_| Err(self.shared.closed()))
+            .map(|reply| reply.payload)
     }
 
     /// Each FETCH waits for no more messages.
     pub fn end_fetches(&self) {
-        for (token, pending) in self.shared.pending().iter().filter(|(_, pending)| pending.subject.starts_with(FETCH)) {
+        for (token, pending) in self
+            .shared
+            .pending()
+            .iter()
+            .filter(|(_, pending)| pending.subject.starts_with(FETCH))
+        {
             self.end_wait(*token, &pending.subject);
         }
     }
 
     /// If this request waits at the broker, it gets its reply at once, and its place there is free.
     fn end_wait(&self, token: Token, subject: &str) {
-        let of_task = || Some(TASK_WAITS.iter().find_map(|prefix| subject.strip_prefix(prefix))?.rsplit_once('.')?.0);
-        if let Some(address) = subject.strip_prefix(FETCH).or_else(of_task).filter(|_| self.is_connected())
+        let of_task = || {
+            Some(
+                TASK_WAITS
+                    .iter()
+                    .find_map(|prefix| subject.strip_prefix(prefix))?
+                    .rsplit_once('.')?
+                    .0,
+            )
+        };
+        if let Some(address) = subject
+            .strip_prefix(FETCH)
+            .or_else(of_task)
+            .filter(|_| self.is_connected())
             && let Some(nats) = self.shared.nats()
         {
-            let (subject, reply) = (format!("$mq9.AI.WAIT.END.{address}"), self.shared.reply_subject(token));
-            self.runtime().spawn(async move { nats.publish(subject, reply.into()).await });
+            let (subject, reply) = (
+                format!("$mq9.AI.WAIT.END.{address}"),
+                self.shared.reply_subject(token),
+            );
+            self.runtime()
+                .spawn(async move { nats.publish(subject, reply.into()).await });
         }
     }
 
@@ -279,7 +397,12 @@ impl Connection {
     pub fn open_request(&self, subject: String) -> OpenRequest {
         let (token, (sender, receiver)) = (rand::random(), mpsc::unbounded_channel());
         self.shared.open.lock().unwrap().insert(token, sender);
-        OpenRequest { shared: self.shared.clone(), subject, token, receiver }
+        OpenRequest {
+            shared: self.shared.clone(),
+            subject,
+            token,
+            receiver,
+        }
     }
 }
 
@@ -294,7 +417,11 @@ pub(crate) struct OpenRequest {
 impl OpenRequest {
     /// Send the request, or replace it. Without a link, the next one sends it.
     pub async fn send(&self, payload: Vec<u8>) {
-        let request = Unsent { subject: self.subject.clone(), token: self.token, payload };
+        let request = Unsent {
+            subject: self.subject.clone(),
+            token: self.token,
+            payload,
+        };
         if let Some(unsent) = &mut *self.shared.unsent.lock().unwrap() {
             unsent.push(request);
             return;
@@ -368,14 +495,31 @@ impl Shared {
 
     /// Connect, and deliver the replies until the client stops reconnecting.
     async fn run(
-        self: &Arc<Self>, servers: Vec<ServerAddr>, options: ConnectOptions, opened: oneshot::Sender<Result<Handle, Error>>,
+        self: &Arc<Self>,
+        servers: Vec<ServerAddr>,
+        options: ConnectOptions,
+        opened: oneshot::Sender<Result<Handle, Error>>,
     ) {
         let connecting = async {
-            let (paths, shared) = (Paths::new(servers.clone(), options.announced_servers)?, self.clone());
-            let dialer =
-                Dialer::new(&servers, options, Box::new(move |reason| shared.on_server_error(&reason.to_lowercase())))?;
+            let (paths, shared) = (
+                Paths::new(servers.clone(), options.announced_servers)?,
+                self.clone(),
+            );
+            let dialer = Dialer::new(
+                &servers,
+                options,
+                Box::new(move |reason| shared.on_server_error(&reason.to_lowercase())),
+            )?;
             let link = dialer.connect(paths.addresses(), &self.servers).await?;
-            Ok((Links { shared: self.clone(), dialer, paths, next_move: Instant::now() }, link))
+            Ok((
+                Links {
+                    shared: self.clone(),
+                    dialer,
+                    paths,
+                    next_move: Instant::now(),
+                },
+                link,
+            ))
         };
         match connecting.await {
             Err(failure) => drop(opened.send(Err(failure))),
@@ -389,7 +533,13 @@ impl Shared {
 
     async fn send(&self, request: Unsent) {
         if let Some(nats) = self.nats() {
-            let _ = nats.publish_with_reply(request.subject, self.reply_subject(request.token), request.payload.into()).await;
+            let _ = nats
+                .publish_with_reply(
+                    request.subject,
+                    self.reply_subject(request.token),
+                    request.payload.into(),
+                )
+                .await;
         }
     }
 
@@ -401,7 +551,8 @@ impl Shared {
                 self.send(request).await;
             }
         }
-        self.status.send_modify(|status| *status = (Status::Connected, status.1 + 1));
+        self.status
+            .send_modify(|status| *status = (Status::Connected, status.1 + 1));
     }
 
     /// The queue ends only when it is empty, so that no later request overtakes it.
@@ -413,20 +564,26 @@ impl Shared {
 
     fn on_disconnected(&self) {
         self.unsent.lock().unwrap().get_or_insert_default();
-        self.status.send_modify(|status| status.0 = Status::Disconnected);
+        self.status
+            .send_modify(|status| status.0 = Status::Disconnected);
         self.fail(Error::response_lost, |_| true);
         self.lose_open_requests();
     }
 
     fn lose_open_requests(&self) {
-        self.open.lock().unwrap().values().for_each(|replies| drop(replies.send(None)));
+        self.open
+            .lock()
+            .unwrap()
+            .values()
+            .for_each(|replies| drop(replies.send(None)));
     }
 
     /// Deliver what arrives in the inbox, until the link breaks.
     async fn deliver(&self, mut inbox: Subscriber, suggestions: mpsc::Sender<String>) {
         while let Some(message) = next(&mut inbox).await {
             if message.subject.strip_prefix(&self.inbox) == Some(SUGGESTION) {
-                let _ = suggestions.try_send(String::from_utf8_lossy(&message.payload).into_owned());
+                let _ =
+                    suggestions.try_send(String::from_utf8_lossy(&message.payload).into_owned());
             } else {
                 self.on_reply(message);
             }
@@ -438,7 +595,9 @@ impl Shared {
         if reason.contains("permissions violation") {
             let failure = || Error::new("FORBIDDEN", format!("not allowed: {reason}"));
             let is_inbox = reason.contains(&self.inbox.to_lowercase());
-            self.fail(failure, |pending| is_inbox || reason.contains(&format!("\"{}\"", pending.subject.to_lowercase())));
+            self.fail(failure, |pending| {
+                is_inbox || reason.contains(&format!("\"{}\"", pending.subject.to_lowercase()))
+            });
             if is_inbox {
                 self.lose_open_requests();
             }
@@ -446,17 +605,26 @@ impl Shared {
     }
 
     fn on_reply(&self, message: async_nats::Message) {
-        let digits = message.subject.strip_prefix(&self.inbox).unwrap_or_default();
-        let Ok(token) = Token::from_str_radix(digits, 16) else { return };
+        let digits = message
+            .subject
+            .strip_prefix(&self.inbox)
+            .unwrap_or_default();
+        let Ok(token) = Token::from_str_radix(digits, 16) else {
+            return;
+        };
         let Some(pending) = self.pending().remove(&token) else {
             if let Some(replies) = self.open.lock().unwrap().get(&token) {
                 let _ = replies.send(Some(message));
             }
             return;
         };
-        let is_unanswered = message.status == Some(StatusCode::NO_RESPONDERS) && message.payload.is_empty();
+        let is_unanswered =
+            message.status == Some(StatusCode::NO_RESPONDERS) && message.payload.is_empty();
         let _ = pending.reply.send(if is_unanswered {
-            let reason = format!("{} has no mq9 broker that answers on {}", self.servers, pending.subject);
+            let reason = format!(
+                "{} has no mq9 broker that answers on {}",
+                self.servers, pending.subject
+            );
             Err(Error::unavailable(reason))
         } else {
             Ok(message)
@@ -469,7 +637,10 @@ impl Shared {
     }
 
     fn fail(&self, failure: impl Fn() -> Error, is_selected: impl Fn(&Pending) -> bool) {
-        let failed = self.pending().extract_if(|_, pending| is_selected(pending)).collect::<Vec<_>>();
+        let failed = self
+            .pending()
+            .extract_if(|_, pending| is_selected(pending))
+            .collect::<Vec<_>>();
         for (_, pending) in failed {
             let _ = pending.reply.send(Err(failure()));
         }
@@ -503,12 +674,18 @@ impl Links {
     /// Use a link until it ends. After a move, the result is the next one.
     async fn serve(&mut self, link: &Link) -> Option<Link> {
         let shared = self.shared.clone();
-        let inbox = link.nats.subscribe(format!("{}*", shared.inbox)).await.ok()?;
+        let inbox = link
+            .nats
+            .subscribe(format!("{}*", shared.inbox))
+            .await
+            .ok()?;
         shared.on_connected(link.nats.clone()).await;
         let (sender, suggestions) = mpsc::channel(1);
         let mut delivering = pin!(shared.deliver(inbox, sender));
         let better = either(self.better_link(link, suggestions), &mut delivering).await?;
-        shared.status.send_modify(|status| status.0 = Status::Disconnected);
+        shared
+            .status
+            .send_modify(|status| status.0 = Status::Disconnected);
         let leaving = async {
             let _ = link.nats.publish(LEAVE, Default::default()).await;
             delivering.await;
@@ -518,11 +695,21 @@ impl Links {
     }
 
     /// Wait for a suggested broker at which a login succeeds.
-    async fn better_link(&mut self, current: &Link, mut suggestions: mpsc::Receiver<String>) -> Link {
+    async fn better_link(
+        &mut self,
+        current: &Link,
+        mut suggestions: mpsc::Receiver<String>,
+    ) -> Link {
         while let Some(text) = suggestions.recv().await {
             let info = current.nats.server_info();
             self.paths.on_info(&info);
-            let Some(address) = self.paths.suggested(&text).filter(|_| Instant::now() >= self.next_move) else { continue };
+            let Some(address) = self
+                .paths
+                .suggested(&text)
+                .filter(|_| Instant::now() >= self.next_move)
+            else {
+                continue;
+            };
             self.next_move = Instant::now() + MOVE_PAUSE;
             if let Ok(link) = self.dialer.try_each(vec![address], &text).await
                 && link.nats.server_info().cluster == info.cluster
@@ -536,13 +723,27 @@ impl Links {
 
 /// The URLs in a text, separated by commas, and the same without the credentials.
 pub(crate) fn server_list(servers: &str) -> Result<(Vec<ServerAddr>, String), Error> {
-    let servers = if servers.is_empty() { variable("MQ9_URL").unwrap_or(DEFAULT_URL.into()) } else { servers.into() };
+    let servers = if servers.is_empty() {
+        variable("MQ9_URL").unwrap_or(DEFAULT_URL.into())
+    } else {
+        servers.into()
+    };
     let (mut addresses, mut names) = (Vec::new(), Vec::new());
-    for server in servers.split(',').map(str::trim).filter(|server| !server.is_empty()) {
+    for server in servers
+        .split(',')
+        .map(str::trim)
+        .filter(|server| !server.is_empty())
+    {
         let (scheme, rest) = server.split_once("://").unwrap_or(("nats", server));
         let name = format!("{scheme}://{}", rest.rsplit('@').next().unwrap_or_default());
-        let address = format!("{scheme}://{rest}").parse().ok().filter(|address: &ServerAddr| !address.host().is_empty());
-        addresses.push(address.ok_or_else(|| Error::invalid_request(format_args!("not a server URL: {name}")))?);
+        let address = format!("{scheme}://{rest}")
+            .parse()
+            .ok()
+            .filter(|address: &ServerAddr| !address.host().is_empty());
+        addresses.push(
+            address
+                .ok_or_else(|| Error::invalid_request(format_args!("not a server URL: {name}")))?,
+        );
         names.push(name);
     }
     if addresses.is_empty() {

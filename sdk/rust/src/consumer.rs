@@ -58,10 +58,10 @@ pub(crate) struct Consumer {
     reader: Mutex<Option<Id>>, // the task that has requested the latest message in a loop
     turns: Option<Arc<Turns>>, // in a loop over a pattern, for the consumer of the pattern and its members
     this: Weak<Self>,
-    arrivals: Notify,        // wakes one worker for each message, and all of them at the end
-    pub has_room: Event,     // also set at the end
+    arrivals: Notify, // wakes one worker for each message, and all of them at the end
+    pub has_room: Event, // also set at the end
     pub has_returned: Event, // a message, since the window was opened
-    version: String,         // a random one lets each new worker try a paused task once
+    version: String,  // a random one lets each new worker try a paused task once
     pub is_stopping: Event,
     is_canceled: Event,
     pub ended: Event,
@@ -76,25 +76,55 @@ pub(crate) struct State {
 }
 
 impl Consumer {
-    pub fn start(client: &Client, mail_address: &str, options: ConsumeOptions, workers: Option<Workers>) -> Arc<Self> {
+    pub fn start(
+        client: &Client,
+        mail_address: &str,
+        options: ConsumeOptions,
+        workers: Option<Workers>,
+    ) -> Arc<Self> {
         let turns = (workers.is_none() && is_pattern(mail_address)).then(Arc::default);
         Self::start_with(client, mail_address, options, workers, turns)
     }
 
     /// Start the consumer of one mailbox of this pattern.
     pub fn start_member(&self, address: &str) -> Arc<Self> {
-        let workers = self.workers.as_ref().map(|workers| Workers::new(workers.function.clone(), &self.options));
-        Self::start_with(&self.client, address, self.options.clone(), workers, self.turns.clone())
+        let workers = self
+            .workers
+            .as_ref()
+            .map(|workers| Workers::new(workers.function.clone(), &self.options));
+        Self::start_with(
+            &self.client,
+            address,
+            self.options.clone(),
+            workers,
+            self.turns.clone(),
+        )
     }
 
     /// One that reads nothing yet.
     pub fn new(
-        client: &Client, mail_address: &str, mut options: ConsumeOptions, workers: Option<Workers>, turns: Option<Arc<Turns>>,
+        client: &Client,
+        mail_address: &str,
+        mut options: ConsumeOptions,
+        workers: Option<Workers>,
+        turns: Option<Arc<Turns>>,
     ) -> Arc<Self> {
-        let limit = options.num_msgs.unwrap_or(FETCH_AHEAD).min(FETCH_MESSAGES_MAX);
-        let inflight = InflightMessages::new(limit, options.concurrency.unwrap_or(1).max(1), Instant::now());
-        let version = options.version.take().or_else(|| variable("MQ9_WORKER_VERSION"));
-        options.version = version.map(|version| version.trim().to_owned()).filter(|version| !version.is_empty());
+        let limit = options
+            .num_msgs
+            .unwrap_or(FETCH_AHEAD)
+            .min(FETCH_MESSAGES_MAX);
+        let inflight = InflightMessages::new(
+            limit,
+            options.concurrency.unwrap_or(1).max(1),
+            Instant::now(),
+        );
+        let version = options
+            .version
+            .take()
+            .or_else(|| variable("MQ9_WORKER_VERSION"));
+        options.version = version
+            .map(|version| version.trim().to_owned())
+            .filter(|version| !version.is_empty());
         Arc::new_cyclic(|this| Self {
             version: options.version.clone().unwrap_or_else(new_id),
             client: client.clone(),
@@ -105,7 +135,11 @@ impl Consumer {
             auto_ack: options.auto_ack.unwrap_or(true),
             options,
             started: Instant::now(),
-            state: Mutex::new(State { inflight, unhandled: HashMap::new(), failure: None }),
+            state: Mutex::new(State {
+                inflight,
+                unhandled: HashMap::new(),
+                failure: None,
+            }),
             acks: AckSender::new(),
             workers,
             reader: Mutex::new(try_id()),
@@ -123,7 +157,11 @@ impl Consumer {
     }
 
     fn start_with(
-        client: &Client, mail_address: &str, options: ConsumeOptions, workers: Option<Workers>, turns: Option<Arc<Turns>>,
+        client: &Client,
+        mail_address: &str,
+        options: ConsumeOptions,
+        workers: Option<Workers>,
+        turns: Option<Arc<Turns>>,
     ) -> Arc<Self> {
         let consumer = Self::new(client, mail_address, options, workers, turns);
         client.core.on_consumer_started(&consumer);
@@ -131,7 +169,10 @@ impl Consumer {
             tokio::spawn(consumer.clone().follow());
             return consumer;
         }
-        let served = consumer.workers.is_some().then(|| client.core.heartbeats.on_worker_started(mail_address));
+        let served = consumer
+            .workers
+            .is_some()
+            .then(|| client.core.heartbeats.on_worker_started(mail_address));
         tokio::spawn(consumer.clone().run(served));
         tokio::spawn(consumer.clone().fetch_all());
         tokio::spawn(consumer.clone().send_acks());
@@ -161,7 +202,12 @@ impl Consumer {
         }
         self.stop_fetching();
         self.return_buffered();
-        let function = |consumer: &Self| consumer.workers.as_ref().map(|workers| Arc::as_ptr(&workers.function).addr());
+        let function = |consumer: &Self| {
+            consumer
+                .workers
+                .as_ref()
+                .map(|workers| Arc::as_ptr(&workers.function).addr())
+        };
         if current().is_none_or(|consumer| function(&consumer) != function(&self)) {
             self.ended.wait().await; // a function does not wait for itself
         }
@@ -202,7 +248,11 @@ impl Consumer {
     fn return_buffered(&self) {
         let mut state = self.state();
         let buffered = state.inflight.clear_buffer();
-        state.unhandled.entry("release").or_default().extend(buffered);
+        state
+            .unhandled
+            .entry("release")
+            .or_default()
+            .extend(buffered);
     }
 
     /// Replaces `run` and `fetch_all` for a pattern.
@@ -229,11 +279,22 @@ impl Consumer {
             let mut state = self.state();
             let unfinished = state.inflight.clear_unfinished();
             // A loop may have ended because it failed; then the attempt must count, or the message returns for ever.
-            let outcome = if self.workers.is_some() { "release" } else { "retry" };
-            state.unhandled.entry(outcome).or_default().extend(unfinished);
+            let outcome = if self.workers.is_some() {
+                "release"
+            } else {
+                "retry"
+            };
+            state
+                .unhandled
+                .entry(outcome)
+                .or_default()
+                .extend(unfinished);
         }
         if let Some(address) = served {
-            self.client.core.heartbeats.on_worker_ended(address, self.failure().is_some());
+            self.client
+                .core
+                .heartbeats
+                .on_worker_ended(address, self.failure().is_some());
         }
         self.finish_acks().await;
         self.ended.set();
@@ -256,7 +317,9 @@ impl Consumer {
     }
 
     async fn fetch_until_stopped(self: &Arc<Self>) {
-        if let (Some(true), Err(failure)) = (self.options.sealed_only, self.client.core.sealer.own_key()) {
+        if let (Some(true), Err(failure)) =
+            (self.options.sealed_only, self.client.core.sealer.own_key())
+        {
             return self.on_failure(failure);
         }
         let (mut is_first, mut has_failed, mut pauses) = (true, false, Backoff::new());
@@ -279,7 +342,9 @@ impl Consumer {
             }
             if count == 0 {
                 // Until a worker takes a message, or until the buffered messages have waited too long.
-                self.has_room.wait_for(if is_buffering { STALLED } else { Duration::MAX }).await;
+                self.has_room
+                    .wait_for(if is_buffering { STALLED } else { Duration::MAX })
+                    .await;
                 continue;
             }
             if take(&mut is_read) && may_open && refused_by != connection.generation() {
@@ -298,10 +363,16 @@ impl Consumer {
             };
             self.state().inflight.on_fetch_sent();
             let may_end = self.ends_when_empty() && self.state().inflight.count() == 0;
-            match either(self.client.fetch_messages(self.mail_address(), options), self.is_closing.wait()).await {
+            match either(
+                self.client.fetch_messages(self.mail_address(), options),
+                self.is_closing.wait(),
+            )
+            .await
+            {
                 None => return,
                 Some(Ok(messages)) => {
-                    self.found_address.get_or_init(|| self.client.known_address(&self.given_address));
+                    self.found_address
+                        .get_or_init(|| self.client.known_address(&self.given_address));
                     if may_end && messages.is_empty() && self.is_empty().await {
                         return self.stop_fetching();
                     }
@@ -312,11 +383,17 @@ impl Consumer {
                     let inflight = &self.state().inflight;
                     is_read = match found {
                         0 => inflight.count() == 0,
-                        _ => (found < count || count <= inflight.workers) && self.takes_unasked(inflight),
+                        _ => {
+                            (found < count || count <= inflight.workers)
+                                && self.takes_unasked(inflight)
+                        }
                     };
                 }
                 Some(Err(failure)) if failure.is_retryable() => {
-                    warn!("cannot fetch from {}: {failure}; retrying", public_address(self.mail_address()));
+                    warn!(
+                        "cannot fetch from {}: {failure}; retrying",
+                        public_address(self.mail_address())
+                    );
                     has_failed = true;
                     either(pauses.pause(), self.is_stopping.wait()).await;
                 }
@@ -332,11 +409,19 @@ impl Consumer {
 
     /// After an empty FETCH, messages can still wait: for their next attempt, their key, or the rate limit.
     async fn is_empty(&self) -> bool {
-        if self.options.tags.as_ref().is_some_and(|tags| !tags.is_empty()) {
+        if self
+            .options
+            .tags
+            .as_ref()
+            .is_some_and(|tags| !tags.is_empty())
+        {
             return true; // the numbers of the group include other messages
         }
         match self.client.mailbox_info(self.mail_address()).await {
-            Ok(info) => info.groups.iter().all(|group| group.name != self.group_name || group.lag <= group.unacked),
+            Ok(info) => info
+                .groups
+                .iter()
+                .all(|group| group.name != self.group_name || group.lag <= group.unacked),
             Err(failure) => matches!(failure, Error::Forbidden(_)),
         }
     }
@@ -355,7 +440,11 @@ impl Consumer {
         FetchOptions {
             group_name: Some(self.group_name.clone()),
             num_msgs: Some(count),
-            max_wait: Some(self.options.max_wait.unwrap_or(if self.ends_when_empty() { FETCH_WAIT } else { WAIT })),
+            max_wait: Some(self.options.max_wait.unwrap_or(if self.ends_when_empty() {
+                FETCH_WAIT
+            } else {
+                WAIT
+            })),
             deliver: self.options.deliver.clone(),
             from_id: self.options.from_id,
             from_time: self.options.from_time,
@@ -373,15 +462,29 @@ impl Consumer {
     pub async fn take(self: &Arc<Self>, messages: Vec<Message>, outcome: Option<Subject>) {
         let (now, generation) = (Instant::now(), self.client.core.connection.generation());
         let messages = self.without_early(messages, now).await;
-        let Some(first) = messages.first() else { return };
-        let report = outcome.map(|subject| Report { msg_id: first.msg_id, subject, generation });
+        let Some(first) = messages.first() else {
+            return;
+        };
+        let report = outcome.map(|subject| Report {
+            msg_id: first.msg_id,
+            subject,
+            generation,
+        });
         let consumer = Arc::downgrade(self);
         let on_lost = move |msg_id, reason| {
             if let Some(consumer) = consumer.upgrade() {
                 consumer.on_lost(msg_id, reason);
             }
         };
-        let lease = Lease::new(self.mail_address(), &self.group_name, self.ack_wait, &first.fence, now, generation, on_lost);
+        let lease = Lease::new(
+            self.mail_address(),
+            &self.group_name,
+            self.ack_wait,
+            &first.fence,
+            now,
+            generation,
+            on_lost,
+        );
         let count = {
             let mut state = self.state();
             let added = state.inflight.add(messages, &lease, now);
@@ -392,7 +495,11 @@ impl Consumer {
                 self.acks.has_work.set(); // a reported message may have arrived again
             }
             let surplus = state.inflight.clear_surplus();
-            state.unhandled.entry("release").or_default().extend(surplus);
+            state
+                .unhandled
+                .entry("release")
+                .or_default()
+                .extend(surplus);
             added.len().min(state.inflight.workers)
         };
         keep(&self.client, lease);
@@ -407,11 +514,18 @@ impl Consumer {
     async fn without_early(&self, mut messages: Vec<Message>, now: Instant) -> Vec<Message> {
         let early: Vec<Returned> = {
             let state = self.state();
-            let early = messages.extract_if(.., |message| state.inflight.is_next_attempt(message, now));
-            early.map(|message| (message.fence, message.msg_id)).collect()
+            let early =
+                messages.extract_if(.., |message| state.inflight.is_next_attempt(message, now));
+            early
+                .map(|message| (message.fence, message.msg_id))
+                .collect()
         };
         if !early.is_empty() {
-            self.state().unhandled.entry("release").or_default().extend(early);
+            self.state()
+                .unhandled
+                .entry("release")
+                .or_default()
+                .extend(early);
             Box::pin(self.return_unhandled(NEXT_ATTEMPT_DELAY)).await;
         }
         messages
@@ -423,7 +537,10 @@ impl Consumer {
             return;
         }
         if self.workers.is_some() {
-            report(&format!("the worker of {} ends: {failure}", public_address(self.mail_address())));
+            report(&format!(
+                "the worker of {} ends: {failure}",
+                public_address(self.mail_address())
+            ));
         }
         self.state().failure = Some(failure);
         self.stop_fetching();
@@ -447,9 +564,17 @@ impl Consumer {
         }
         for ((outcome, fence), ids) in batches {
             let (outcome, fence) = (Some(outcome.into()), Some(fence));
-            let options = AckOptions { outcome, fence, delay: Some(delay), ..Default::default() };
+            let options = AckOptions {
+                outcome,
+                fence,
+                delay: Some(delay),
+                ..Default::default()
+            };
             // If this fails, the group gets the messages when their leases expire.
-            let _ = self.client.acknowledge(self.mail_address(), &self.group_name, ids, options).await;
+            let _ = self
+                .client
+                .acknowledge(self.mail_address(), &self.group_name, ids, options)
+                .await;
         }
     }
 
@@ -469,7 +594,9 @@ impl Consumer {
     /// The mailboxes of a pattern take turns.
     async fn next_of_members(&self, turns: &Turns) -> Option<Message> {
         while !self.is_stopping.happened() {
-            let Some(member) = turns.next().await.filter(|_| !self.is_stopping.happened()) else { continue };
+            let Some(member) = turns.next().await.filter(|_| !self.is_stopping.happened()) else {
+                continue;
+            };
             if let Some(message) = member.next_own(false).await {
                 member.request_turn();
                 return Some(message);
@@ -497,7 +624,10 @@ impl Consumer {
                 Some((true, message)) => self.on_handled(message.handled(), &message.fence, true),
                 Some((false, mut message)) => {
                     message.source = Source::Consumer(self.clone());
-                    let Some(reason) = refusal(&message, self.options.sealed_only == Some(true)) else { return Some(message) };
+                    let Some(reason) = refusal(&message, self.options.sealed_only == Some(true))
+                    else {
+                        return Some(message);
+                    };
                     Box::pin(message.refuse(self.mail_address(), &reason)).await;
                 }
                 None if !waits => break,
@@ -515,7 +645,9 @@ impl Consumer {
 
     /// The program has finished with a message.
     pub fn on_handled(&self, message: Handled, fence: &str, is_acknowledged: bool) {
-        let Some(mut state) = self.state_for(message.0, fence) else { return };
+        let Some(mut state) = self.state_for(message.0, fence) else {
+            return;
+        };
         let now = Instant::now();
         let is_reported = is_acknowledged && state.inflight.report(message, now);
         if !is_acknowledged {
@@ -524,13 +656,21 @@ impl Consumer {
             state.inflight.on_handled(message, now);
         }
         drop(state);
-        if is_reported { &self.acks.has_reports } else { &self.acks.has_work }.set();
+        if is_reported {
+            &self.acks.has_reports
+        } else {
+            &self.acks.has_work
+        }
+        .set();
         self.has_room.set();
     }
 
     /// The message goes back to the group. Returns its lease, or `None` if another worker has the message.
     pub fn on_returned(&self, msg_id: i64, fence: &str) -> Option<Arc<Lease>> {
-        let lease = self.state_for(msg_id, fence)?.inflight.on_returned(msg_id, Instant::now());
+        let lease = self
+            .state_for(msg_id, fence)?
+            .inflight
+            .on_returned(msg_id, Instant::now());
         self.has_returned.set();
         self.has_room.set();
         lease
@@ -538,9 +678,16 @@ impl Consumer {
 
     /// The program has stopped its work on a message. The broker may deliver it again.
     pub async fn on_dropped(&self, message: &Message) {
-        if let Some(lease) = self.on_returned(message.msg_id, &message.fence).filter(|lease| lease.fence != message.fence) {
+        if let Some(lease) = self
+            .on_returned(message.msg_id, &message.fence)
+            .filter(|lease| lease.fence != message.fence)
+        {
             // The next attempt has arrived meanwhile, and no worker has got it.
-            self.state().unhandled.entry("release").or_default().push((lease.fence.clone(), message.msg_id));
+            self.state()
+                .unhandled
+                .entry("release")
+                .or_default()
+                .push((lease.fence.clone(), message.msg_id));
             Box::pin(self.return_unhandled(Duration::ZERO)).await;
         }
     }
@@ -548,7 +695,9 @@ impl Consumer {
     /// The broker knows the outcome of a message, so it needs no acknowledgement.
     pub fn on_reported(&self, message: &Message) {
         let msg_id = message.msg_id;
-        let Some(mut state) = self.state_for(msg_id, &message.fence) else { return };
+        let Some(mut state) = self.state_for(msg_id, &message.fence) else {
+            return;
+        };
         state.inflight.on_returned(msg_id, Instant::now());
         state.inflight.on_acknowledged(msg_id);
         drop(state);
@@ -557,7 +706,11 @@ impl Consumer {
 
     /// The lease of an attempt, or `None` if its message is lost or acknowledged.
     pub fn lease_of(&self, msg_id: i64, fence: &str) -> Option<Arc<Lease>> {
-        self.state_for(msg_id, fence)?.inflight.leases.get(&msg_id).cloned()
+        self.state_for(msg_id, fence)?
+            .inflight
+            .leases
+            .get(&msg_id)
+            .cloned()
     }
 
     /// Another worker has the message, or will get it, or its task has ended.
@@ -573,15 +726,24 @@ impl Consumer {
     /// Acknowledge a message now. Returns false if its lease has ended.
     pub async fn ack(&self, message: &Message) -> Result<bool, Error> {
         if self.ended.happened() {
-            let options = AckOptions { fence: Some(message.fence.clone()), ..Default::default() };
+            let options = AckOptions {
+                fence: Some(message.fence.clone()),
+                ..Default::default()
+            };
             let ids = vec![message.msg_id];
-            return match self.client.acknowledge(self.mail_address(), &self.group_name, ids, options).await {
+            return match self
+                .client
+                .acknowledge(self.mail_address(), &self.group_name, ids, options)
+                .await
+            {
                 Err(Error::DeliveryLost(_)) => Ok(false),
                 result => result.map(|()| true),
             };
         }
         let result = {
-            let Some(mut state) = self.state_for(message.msg_id, &message.fence) else { return Ok(false) };
+            let Some(mut state) = self.state_for(message.msg_id, &message.fence) else {
+                return Ok(false);
+            };
             if !state.inflight.on_handled(message.handled(), Instant::now()) {
                 return Ok(false);
             }
@@ -589,7 +751,11 @@ impl Consumer {
         };
         self.acks.has_work.set();
         self.has_room.set();
-        result.await.unwrap_or_else(|_| Err(Error::unavailable("the consumer ended before the acknowledgement")))
+        result.await.unwrap_or_else(|_| {
+            Err(Error::unavailable(
+                "the consumer ended before the acknowledgement",
+            ))
+        })
     }
 }
 
@@ -623,7 +789,10 @@ type Waiting = Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>;
 
 impl Worker {
     pub(crate) fn new(consumer: Arc<Consumer>) -> Self {
-        Self { consumer: Running(consumer), waiting: Mutex::default() }
+        Self {
+            consumer: Running(consumer),
+            waiting: Mutex::default(),
+        }
     }
 
     /// Wait until the worker has ended. The result is the error that ended it.
@@ -652,18 +821,26 @@ impl Future for Worker {
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let consumer = &self.consumer.0;
         let mut waiting = self.waiting.lock().unwrap();
-        waiting.get_or_insert_with(|| Box::pin(consumer.clone().run_until_signal())).as_mut().poll(context)
+        waiting
+            .get_or_insert_with(|| Box::pin(consumer.clone().run_until_signal()))
+            .as_mut()
+            .poll(context)
     }
 }
 
 impl Drop for Worker {
     fn drop(&mut self) {
         let consumer = &self.consumer.0;
-        let has_worked = consumer.workers.as_ref().is_none_or(|workers| workers.has_worked.load(Ordering::Relaxed));
+        let has_worked = consumer
+            .workers
+            .as_ref()
+            .is_none_or(|workers| workers.has_worked.load(Ordering::Relaxed));
         if !has_worked && !consumer.is_stopping.happened() && consumer.started.elapsed() < AT_ONCE {
             // `must_use` does not warn for `let _ = client.work(...).start()`.
             let address = public_address(consumer.mail_address());
-            report(&format!("the worker of {address} was dropped at once, so it has stopped: use `let _worker = ...`"));
+            report(&format!(
+                "the worker of {address} was dropped at once, so it has stopped: use `let _worker = ...`"
+            ));
         }
     }
 }
@@ -672,7 +849,10 @@ impl Consumer {
     /// Wait until the consumer has ended. A container stops a program with SIGTERM.
     async fn run_until_signal(self: Arc<Self>) -> Result<(), Error> {
         if either(self.ended.wait(), stop_signal()).await.is_none() {
-            info!("the worker of {} finishes its current messages", public_address(self.mail_address()));
+            info!(
+                "the worker of {} finishes its current messages",
+                public_address(self.mail_address())
+            );
             let draining = timeout(GRACE, self.clone().drain(None));
             if !matches!(either(draining, stop_signal()).await, Some(Ok(()))) {
                 self.clone().stop().await; // too slow, or a second signal

@@ -35,12 +35,21 @@ pub struct Content {
 
 impl Content {
     pub(crate) fn inline(bytes: Vec<u8>) -> Self {
-        Self { size: bytes.len() as u64, arrived: Cursor::new(bytes), download: None, next: None }
+        Self {
+            size: bytes.len() as u64,
+            arrived: Cursor::new(bytes),
+            download: None,
+            next: None,
+        }
     }
 
     pub(crate) fn stored(client: &Client, reference: Reference) -> Self {
         let size = reference.size;
-        Self { size, download: Some((client.for_parts(), PartChecker::new(reference))), ..Self::inline(Vec::new()) }
+        Self {
+            size,
+            download: Some((client.for_parts(), PartChecker::new(reference))),
+            ..Self::inline(Vec::new())
+        }
     }
 
     /// The number of bytes.
@@ -56,7 +65,10 @@ impl Content {
     /// The same for the client itself. Above the limit, the error has the hint.
     pub(crate) async fn load(self, hint: &str) -> Result<Vec<u8>, Error> {
         if self.size > LOADED_BYTES_MAX {
-            return Err(too_large(&format!("{} bytes, and the client loads up to {LOADED_BYTES_MAX}; use {hint}", self.size)));
+            return Err(too_large(&format!(
+                "{} bytes, and the client loads up to {LOADED_BYTES_MAX}; use {hint}",
+                self.size
+            )));
         }
         self.bytes().await
     }
@@ -69,7 +81,10 @@ impl Content {
 
 pub(crate) async fn read_all(mut content: impl AsyncRead + Unpin) -> Result<Vec<u8>, Error> {
     let mut bytes = Vec::new();
-    content.read_to_end(&mut bytes).await.map_err(|failure| file_error(Path::new("the content"), failure))?;
+    content
+        .read_to_end(&mut bytes)
+        .await
+        .map_err(|failure| file_error(Path::new("the content"), failure))?;
     Ok(bytes)
 }
 
@@ -77,7 +92,11 @@ pub(crate) async fn save(content: impl AsyncRead + Unpin, path: &Path) -> Result
     let temporary = Temporary(path.with_file_name(format!(".mq9-{}.part", random_hex())));
     let saving = async {
         let mut file = fs::File::create_new(&temporary.0).await?;
-        tokio::io::copy_buf(&mut tokio::io::BufReader::with_capacity(1 << 20, content), &mut file).await?;
+        tokio::io::copy_buf(
+            &mut tokio::io::BufReader::with_capacity(1 << 20, content),
+            &mut file,
+        )
+        .await?;
         file.flush().await?;
         file.sync_all().await?; // the program acknowledges the message next
         fs::rename(&temporary.0, path).await
@@ -95,13 +114,23 @@ impl Drop for Temporary {
 }
 
 impl AsyncRead for Content {
-    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         while this.arrived.position() == this.arrived.get_ref().len() as u64 {
-            let Some((client, checker)) = this.download.as_mut().filter(|(_, each)| each.count < each.reference.parts) else {
+            let Some((client, checker)) = this
+                .download
+                .as_mut()
+                .filter(|(_, each)| each.count < each.reference.parts)
+            else {
                 break;
             };
-            let next = this.next.get_or_insert_with(|| Box::pin(next_parts(client.clone(), checker.clone())));
+            let next = this
+                .next
+                .get_or_insert_with(|| Box::pin(next_parts(client.clone(), checker.clone())));
             let result = ready!(next.as_mut().poll(context));
             this.next = None;
             let (advanced, content) = result.map_err(io::Error::other)?; // after an error, the next call tries again
@@ -112,18 +141,34 @@ impl AsyncRead for Content {
 }
 
 /// The content of the next few parts.
-async fn next_parts(client: Client, mut checker: PartChecker) -> Result<(PartChecker, Vec<u8>), Error> {
+async fn next_parts(
+    client: Client,
+    mut checker: PartChecker,
+) -> Result<(PartChecker, Vec<u8>), Error> {
     let target = subject("OBJECT.GET", &[&checker.reference.mailbox])?;
     let get = |part| {
-        let (client, request, fields) =
-            (&client, Request::new(target.clone()), json!({"id": checker.reference.id, "part": part}));
+        let (client, request, fields) = (
+            &client,
+            Request::new(target.clone()),
+            json!({"id": checker.reference.id, "part": part}),
+        );
         async move { client.send_command(request, &fields).await }
     };
-    let replies = in_order((checker.count..checker.reference.parts).take(PARTS_IN_FLIGHT).map(get).collect()).await;
+    let replies = in_order(
+        (checker.count..checker.reference.parts)
+            .take(PARTS_IN_FLIGHT)
+            .map(get)
+            .collect(),
+    )
+    .await;
     let mut content = Vec::new();
     for reply in replies {
-        let part = reply?["data"].as_str().and_then(|text| BASE64.decode(text).ok());
-        content.extend(checker.add(part.ok_or_else(|| damaged("a part of the content is not base64"))?)?);
+        let part = reply?["data"]
+            .as_str()
+            .and_then(|text| BASE64.decode(text).ok());
+        content.extend(
+            checker.add(part.ok_or_else(|| damaged("a part of the content is not base64"))?)?,
+        );
     }
     Ok((checker, content))
 }
@@ -131,9 +176,13 @@ async fn next_parts(client: Client, mut checker: PartChecker) -> Result<(PartChe
 impl Message {
     /// Whether the content is in the object store of the mailbox, and `payload` is only a reference.
     pub fn is_reference(&self) -> bool {
-        let is_file = || serde_json::from_slice(&self.payload).is_ok_and(|value| Reference::of_file(&value).is_some());
+        let is_file = || {
+            serde_json::from_slice(&self.payload)
+                .is_ok_and(|value| Reference::of_file(&value).is_some())
+        };
         self.seal_error.is_empty()
-            && (header(&self.headers, OBJECT).is_some() || (header(&self.headers, FILES).is_some() && is_file()))
+            && (header(&self.headers, OBJECT).is_some()
+                || (header(&self.headers, FILES).is_some() && is_file()))
     }
 
     /// This client reads the references of the message, if it has any.
@@ -143,27 +192,38 @@ impl Message {
 
     /// The origin of the files in the value, if it has any.
     pub(crate) fn origin(&self) -> Option<Origin> {
-        self.objects.clone().filter(|_| header(&self.headers, FILES).is_some())
+        self.objects
+            .clone()
+            .filter(|_| header(&self.headers, FILES).is_some())
     }
 
     /// The whole content as a file, for example to pass it on: `task.submit(address, mq9::json(&task.message.file()?))`.
     pub fn file(&self) -> Result<File, Error> {
         match &self.objects {
-            Some(origin) if self.is_reference() => Ok(File::stored(origin.clone(), Reference::from_payload(&self.payload)?)),
+            Some(origin) if self.is_reference() => Ok(File::stored(
+                origin.clone(),
+                Reference::from_payload(&self.payload)?,
+            )),
             _ => self.content().map(File::from_bytes),
         }
     }
 
     /// The number of bytes of the content.
     pub fn size(&self) -> u64 {
-        let reference = self.is_reference().then(|| Reference::from_payload(&self.payload).ok()).flatten();
+        let reference = self
+            .is_reference()
+            .then(|| Reference::from_payload(&self.payload).ok())
+            .flatten();
         reference.map_or(self.payload.len() as u64, |reference| reference.size)
     }
 
     /// The content as a stream, also of a large file. Read it before the message is acknowledged.
     pub fn open(&self) -> Result<Content, Error> {
         match &self.objects {
-            Some(client) if self.is_reference() => Ok(Content::stored(client, Reference::from_payload(&self.payload)?)),
+            Some(client) if self.is_reference() => Ok(Content::stored(
+                client,
+                Reference::from_payload(&self.payload)?,
+            )),
             _ => Ok(Content::inline(self.content()?.to_vec())),
         }
     }
@@ -179,8 +239,14 @@ impl Message {
         let mut message = self.clone();
         if self.is_reference() {
             message.payload = self.open()?.load("`open` or `save`").await?;
-            let mark = if header(&self.headers, OBJECT).is_some() { OBJECT } else { FILES };
-            message.headers.retain(|name, _| !name.eq_ignore_ascii_case(mark));
+            let mark = if header(&self.headers, OBJECT).is_some() {
+                OBJECT
+            } else {
+                FILES
+            };
+            message
+                .headers
+                .retain(|name, _| !name.eq_ignore_ascii_case(mark));
         }
         Ok(message)
     }

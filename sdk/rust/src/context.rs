@@ -30,7 +30,14 @@ pub struct ContextMessage {
 
 impl ContextMessage {
     pub(crate) fn to_json(&self) -> Value {
-        let Self { id, time, to, text, cut, summary } = self;
+        let Self {
+            id,
+            time,
+            to,
+            text,
+            cut,
+            summary,
+        } = self;
         json!({"id": id, "time_ms": unix_ms(*time), "to": to, "text": text, "cut": cut, "summary": summary})
     }
 }
@@ -56,20 +63,49 @@ struct WireEarlier {
 /// Move the header to the fields of the message. A SEND must not contain it in this form. A message that the client cannot
 /// open stays as it is stored.
 pub(crate) fn take_context(message: &mut Message) {
-    let Some(text) = header(&message.headers, CONTEXT).filter(|_| message.seal_error.is_empty()) else { return };
+    let Some(text) = header(&message.headers, CONTEXT).filter(|_| message.seal_error.is_empty())
+    else {
+        return;
+    };
     // An older broker delivers the number of the sender.
     let context: WireContext = serde_json::from_str(text).unwrap_or_default();
-    message.headers.retain(|name, _| !name.eq_ignore_ascii_case(CONTEXT));
-    let earlier = |WireEarlier { id, time_ms, to, text, cut, summary }| {
-        let time = UNIX_EPOCH.checked_add(Duration::from_millis(time_ms)).unwrap_or(UNIX_EPOCH);
-        ContextMessage { id, time, to, text, cut, summary }
+    message
+        .headers
+        .retain(|name, _| !name.eq_ignore_ascii_case(CONTEXT));
+    let earlier = |WireEarlier {
+                       id,
+                       time_ms,
+                       to,
+                       text,
+                       cut,
+                       summary,
+                   }| {
+        let time = UNIX_EPOCH
+            .checked_add(Duration::from_millis(time_ms))
+            .unwrap_or(UNIX_EPOCH);
+        ContextMessage {
+            id,
+            time,
+            to,
+            text,
+            cut,
+            summary,
+        }
     };
-    (message.context, message.context_omitted) = (context.messages.into_iter().map(earlier).collect(), context.omitted);
+    (message.context, message.context_omitted) = (
+        context.messages.into_iter().map(earlier).collect(),
+        context.omitted,
+    );
 }
 
 /// The header that `take_context` has taken.
 pub(crate) fn context_header(message: &Message) -> Option<String> {
-    let messages: Vec<Value> = message.context.iter().map(ContextMessage::to_json).collect();
+    let messages: Vec<Value> = message
+        .context
+        .iter()
+        .map(ContextMessage::to_json)
+        .collect();
     let omitted = message.context_omitted;
-    (!messages.is_empty() || omitted != 0).then(|| json!({"messages": messages, "omitted": omitted}).to_string())
+    (!messages.is_empty() || omitted != 0)
+        .then(|| json!({"messages": messages, "omitted": omitted}).to_string())
 }

@@ -8,7 +8,9 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use async_nats::{AuthError, ConnectError, ConnectErrorKind, ReconnectToServer, ServerAddr, ServerError};
+use async_nats::{
+    AuthError, ConnectError, ConnectErrorKind, ReconnectToServer, ServerAddr, ServerError,
+};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
@@ -46,10 +48,17 @@ pub(crate) struct Dialer {
 }
 
 impl Dialer {
-    pub fn new(servers: &[ServerAddr], options: ConnectOptions, on_error: OnError) -> Result<Arc<Self>, Error> {
-        let has_tls_url = servers.iter().any(|url| matches!(url.scheme(), "tls" | "wss"));
+    pub fn new(
+        servers: &[ServerAddr],
+        options: ConnectOptions,
+        on_error: OnError,
+    ) -> Result<Arc<Self>, Error> {
+        let has_tls_url = servers
+            .iter()
+            .any(|url| matches!(url.scheme(), "tls" | "wss"));
         let has_tls_files = options.tls_ca.is_some() || options.tls_cert.is_some();
-        let needs_tls = has_tls_url || has_tls_files || [options.tls, options.tls_first].contains(&Some(true));
+        let needs_tls =
+            has_tls_url || has_tls_files || [options.tls, options.tls_first].contains(&Some(true));
         let credentials = Credentials::new(servers, &options)?;
         Ok(Arc::new(Self {
             options: Arc::new(options),
@@ -62,7 +71,9 @@ impl Dialer {
     }
 
     fn connect_timeout(&self) -> Duration {
-        self.options.connect_timeout.unwrap_or(Duration::from_secs(5))
+        self.options
+            .connect_timeout
+            .unwrap_or(Duration::from_secs(5))
     }
 
     fn greeting_timeout(&self) -> Duration {
@@ -71,7 +82,11 @@ impl Dialer {
 
     /// The first link. While no server greets, further dials start beside the first one: a load balancer may have selected a
     /// hung broker, or the server is only slow.
-    pub async fn connect(self: &Arc<Self>, addresses: Vec<Address>, names: &str) -> Result<Link, Error> {
+    pub async fn connect(
+        self: &Arc<Self>,
+        addresses: Vec<Address>,
+        names: &str,
+    ) -> Result<Link, Error> {
         let mut rounds = JoinSet::new();
         for round in 0..FIRST_ROUNDS {
             let (dialer, addresses, names) = (self.clone(), addresses.clone(), names.to_owned());
@@ -79,21 +94,37 @@ impl Dialer {
                 if round == 0 {
                     return Some(dialer.try_each(addresses, &names).await);
                 }
-                either(sleep(dialer.greeting_timeout() * round), dialer.has_greeting.wait()).await?;
+                either(
+                    sleep(dialer.greeting_timeout() * round),
+                    dialer.has_greeting.wait(),
+                )
+                .await?;
                 Some(dialer.try_each(addresses, &names).await)
                     .filter(|result| !result.as_ref().is_err_and(Error::is_unavailable))
             });
         }
         loop {
-            if let Some(result) = rounds.join_next().await.expect("round 0 has a result").map_err(Error::unavailable)? {
+            if let Some(result) = rounds
+                .join_next()
+                .await
+                .expect("round 0 has a result")
+                .map_err(Error::unavailable)?
+            {
                 return result;
             }
         }
     }
 
     /// Try each address once. `names` stands for them in the error.
-    pub async fn try_each(self: &Arc<Self>, addresses: Vec<Address>, names: &str) -> Result<Link, Error> {
-        let (mut loops, mut reasons) = (self.start_loops(addresses, 1, self.connect_timeout()), Vec::new());
+    pub async fn try_each(
+        self: &Arc<Self>,
+        addresses: Vec<Address>,
+        names: &str,
+    ) -> Result<Link, Error> {
+        let (mut loops, mut reasons) = (
+            self.start_loops(addresses, 1, self.connect_timeout()),
+            Vec::new(),
+        );
         while let Some(result) = loops.join_next().await {
             let failure = match result.map_err(Error::unavailable)? {
                 Ok(link) => return Ok(link),
@@ -105,12 +136,19 @@ impl Dialer {
             reasons.push(failure.to_string());
         }
         reasons.dedup();
-        Err(Error::unavailable(format_args!("cannot connect to {names}: {}", reasons.join("; "))))
+        Err(Error::unavailable(format_args!(
+            "cannot connect to {names}: {}",
+            reasons.join("; ")
+        )))
     }
 
     /// `None` after the last attempt. No error ends the attempts earlier.
     pub async fn reconnect(self: &Arc<Self>, addresses: Vec<Address>) -> Option<Link> {
-        let attempts = self.options.reconnect_attempts.filter(|count| *count > 0).unwrap_or(usize::MAX);
+        let attempts = self
+            .options
+            .reconnect_attempts
+            .filter(|count| *count > 0)
+            .unwrap_or(usize::MAX);
         let mut loops = self.start_loops(addresses, attempts, self.greeting_timeout());
         loop {
             if let Ok(Ok(link)) = loops.join_next().await? {
@@ -125,11 +163,25 @@ impl Dialer {
         if endpoint.address.announced_by.is_some() {
             return paths.on_info(&info);
         }
-        paths.on_entered(endpoint.address.url.clone(), endpoint.remote, endpoint.needs_tls || info.tls_required, &info);
-        let Some(entrance) = paths.undecided().filter(|_| info.port == endpoint.remote.port()) else { return };
+        paths.on_entered(
+            endpoint.address.url.clone(),
+            endpoint.remote,
+            endpoint.needs_tls || info.tls_required,
+            &info,
+        );
+        let Some(entrance) = paths
+            .undecided()
+            .filter(|_| info.port == endpoint.remote.port())
+        else {
+            return;
+        };
         let options = self.options.clone();
         let probing = tokio::spawn(timeout(self.connect_timeout(), async move {
-            if endpoint.probe(&options).await.is_ok_and(|greeting| greeting.is_unrelayed) {
+            if endpoint
+                .probe(&options)
+                .await
+                .is_ok_and(|greeting| greeting.is_unrelayed)
+            {
                 entrance.may_follow.set();
             }
         }));
@@ -138,18 +190,32 @@ impl Dialer {
 
     /// One loop for each address.
     fn start_loops(
-        self: &Arc<Self>, addresses: Vec<Address>, attempts: usize, greeting_timeout: Duration,
+        self: &Arc<Self>,
+        addresses: Vec<Address>,
+        attempts: usize,
+        greeting_timeout: Duration,
     ) -> JoinSet<Result<Link, Failure>> {
         staggered(addresses, |address, has_failed| {
             let dialer = self.clone();
-            async move { dialer.dial_repeatedly(&address, attempts, greeting_timeout, &has_failed).await }
+            async move {
+                dialer
+                    .dial_repeatedly(&address, attempts, greeting_timeout, &has_failed)
+                    .await
+            }
         })
     }
 
     async fn dial_repeatedly(
-        self: &Arc<Self>, address: &Address, attempts: usize, greeting_timeout: Duration, has_failed: &Event,
+        self: &Arc<Self>,
+        address: &Address,
+        attempts: usize,
+        greeting_timeout: Duration,
+        has_failed: &Event,
     ) -> Result<Link, Failure> {
-        let pause = self.options.reconnect_delay.unwrap_or(Duration::from_millis(250));
+        let pause = self
+            .options
+            .reconnect_delay
+            .unwrap_or(Duration::from_millis(250));
         let mut last_failure = Failure::from("no attempt is allowed");
         for attempt in 0..attempts {
             if attempt > 0 {
@@ -162,24 +228,48 @@ impl Dialer {
                     Ok(link) => return Ok(link),
                     Err(failure) => last_failure = failure,
                 }
-                debug!("cannot connect to {}:{}: {last_failure}", address.url.host(), address.url.port());
+                debug!(
+                    "cannot connect to {}:{}: {last_failure}",
+                    address.url.host(),
+                    address.url.port()
+                );
             }
         }
         Err(last_failure)
     }
 
     /// Resolve the name, and try each of its IP addresses.
-    async fn dial(self: &Arc<Self>, address: &Address, greeting_timeout: Duration) -> Result<Link, Failure> {
-        let needs_tls = self.needs_tls || address.announced_by.as_ref().is_some_and(|entrance| entrance.has_tls);
+    async fn dial(
+        self: &Arc<Self>,
+        address: &Address,
+        greeting_timeout: Duration,
+    ) -> Result<Link, Failure> {
+        let needs_tls = self.needs_tls
+            || address
+                .announced_by
+                .as_ref()
+                .is_some_and(|entrance| entrance.has_tls);
         let lookup = timeout(self.connect_timeout(), address.url.socket_addrs()).await;
-        let mut dials = staggered(lookup.map_err(|_| "the name lookup has timed out")??, |remote, _| {
-            let (dialer, endpoint) = (self.clone(), Endpoint { address: address.clone(), remote, needs_tls });
-            async move { dialer.dial_endpoint(endpoint, greeting_timeout).await }
-        });
+        let mut dials = staggered(
+            lookup.map_err(|_| "the name lookup has timed out")??,
+            |remote, _| {
+                let (dialer, endpoint) = (
+                    self.clone(),
+                    Endpoint {
+                        address: address.clone(),
+                        remote,
+                        needs_tls,
+                    },
+                );
+                async move { dialer.dial_endpoint(endpoint, greeting_timeout).await }
+            },
+        );
         let mut reasons = Vec::new();
         while let Some(result) = dials.join_next().await {
             match result? {
-                Err(failure) if final_error(&failure).is_none() => reasons.push(failure.to_string()),
+                Err(failure) if final_error(&failure).is_none() => {
+                    reasons.push(failure.to_string())
+                }
                 result => return result,
             }
         }
@@ -187,20 +277,33 @@ impl Dialer {
         Err(reasons.join("; ").into())
     }
 
-    async fn dial_endpoint(self: &Arc<Self>, endpoint: Endpoint, greeting_timeout: Duration) -> Result<Link, Failure> {
+    async fn dial_endpoint(
+        self: &Arc<Self>,
+        endpoint: Endpoint,
+        greeting_timeout: Duration,
+    ) -> Result<Link, Failure> {
         let remote = endpoint.remote;
         let is_configured = endpoint.address.announced_by.is_none();
         if is_configured && (!endpoint.needs_tls || endpoint.address.url.is_websocket()) {
             return self.log_in(endpoint, false, greeting_timeout).await;
         }
         // With a probe before each login, a round-robin balancer could send all logins to its broken broker.
-        let known = self.tls_first.lock().unwrap().get(&remote).copied().filter(|_| is_configured);
+        let known = self
+            .tls_first
+            .lock()
+            .unwrap()
+            .get(&remote)
+            .copied()
+            .filter(|_| is_configured);
         if let Some(is_tls_first) = known {
             let result = self.log_in(endpoint, is_tls_first, greeting_timeout).await;
             return result.inspect_err(|_| _ = self.tls_first.lock().unwrap().remove(&remote));
         }
-        let greeting = timeout(greeting_timeout, endpoint.probe(&self.options)).await.map_err(|_| SILENT)??;
-        let has_tls = greeting.is_tls_first || greeting.info.tls_required || greeting.info.tls_available;
+        let greeting = timeout(greeting_timeout, endpoint.probe(&self.options))
+            .await
+            .map_err(|_| SILENT)??;
+        let has_tls =
+            greeting.is_tls_first || greeting.info.tls_required || greeting.info.tls_available;
         if endpoint.needs_tls && !has_tls {
             return Err("the server has no TLS".into());
         }
@@ -208,23 +311,36 @@ impl Dialer {
             return Err(STRANGER.into());
         }
         if is_configured {
-            self.tls_first.lock().unwrap().insert(remote, greeting.is_tls_first);
+            self.tls_first
+                .lock()
+                .unwrap()
+                .insert(remote, greeting.is_tls_first);
         }
-        self.log_in(endpoint, greeting.is_tls_first, greeting_timeout).await
+        self.log_in(endpoint, greeting.is_tls_first, greeting_timeout)
+            .await
     }
 
     async fn log_in(
-        self: &Arc<Self>, endpoint: Endpoint, is_tls_first: bool, greeting_timeout: Duration,
+        self: &Arc<Self>,
+        endpoint: Endpoint,
+        is_tls_first: bool,
+        greeting_timeout: Duration,
     ) -> Result<Link, Failure> {
         let greeted = Arc::new(Event::new());
-        let settings = self.settings(greeted.clone()).tls_server_name(endpoint.address.tls_name());
+        let settings = self
+            .settings(greeted.clone())
+            .tls_server_name(endpoint.address.tls_name());
         let settings = match (endpoint.needs_tls, is_tls_first) {
             (_, true) => settings.tls_first(),
             (true, false) => settings.require_tls(true),
             (false, false) => settings.tls_optional(),
         };
         let url = &endpoint.address.url;
-        let url = if url.is_websocket() { url.clone() } else { format!("nats://{}", endpoint.remote).parse()? };
+        let url = if url.is_websocket() {
+            url.clone()
+        } else {
+            format!("nats://{}", endpoint.remote).parse()?
+        };
         let deadline = async {
             sleep(greeting_timeout).await;
             if greeted.happened() {
@@ -233,13 +349,19 @@ impl Dialer {
         };
         let nats = match either(settings.connect(url), deadline).await {
             Some(result) => result?,
-            None if greeted.happened() => return Err("the server has not answered the login".into()),
+            None if greeted.happened() => {
+                return Err("the server has not answered the login".into());
+            }
             None if endpoint.needs_tls => return Err(SILENT.into()),
             None => return Err(format!("{SILENT}: if it expects TLS first, use tls://").into()),
         };
         // async-nats makes at least one attempt to reconnect. This one fails at once, and then it closes the broken socket.
         nats.set_server_pool(NOWHERE).await?;
-        if endpoint.address.accepts(&nats.server_info()) { Ok(Link { nats, endpoint }) } else { Err(STRANGER.into()) }
+        if endpoint.address.accepts(&nats.server_info()) {
+            Ok(Link { nats, endpoint })
+        } else {
+            Err(STRANGER.into())
+        }
     }
 
     /// For a client of async-nats that logs in once. It sets the event when the server has greeted.
@@ -249,7 +371,11 @@ impl Dialer {
             let is_first = !greeted.happened();
             greeted.set();
             for_login.has_greeting.set();
-            ready(if is_first { for_login.credentials.login(&nonce) } else { Err(AuthError::new("the link has ended")) })
+            ready(if is_first {
+                for_login.credentials.login(&nonce)
+            } else {
+                Err(AuthError::new("the link has ended"))
+            })
         };
         // async-nats sends a PING after each interval without data, and gives up after the third one.
         let silence = options.silence.unwrap_or(Duration::from_secs(2));
@@ -261,7 +387,10 @@ impl Dialer {
             .max_reconnects(1)
             // Without this callback, async-nats logs an error after its last attempt.
             .reconnect_to_server_callback(|mut pool, _| {
-                ready(pool.pop().map(|server| ReconnectToServer { addr: server.addr, delay: Some(Duration::ZERO) }))
+                ready(pool.pop().map(|server| ReconnectToServer {
+                    addr: server.addr,
+                    delay: Some(Duration::ZERO),
+                }))
             })
             .event_callback(move |event| {
                 if let async_nats::Event::ServerError(ServerError::Other(reason)) = event {
@@ -281,7 +410,8 @@ impl Dialer {
 
 /// Start each dial when the previous one has failed, has set its event, or has had its head start.
 fn staggered<T, F: Future<Output = Result<Link, Failure>> + Send + 'static>(
-    targets: impl IntoIterator<Item = T>, dial: impl Fn(T, Arc<Event>) -> F,
+    targets: impl IntoIterator<Item = T>,
+    dial: impl Fn(T, Arc<Event>) -> F,
 ) -> JoinSet<Result<Link, Failure>> {
     let (mut dials, mut start) = (JoinSet::new(), Arc::new(Event::new()));
     start.set();
@@ -305,7 +435,10 @@ fn staggered<T, F: Future<Output = Result<Link, Failure>> + Send + 'static>(
 fn final_error(failure: &Failure) -> Option<Error> {
     match failure.downcast_ref::<ConnectError>()?.kind() {
         ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication => {
-            Some(Error::new("FORBIDDEN", "not allowed: the server rejected these credentials"))
+            Some(Error::new(
+                "FORBIDDEN",
+                "not allowed: the server rejected these credentials",
+            ))
         }
         ConnectErrorKind::Configuration => Some(Error::invalid_request(failure)),
         _ => None,

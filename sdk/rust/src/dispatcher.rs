@@ -52,8 +52,19 @@ pub(crate) struct Slot {
 }
 
 impl Slot {
-    pub fn new(start: Start, prepare: Option<Prepare>, outcome: oneshot::Sender<Result<Value, Error>>, work: Work) -> Self {
-        Self { start: Some(start), prepare, outcome: Some(outcome), work: Some(work), ..Self::default() }
+    pub fn new(
+        start: Start,
+        prepare: Option<Prepare>,
+        outcome: oneshot::Sender<Result<Value, Error>>,
+        work: Work,
+    ) -> Self {
+        Self {
+            start: Some(start),
+            prepare,
+            outcome: Some(outcome),
+            work: Some(work),
+            ..Self::default()
+        }
     }
 }
 
@@ -96,7 +107,9 @@ impl Dispatcher {
 
     fn next_turn(&mut self) {
         while self.turn.is_none() && self.looking.is_empty() {
-            let Some(((_, call), turn)) = self.ended.pop_first() else { return };
+            let Some(((_, call), turn)) = self.ended.pop_first() else {
+                return;
+            };
             self.turn = (self.slots.contains_key(&call) && turn.send(()).is_ok()).then_some(call);
         }
     }
@@ -110,7 +123,10 @@ impl Dispatcher {
     /// `futures`: for how many the function waits.
     pub fn sight(&self, futures: usize) -> Sight {
         let direct = self.slots.values().filter(|slot| slot.is_direct).count();
-        let has_collection = self.slots.values().any(|slot| !slot.is_direct && !slot.is_spawned);
+        let has_collection = self
+            .slots
+            .values()
+            .any(|slot| !slot.is_direct && !slot.is_spawned);
         match futures.saturating_sub(direct) {
             0 if self.slots.len() == 1 => Sight::Sequential,
             0 => Sight::OnlyCalls,
@@ -144,7 +160,9 @@ impl State {
         let slot = self.dispatcher.remove(id).unwrap_or_default();
         if let Some(call) = self.machine.calls.get(&id) {
             self.branches.on_received(id, call, slot.has_rival);
-            self.dispatcher.failed.extend(error.map(|error| (id, error.clone())));
+            self.dispatcher
+                .failed
+                .extend(error.map(|error| (id, error.clone())));
         }
         slot.is_executed
     }
@@ -152,7 +170,9 @@ impl State {
     /// The caller drops the slot without the lock.
     pub fn on_dropped(&mut self, call: CallId) -> Option<Slot> {
         let slot = self.dispatcher.remove(call)?;
-        self.dispatcher.news.push(News::Drop(call, self.branches.drop_late_ms()));
+        self.dispatcher
+            .news
+            .push(News::Drop(call, self.branches.drop_late_ms()));
         Some(slot)
     }
 
@@ -162,8 +182,13 @@ impl State {
             let result = match news {
                 News::Call(id, call) => self.on_call(id, *call, sight),
                 News::Drop(call, late_ms) => {
-                    let unread = self.machine.record(call).filter(|record| record.dropped.is_none());
-                    unread.and_then(|record| record.row_of(SIGNAL)).inspect(|row| self.signals.put_back(row));
+                    let unread = self
+                        .machine
+                        .record(call)
+                        .filter(|record| record.dropped.is_none());
+                    unread
+                        .and_then(|record| record.row_of(SIGNAL))
+                        .inspect(|row| self.signals.put_back(row));
                     self.machine.drop(call, late_ms)
                 }
             };
@@ -179,15 +204,23 @@ impl State {
         call.joins = call.began.main;
         // An input is explicit, so another value with the same fields is another step. A loop over a `HashMap` has no order.
         let recorded = self.machine.matcher.all(call.began.by(By::Name)).next();
-        call.exact |=
-            call.began.kind == STEP && !call.blind && recorded.is_some_and(|each| each.began.shape == call.began.shape);
+        call.exact |= call.began.kind == STEP
+            && !call.blind
+            && recorded.is_some_and(|each| each.began.shape == call.began.shape);
         let is_distinct = self.branches.continue_loop(&mut call);
         self.machine.call(id, call)?;
-        if is_distinct { Ok(()) } else { self.machine.warn(Difference::Ambiguous.between(None, self.machine.calls.get(&id))) }
+        if is_distinct {
+            Ok(())
+        } else {
+            self.machine
+                .warn(Difference::Ambiguous.between(None, self.machine.calls.get(&id)))
+        }
     }
 
     pub fn or_pause<T>(&mut self, result: OrPause<T>) -> Option<T> {
-        result.map_err(|mismatch| self.paused.get_or_insert(mismatch)).ok()
+        result
+            .map_err(|mismatch| self.paused.get_or_insert(mismatch))
+            .ok()
     }
 }
 
@@ -200,12 +233,26 @@ impl Run {
     }
 
     pub fn add_slot(self: &Arc<Self>, call: Call, slot: Slot) -> CallId {
-        let id = self.change(|State { dispatcher, branches, .. }| {
-            dispatcher.count += 1;
-            dispatcher.slots.insert(dispatcher.count, Slot { is_spawned: branches.is_spawned(), ..slot });
-            dispatcher.news.push(News::Call(dispatcher.count, call.into()));
-            dispatcher.count
-        });
+        let id = self.change(
+            |State {
+                 dispatcher,
+                 branches,
+                 ..
+             }| {
+                dispatcher.count += 1;
+                dispatcher.slots.insert(
+                    dispatcher.count,
+                    Slot {
+                        is_spawned: branches.is_spawned(),
+                        ..slot
+                    },
+                );
+                dispatcher
+                    .news
+                    .push(News::Call(dispatcher.count, call.into()));
+                dispatcher.count
+            },
+        );
         if self.waits.is_closed() {
             self.on_closed();
         }
@@ -218,7 +265,9 @@ impl Run {
         if self.waits.is_over() || self.link.is_stopped() {
             let _slots = take(&mut state.dispatcher.slots);
             drop(state);
-        } else if !state.dispatcher.slots.is_empty() && !replace(&mut state.dispatcher.is_detached, true) {
+        } else if !state.dispatcher.slots.is_empty()
+            && !replace(&mut state.dispatcher.is_detached, true)
+        {
             let run = self.clone();
             tokio::spawn(async move { run.dispatch_after_the_end().await });
         }
@@ -252,7 +301,11 @@ impl Run {
             }
         }
         loop {
-            self.state().dispatcher.slots.values_mut().for_each(|slot| (slot.work, slot.task) = (None, None));
+            self.state()
+                .dispatcher
+                .slots
+                .values_mut()
+                .for_each(|slot| (slot.work, slot.task) = (None, None));
             if let Some(failure) = Box::pin(either(self.halt(), self.changed.notified())).await {
                 return failure;
             }
@@ -292,7 +345,11 @@ impl Run {
     async fn settle(&self) -> Sight {
         let mut quiet_turns = 0;
         for _ in 0..TURNS_MAX {
-            quiet_turns = if self.waker.is_woken() { 0 } else { quiet_turns + 1 };
+            quiet_turns = if self.waker.is_woken() {
+                0
+            } else {
+                quiet_turns + 1
+            };
             if quiet_turns > QUIET_TURNS || (quiet_turns > 0 && self.sight() <= Sight::OnlyCalls) {
                 break;
             }
@@ -305,28 +362,55 @@ impl Run {
         state.paused.clone().map_or(Ok(()), Err)?;
         while !state.dispatcher.is_saving {
             state.machine.claim_in_sequence()?;
-            state.machine.next_executions().into_iter().for_each(|call| self.start(state, call));
+            state
+                .machine
+                .next_executions()
+                .into_iter()
+                .for_each(|call| self.start(state, call));
             if let Some(call) = state.machine.next_delivery()? {
                 return Ok(Decision::Deliver(call));
             }
             state.dispatcher.next_turn();
-            match state.machine.patience_ms().filter(|_| state.writer.running_names().is_empty()) {
+            match state
+                .machine
+                .patience_ms()
+                .filter(|_| state.writer.running_names().is_empty())
+            {
                 None => break,
-                Some(_) if sight == Sight::Sequential && state.machine.missing().is_some_and(|each| each.began.main) => {
+                Some(_)
+                    if sight == Sight::Sequential
+                        && state.machine.missing().is_some_and(|each| each.began.main) =>
+                {
                     state.machine.stall(Some(false))?;
                 }
-                Some(patience_ms) => return Ok(Decision::StallAfter(Duration::from_millis(patience_ms))),
+                Some(patience_ms) => {
+                    return Ok(Decision::StallAfter(Duration::from_millis(patience_ms)));
+                }
             }
         }
         Ok(Decision::Nothing)
     }
 
-    fn start(self: &Arc<Self>, State { machine, dispatcher, .. }: &mut State, id: CallId) {
-        let (Some(slot), Some(record)) = (dispatcher.slots.get_mut(&id), machine.record(id)) else { return };
+    fn start(
+        self: &Arc<Self>,
+        State {
+            machine,
+            dispatcher,
+            ..
+        }: &mut State,
+        id: CallId,
+    ) {
+        let (Some(slot), Some(record)) = (dispatcher.slots.get_mut(&id), machine.record(id)) else {
+            return;
+        };
         if [SLEEP, SIGNAL, ANSWER, RESULT].contains(&&*record.began.kind) {
             dispatcher.looking.insert(id);
         }
-        let execution = Arc::new(Execution { run: self.clone(), id, record: record.clone() });
+        let execution = Arc::new(Execution {
+            run: self.clone(),
+            id,
+            record: record.clone(),
+        });
         slot.is_executed = true;
         match slot.start.take() {
             Some(Start::Spawn(spawn)) => slot.task = Some(AbortOnDrop(spawn(execution))),
@@ -340,9 +424,22 @@ impl Run {
 
     async fn deliver(&self, call: CallId) -> Result<(), Error> {
         let (record, error, prepare, is_spawned) = {
-            let State { dispatcher, machine, .. } = &mut *self.state();
-            let (Some(slot), Some(record)) = (dispatcher.slots.get_mut(&call), machine.record(call)) else { return Ok(()) };
-            (record.clone(), slot.error.take(), slot.prepare.take(), slot.is_spawned)
+            let State {
+                dispatcher,
+                machine,
+                ..
+            } = &mut *self.state();
+            let (Some(slot), Some(record)) =
+                (dispatcher.slots.get_mut(&call), machine.record(call))
+            else {
+                return Ok(());
+            };
+            (
+                record.clone(),
+                slot.error.take(),
+                slot.prepare.take(),
+                slot.is_spawned,
+            )
         };
         let _work = self.waits.work();
         let result = match error {
@@ -352,7 +449,9 @@ impl Run {
         {
             let dispatcher = &mut self.state().dispatcher;
             dispatcher.stop_waiting(call);
-            let Some(slot) = dispatcher.slots.get_mut(&call) else { return Ok(()) };
+            let Some(slot) = dispatcher.slots.get_mut(&call) else {
+                return Ok(());
+            };
             drop(slot.outcome.take().map(|caller| caller.send(result)));
             (slot.start, slot.work, slot.is_direct) = (None, None, false);
             dispatcher.delivered.push(call);
@@ -368,20 +467,26 @@ impl Run {
     }
 
     /// The outer error says that the row cannot be read.
-    async fn outcome_of(&self, record: Record, prepare: Option<Prepare>) -> Result<Result<Value, Error>, Error> {
+    async fn outcome_of(
+        &self,
+        record: Record,
+        prepare: Option<Prepare>,
+    ) -> Result<Result<Value, Error>, Error> {
         let value = match record.rows.last() {
             Some(row) => self.store.value(row).await?,
             None => Value::Null,
         };
-        Ok(match (record.error().zip(Error::restored(&value)), prepare) {
-            (Some((ended, failure)), _) => {
-                if ended.is_final && !matches!(failure, Error::TaskFailed { .. }) {
-                    self.link.mark_final(&failure);
+        Ok(
+            match (record.error().zip(Error::restored(&value)), prepare) {
+                (Some((ended, failure)), _) => {
+                    if ended.is_final && !matches!(failure, Error::TaskFailed { .. }) {
+                        self.link.mark_final(&failure);
+                    }
+                    Err(failure)
                 }
-                Err(failure)
-            }
-            (None, Some(prepare)) => prepare(record, value).await,
-            (None, None) => Ok(value),
-        })
+                (None, Some(prepare)) => prepare(record, value).await,
+                (None, None) => Ok(value),
+            },
+        )
     }
 }

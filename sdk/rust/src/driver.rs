@@ -27,9 +27,10 @@ use crate::times::{self, duration_s};
 use crate::values::Decoded;
 use crate::wire::{WireMessage, list, text, time_ms, unix_ms};
 use crate::{
-    Agent, Attempt, Client, ContextMessage, Error, File, GroupInfo, Items, Json, Mailbox, MailboxInfo, Message, MsgIds, Part,
-    Payload, Priority, Question, Routing, RoutingCandidate, Schedule, SendItem, StoredStep, Task, TaskEvent, TaskGroup,
-    TaskNode, TaskStatus, Webhook, When, Worker,
+    Agent, Attempt, Client, ContextMessage, Error, File, GroupInfo, Items, Json, Mailbox,
+    MailboxInfo, Message, MsgIds, Part, Payload, Priority, Question, Routing, RoutingCandidate,
+    Schedule, SendItem, StoredStep, Task, TaskEvent, TaskGroup, TaskNode, TaskStatus, Webhook,
+    When, Worker,
 };
 
 /// What an earlier call has returned.
@@ -63,25 +64,44 @@ static CALLS: LazyLock<Mutex<HashMap<String, AbortHandle>>> = LazyLock::new(Mute
 
 pub(crate) fn main() {
     let (sender, mut lines) = mpsc::unbounded_channel();
-    thread::spawn(move || stdin().lines().try_for_each(|line| sender.send(line.unwrap())));
-    // With one thread, the calls start in the order of their requests.
-    Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
-        while let Some(line) = lines.recv().await {
-            on_line(&serde_json::from_str(&line).unwrap());
-        }
+    thread::spawn(move || {
+        stdin()
+            .lines()
+            .try_for_each(|line| sender.send(line.unwrap()))
     });
+    // With one thread, the calls start in the order of their requests.
+    Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap()
+        .block_on(async {
+            while let Some(line) = lines.recv().await {
+                on_line(&serde_json::from_str(&line).unwrap());
+            }
+        });
 }
 
 fn on_line(line: &Value) {
     if let Some(call) = line["cancel"].as_str() {
         if let Some(running) = CALLS.lock().unwrap().remove(call) {
             running.abort();
-            println!("{}", json!({"id": call, "error": {"kind": "CancelledError", "text": ""}}));
+            println!(
+                "{}",
+                json!({"id": call, "error": {"kind": "CancelledError", "text": ""}})
+            );
         }
         return;
     }
-    let (args, options) = (list(&line["args"]).to_vec(), line["options"].as_object().cloned().unwrap_or_default());
-    let request = Request { id: text(&line["id"]), call: text(&line["call"]), args, options };
+    let (args, options) = (
+        list(&line["args"]).to_vec(),
+        line["options"].as_object().cloned().unwrap_or_default(),
+    );
+    let request = Request {
+        id: text(&line["id"]),
+        call: text(&line["call"]),
+        args,
+        options,
+    };
     let target = OBJECTS.lock().unwrap().get(&text(&line["on"])).cloned();
     if let Some(Object::Run(requests)) = target {
         let _ = requests.send(request); // it fails if the client has stopped the run
@@ -104,7 +124,9 @@ fn describe(failure: &Error) -> Value {
     let kind = match variant.split(['(', ' ']).next().unwrap() {
         "Canceled" => "UnavailableError".into(),
         "Timeout" => "RequestTimeout".into(),
-        name @ ("Request" | "Capacity" | "Unavailable" | "Storage" | "Internal") => format!("{name}Error"),
+        name @ ("Request" | "Capacity" | "Unavailable" | "Storage" | "Internal") => {
+            format!("{name}Error")
+        }
         name => name.to_owned(),
     };
     json!({"kind": kind, "code": failure.code(), "text": failure.text(), "retryable": failure.is_retryable(),
@@ -125,11 +147,23 @@ impl Serialize for Sent {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match &self.0 {
             Value::Object(fields) if fields.contains_key("$number") => {
-                serializer.serialize_f64(if fields["$number"] == "nan" { f64::NAN } else { f64::NEG_INFINITY })
+                serializer.serialize_f64(if fields["$number"] == "nan" {
+                    f64::NAN
+                } else {
+                    f64::NEG_INFINITY
+                })
             }
-            Value::Object(fields) if fields.contains_key("$file") => File::from(text(&fields["$file"])).serialize(serializer),
-            Value::Object(fields) if fields.contains_key("$stored") => kept_file(&self.0).serialize(serializer),
-            Value::Object(fields) => serializer.collect_map(fields.iter().map(|(name, value)| (name, Sent(value.clone())))),
+            Value::Object(fields) if fields.contains_key("$file") => {
+                File::from(text(&fields["$file"])).serialize(serializer)
+            }
+            Value::Object(fields) if fields.contains_key("$stored") => {
+                kept_file(&self.0).serialize(serializer)
+            }
+            Value::Object(fields) => serializer.collect_map(
+                fields
+                    .iter()
+                    .map(|(name, value)| (name, Sent(value.clone()))),
+            ),
             Value::Array(items) => serializer.collect_seq(items.iter().cloned().map(Sent)),
             value => value.serialize(serializer),
         }
@@ -140,7 +174,11 @@ impl Serialize for Sent {
 macro_rules! with_options {
     ($request:ident, $call:expr) => {{
         let mut call = $call;
-        for (name, value) in $request.options.iter().filter(|(_, value)| !value.is_null()) {
+        for (name, value) in $request
+            .options
+            .iter()
+            .filter(|(_, value)| !value.is_null())
+        {
             call = call.set(name.strip_suffix("_s").unwrap_or(name), value)?;
         }
         call
@@ -162,7 +200,10 @@ impl Request {
         if let Some(confidence) = argument["min_confidence"].as_f64() {
             filter = filter.min_confidence(confidence);
         }
-        argument["$capability"].as_str().map_or_else(|| text(argument), |words| crate::capability_with(words, &filter))
+        argument["$capability"].as_str().map_or_else(
+            || text(argument),
+            |words| crate::capability_with(words, &filter),
+        )
     }
 
     fn payload(&self, index: usize) -> Payload {
@@ -171,7 +212,16 @@ impl Request {
 
     fn msg_ids(&self, index: usize) -> MsgIds {
         let argument = &self.args[index];
-        argument.as_i64().map_or_else(|| list(argument).iter().filter_map(Value::as_i64).collect::<Vec<_>>().into(), Into::into)
+        argument.as_i64().map_or_else(
+            || {
+                list(argument)
+                    .iter()
+                    .filter_map(Value::as_i64)
+                    .collect::<Vec<_>>()
+                    .into()
+            },
+            Into::into,
+        )
     }
 
     /// Keep the result for later calls.
@@ -183,9 +233,10 @@ impl Request {
 fn payload(argument: &Value) -> Payload {
     match argument {
         Value::String(text) => text.as_str().into(),
-        value => value["$bytes"]
-            .as_str()
-            .map_or_else(|| crate::json(&Sent(value.clone())), |data| BASE64.decode(data).unwrap().into()),
+        value => value["$bytes"].as_str().map_or_else(
+            || crate::json(&Sent(value.clone())),
+            |data| BASE64.decode(data).unwrap().into(),
+        ),
     }
 }
 
@@ -198,16 +249,28 @@ async fn execute(mut request: Request, target: Option<Object>) -> Result<Value, 
                 .get("timeout_s")
                 .and_then(Value::as_f64)
                 .filter(|_| !["receive", "drain"].contains(&&*request.call));
-            request.options.retain(|name, _| name != "timeout_s" || timeout.is_none());
-            let client = timeout.map_or(client.clone(), |timeout| client.with_timeout(Duration::from_secs_f64(timeout)));
+            request
+                .options
+                .retain(|name, _| name != "timeout_s" || timeout.is_none());
+            let client = timeout.map_or(client.clone(), |timeout| {
+                client.with_timeout(Duration::from_secs_f64(timeout))
+            });
             call_client(&request, client).await
         }
-        Some(Object::Message(message)) if request.call == "ack" => message.ack().await.map(Value::from),
+        Some(Object::Message(message)) if request.call == "ack" => {
+            message.ack().await.map(Value::from)
+        }
         Some(Object::Message(message)) if request.call == "value" => message_value(&message),
         Some(Object::Message(message)) if request.call == "size" => Ok(message.size().into()),
-        Some(Object::Message(message)) if request.call == "save" => message.save(request.text(0)).await.map(Value::from),
-        Some(Object::Message(message)) if request.call == "read" => Ok(bytes(&message.open()?.bytes().await?)),
-        Some(Object::Message(message)) => with_options!(request, message.nack()).await.map(Value::from),
+        Some(Object::Message(message)) if request.call == "save" => {
+            message.save(request.text(0)).await.map(Value::from)
+        }
+        Some(Object::Message(message)) if request.call == "read" => {
+            Ok(bytes(&message.open()?.bytes().await?))
+        }
+        Some(Object::Message(message)) => with_options!(request, message.nack())
+            .await
+            .map(Value::from),
         Some(Object::Messages(messages)) => {
             let mut messages = messages.lock().await;
             if request.call == "leave" {
@@ -217,15 +280,29 @@ async fn execute(mut request: Request, target: Option<Object>) -> Result<Value, 
             let message = messages.as_mut().unwrap().next().await.transpose()?;
             Ok(message.map_or(Value::Null, |message| keep_message(&request, message)))
         }
-        Some(Object::Events(_) | Object::Parts(_) | Object::Tasks(_)) if request.call == "leave" => Ok(Value::Null),
-        Some(Object::Events(events)) => Ok(events.lock().await.next().await.transpose()?.map_or(Value::Null, event_record)),
+        Some(Object::Events(_) | Object::Parts(_) | Object::Tasks(_))
+            if request.call == "leave" =>
+        {
+            Ok(Value::Null)
+        }
+        Some(Object::Events(events)) => Ok(events
+            .lock()
+            .await
+            .next()
+            .await
+            .transpose()?
+            .map_or(Value::Null, event_record)),
         Some(Object::Parts(parts)) => {
             let part = parts.lock().await.next().await.transpose()?;
             Ok(part.map_or(Value::Null, part_record))
         }
-        Some(Object::Tasks(tasks)) => {
-            Ok(tasks.lock().await.next().await.transpose()?.map_or(Value::Null, |task| keep_task(&request, task)))
-        }
+        Some(Object::Tasks(tasks)) => Ok(tasks
+            .lock()
+            .await
+            .next()
+            .await
+            .transpose()?
+            .map_or(Value::Null, |task| keep_task(&request, task))),
         Some(Object::Check(check)) => (&mut *check.lock().await).await.unwrap(),
         Some(Object::Group(group)) => call_group(&request, group).await,
         Some(Object::Worker(worker)) => {
@@ -255,12 +332,18 @@ async fn execute(mut request: Request, target: Option<Object>) -> Result<Value, 
 async fn start(request: &Request) -> Result<Value, Error> {
     match request.call.as_str() {
         "connect" => {
-            let servers = request.args[0].as_array().map(|list| list.iter().map(text).collect::<Vec<_>>().join(","));
+            let servers = request.args[0]
+                .as_array()
+                .map(|list| list.iter().map(text).collect::<Vec<_>>().join(","));
             let servers = servers.unwrap_or_else(|| request.text(0));
             // An empty text means the default.
             let client = with_options!(
                 request,
-                crate::connect(if servers.is_empty() && !request.args[0].is_null() { "," } else { &servers })
+                crate::connect(if servers.is_empty() && !request.args[0].is_null() {
+                    ","
+                } else {
+                    &servers
+                })
             )
             .await?;
             request.keep(Object::Client(client));
@@ -268,7 +351,9 @@ async fn start(request: &Request) -> Result<Value, Error> {
         }
         "backoff_s" => {
             let (mut pauses, random) = (Backoff::new(), request.args[1].as_f64().unwrap());
-            Ok((0..request.args[0].as_u64().unwrap()).map(|_| pauses.next(random).as_secs_f64()).collect())
+            Ok((0..request.args[0].as_u64().unwrap())
+                .map(|_| pauses.next(random).as_secs_f64())
+                .collect())
         }
         "read_file" => Ok(bytes(&kept_file(&request.args[0]).bytes().await?)),
         "replay_scenario" => Ok(scenarios::play(&request.args[0])),
@@ -277,8 +362,13 @@ async fn start(request: &Request) -> Result<Value, Error> {
         "agent_key" => own_key().map(Value::from),
         "owner_token" => Ok(owner_token(&request.text(0), &request.text(1)).into()),
         "value" => {
-            let payload = BASE64.decode(request.args[0]["$bytes"].as_str().unwrap()).unwrap();
-            Ok(decoded(Decoded::new(&payload, &Given::given(&request.args[1])?)))
+            let payload = BASE64
+                .decode(request.args[0]["$bytes"].as_str().unwrap())
+                .unwrap();
+            Ok(decoded(Decoded::new(
+                &payload,
+                &Given::given(&request.args[1])?,
+            )))
         }
         call => panic!("unknown call {call}"),
     }
@@ -287,7 +377,10 @@ async fn start(request: &Request) -> Result<Value, Error> {
 async fn call_client(request: &Request, client: Client) -> Result<Value, Error> {
     let address = &request.text(0);
     let nothing = Value::from;
-    let file = request.args.get(1).and_then(|argument| argument["$file"].as_str());
+    let file = request
+        .args
+        .get(1)
+        .and_then(|argument| argument["$file"].as_str());
     match request.call.as_str() {
         "mailbox_create" => {
             let creating = with_options!(request, client.mailbox_create());
@@ -365,31 +458,57 @@ async fn call_for_later(request: &Request, client: &Client, address: &str) -> Re
     macro_rules! named {
         ($call:expr) => {{
             let call = with_options!(request, $call);
-            (if request.args.len() > 1 { call.name(request.text(1)) } else { call }).await
+            (if request.args.len() > 1 {
+                call.name(request.text(1))
+            } else {
+                call
+            })
+            .await
         }};
     }
     match request.call.as_str() {
-        "agent_route" => with_options!(request, client.agent_route(address)).await.map(routing_record),
+        "agent_route" => with_options!(request, client.agent_route(address))
+            .await
+            .map(routing_record),
         "submit_many" => {
-            let group = with_options!(request, client.submit_many(address, list(&request.args[1]).iter().map(payload))).await?;
+            let group = with_options!(
+                request,
+                client.submit_many(address, list(&request.args[1]).iter().map(payload))
+            )
+            .await?;
             Ok(keep_group(request, group))
         }
-        "task_group" => client.task_group(address).map(|group| keep_group(request, group)),
-        "delayed_cancel" => client.delayed_cancel(address, &request.text(1)).await.map(Value::from),
-        "delayed_move" => Ok(unix_ms(with_options!(request, client.delayed_move(address, &request.text(1))).await?).into()),
+        "task_group" => client
+            .task_group(address)
+            .map(|group| keep_group(request, group)),
+        "delayed_cancel" => client
+            .delayed_cancel(address, &request.text(1))
+            .await
+            .map(Value::from),
+        "delayed_move" => Ok(unix_ms(
+            with_options!(request, client.delayed_move(address, &request.text(1))).await?,
+        )
+        .into()),
         "schedule" => {
             let when = match &request.args[1] {
                 Value::String(cron) => cron.into(),
                 every @ Value::Number(_) => Duration::given(every)?.into(),
                 at => When::from(SystemTime::given(at)?),
             };
-            with_options!(request, client.schedule(address, when, request.payload(2))).await.map(schedule_record)
+            with_options!(request, client.schedule(address, when, request.payload(2)))
+                .await
+                .map(schedule_record)
         }
-        "schedule_list" => client.schedule_list(address).await.map(|list| list.into_iter().map(schedule_record).collect()),
+        "schedule_list" => client
+            .schedule_list(address)
+            .await
+            .map(|list| list.into_iter().map(schedule_record).collect()),
         "schedule_pause" => named!(client.schedule_pause(address)).map(schedule_record),
         "schedule_resume" => named!(client.schedule_resume(address)).map(schedule_record),
         "schedule_remove" => named!(client.schedule_remove(address)).map(Value::from),
-        "webhook_set" => with_options!(request, client.webhook_set(address, &request.text(1))).await.map(webhook_record),
+        "webhook_set" => with_options!(request, client.webhook_set(address, &request.text(1)))
+            .await
+            .map(webhook_record),
         "webhook_get" => client.webhook_get(address).await.map(webhook_record),
         "webhook_remove" => client.webhook_remove(address).await.map(Value::from),
         _ => call_for_search(request.clone(), client, address).await,
@@ -397,13 +516,24 @@ async fn call_for_later(request: &Request, client: &Client, address: &str) -> Re
 }
 
 /// The calls that find and repair tasks.
-async fn call_for_search(mut request: Request, client: &Client, address: &str) -> Result<Value, Error> {
+async fn call_for_search(
+    mut request: Request,
+    client: &Client,
+    address: &str,
+) -> Result<Value, Error> {
     match request.call.as_str() {
-        "find_task" => Ok(keep_task(&request, with_options!(request, client.find_task(address, &request.text(1))).await?)),
+        "find_task" => Ok(keep_task(
+            &request,
+            with_options!(request, client.find_task(address, &request.text(1))).await?,
+        )),
         "signal_or_submit" => {
             let signal = text(&request.options.remove("signal").unwrap_or_default());
             let value = Sent(request.options.remove("value").unwrap_or(true.into()));
-            let task = with_options!(request, client.signal_or_submit(address, request.payload(1), &signal, &value)).await?;
+            let task = with_options!(
+                request,
+                client.signal_or_submit(address, request.payload(1), &signal, &value)
+            )
+            .await?;
             Ok(keep_task(&request, task))
         }
         "replay_check" => start_check(&request, client, address),
@@ -415,9 +545,13 @@ async fn call_for_search(mut request: Request, client: &Client, address: &str) -
         }
         "task_bulk" => {
             let (sender, reports) = std::sync::mpsc::channel();
-            let reports = request.options.remove("on_progress").map(|_| Mutex::new(reports));
-            let call =
-                client.task_bulk_with_progress(address, &request.text(1), move |result| sender.send(result.done).unwrap_or(()));
+            let reports = request
+                .options
+                .remove("on_progress")
+                .map(|_| Mutex::new(reports));
+            let call = client.task_bulk_with_progress(address, &request.text(1), move |result| {
+                sender.send(result.done).unwrap_or(())
+            });
             let result = with_options!(request, call).await?;
             Ok(
                 record!(result: total done failed; "progress": reports.map(|each| Vec::from_iter(each.lock().unwrap().try_iter())),
@@ -430,17 +564,27 @@ async fn call_for_search(mut request: Request, client: &Client, address: &str) -
 
 async fn call_group(request: &Request, group: TaskGroup) -> Result<Value, Error> {
     match request.call.as_str() {
-        "status" => group.status().await.map(|status| record!(status: count sent states ended canceled;)),
-        "results" => {
-            with_options!(request, group.results::<Json>()).await.map(|results| results.into_iter().map(shown).collect())
-        }
+        "status" => group
+            .status()
+            .await
+            .map(|status| record!(status: count sent states ended canceled;)),
+        "results" => with_options!(request, group.results::<Json>())
+            .await
+            .map(|results| results.into_iter().map(shown).collect()),
         "as_completed" => {
             request.keep(Object::Tasks(Arc::new(group.as_completed().into())));
             Ok(json!({"$record": {}}))
         }
         "questions" => {
             let follows = request.options.get("follow") != Some(&Value::Bool(false));
-            request.keep(Object::Tasks(Arc::new(if follows { group.questions() } else { group.open_questions() }.into())));
+            request.keep(Object::Tasks(Arc::new(
+                if follows {
+                    group.questions()
+                } else {
+                    group.open_questions()
+                }
+                .into(),
+            )));
             Ok(json!({"$record": {}}))
         }
         "cancel" => group.cancel(&request.text(0)).await.map(Value::from),
@@ -453,7 +597,12 @@ async fn call_task(request: &Request, task: Task) -> Result<Value, Error> {
         "status" => task.status().await.map(status_record),
         "result" => {
             // Not `result`, whose type would have to say whether it is a file or a list of numbers.
-            let timeout = request.options.get("timeout_s").filter(|limit| !limit.is_null()).map(Duration::given).transpose()?;
+            let timeout = request
+                .options
+                .get("timeout_s")
+                .filter(|limit| !limit.is_null())
+                .map(Duration::given)
+                .transpose()?;
             let status = task.wait_for_result(timeout).await?;
             let origin = status.has_files.then(|| task.client.origin());
             Ok(with_files(decoded(task.load_result(status).await?), origin))
@@ -462,23 +611,49 @@ async fn call_task(request: &Request, task: Task) -> Result<Value, Error> {
             Some((Decoded::Bytes(data), _)) => Ok(bytes(&data)),
             _ => Ok(task.input().await?.map(shown).into()),
         },
-        "attempts" => Ok(task.attempts().await?.into_iter().map(attempt_record).collect()),
+        "attempts" => Ok(task
+            .attempts()
+            .await?
+            .into_iter()
+            .map(attempt_record)
+            .collect()),
         "tree" => Ok(task.tree().await?.into_iter().map(node_record).collect()),
         "steps" => {
             let after = request.options.get("after").and_then(Value::as_i64);
-            Ok(task.steps(after.unwrap_or_default()).await?.into_iter().map(step_record).collect())
+            Ok(task
+                .steps(after.unwrap_or_default())
+                .await?
+                .into_iter()
+                .map(step_record)
+                .collect())
         }
         "signal" => {
             let value = Sent(request.args.get(1).cloned().unwrap_or(true.into()));
-            with_options!(request, task.signal(&request.text(0), &value)).await.map(Value::from)
+            with_options!(request, task.signal(&request.text(0), &value))
+                .await
+                .map(Value::from)
         }
         "token" => {
-            let ttl = Duration::from_secs(request.options.get("ttl_s").and_then(Value::as_u64).unwrap_or_default());
-            task.token(ttl, request.options.get("may_answer") == Some(&Value::Bool(true))).await.map(Value::from)
+            let ttl = Duration::from_secs(
+                request
+                    .options
+                    .get("ttl_s")
+                    .and_then(Value::as_u64)
+                    .unwrap_or_default(),
+            );
+            task.token(
+                ttl,
+                request.options.get("may_answer") == Some(&Value::Bool(true)),
+            )
+            .await
+            .map(Value::from)
         }
         "retry" => match request.options.get("from_step") {
             Some(Value::String(step)) => task.retry_from(step).await.map(Value::from),
-            Some(Value::Number(number)) => task.retry_from_number(number.as_i64().unwrap()).await.map(Value::from),
+            Some(Value::Number(number)) => task
+                .retry_from_number(number.as_i64().unwrap())
+                .await
+                .map(Value::from),
             _ => task.retry().await.map(Value::from),
         },
         "resume" => task.resume().await.map(Value::from),
@@ -487,16 +662,28 @@ async fn call_task(request: &Request, task: Task) -> Result<Value, Error> {
         "save_result" => task.save_result(request.text(0)).await.map(Value::from),
         "events" => {
             let follows = request.options.get("follow") != Some(&Value::Bool(false));
-            request.keep(Object::Events(Arc::new(if follows { task.events(0) } else { task.past_events(0) }.into())));
+            request.keep(Object::Events(Arc::new(
+                if follows {
+                    task.events(0)
+                } else {
+                    task.past_events(0)
+                }
+                .into(),
+            )));
             Ok(json!({"$record": {}}))
         }
         "stream" => {
-            request.keep(Object::Parts(Arc::new(with_options!(request, task.stream_with()).start().into())));
+            request.keep(Object::Parts(Arc::new(
+                with_options!(request, task.stream_with()).start().into(),
+            )));
             Ok(json!({"$record": {}}))
         }
         "move" => Ok(unix_ms(with_options!(request, task.move_due()).await?).into()),
         "answer" => match request.options.get("question").and_then(Value::as_str) {
-            Some(id) => task.answer_question(id, request.payload(0)).await.map(Value::from),
+            Some(id) => task
+                .answer_question(id, request.payload(0))
+                .await
+                .map(Value::from),
             None => task.answer(request.payload(0)).await.map(Value::from),
         },
         "cancel" => task.cancel(&request.text(0)).await.map(Value::from),
@@ -528,7 +715,8 @@ fn keep_task(request: &Request, task: Task) -> Value {
 }
 
 fn keep_file(file: File) -> Value {
-    let record = json!({"$stored": {"name": file.name(), "size": file.size(), "handle": file.mark}});
+    let record =
+        json!({"$stored": {"name": file.name(), "size": file.size(), "handle": file.mark}});
     FILES.lock().unwrap().insert(file.mark.clone(), file);
     record
 }
@@ -557,7 +745,12 @@ fn decoded(value: Decoded) -> Value {
 }
 
 fn with_files(mut value: Value, origin: Option<Origin>) -> Value {
-    replace_parts(&mut value, &|part| Some(keep_file(File::stored(origin.clone()?, Reference::of_file(part)?))));
+    replace_parts(&mut value, &|part| {
+        Some(keep_file(File::stored(
+            origin.clone()?,
+            Reference::of_file(part)?,
+        )))
+    });
     value
 }
 
@@ -566,11 +759,17 @@ fn shown(value: Json) -> Value {
 }
 
 fn message_value(message: &Message) -> Result<Value, Error> {
-    Ok(with_files(decoded(Decoded::new(message.content()?, &message.headers)), message.origin()))
+    Ok(with_files(
+        decoded(Decoded::new(message.content()?, &message.headers)),
+        message.origin(),
+    ))
 }
 
 fn part_record(part: Part) -> Value {
-    let value = part.question.clone().map_or_else(|| shown(part.value.clone()), question_record);
+    let value = part
+        .question
+        .clone()
+        .map_or_else(|| shown(part.value.clone()), question_record);
     record!(part: kind omitted cursor; "text": part.text(), "value": value)
 }
 
@@ -612,7 +811,8 @@ fn mailbox_record(mailbox: Mailbox) -> Value {
 }
 
 fn info_record(info: MailboxInfo) -> Value {
-    let group = |group: &GroupInfo| record!(group: name lag unacked; "used_at": unix_s(group.used_at));
+    let group =
+        |group: &GroupInfo| record!(group: name lag unacked; "used_at": unix_s(group.used_at));
     let groups: Vec<Value> = info.groups.iter().map(group).collect();
     record!(info: mail_address desc public storage max_deliver dead_letter messages delayed bytes last_msg_id removed_msg_id
         retention agent hold_key key_limit rate_limit overtake_limit;
@@ -640,7 +840,10 @@ fn routing_record(routing: Routing) -> Value {
 }
 
 fn candidate_records(candidates: &[RoutingCandidate]) -> Value {
-    candidates.iter().map(|candidate| json!({"$record": candidate})).collect()
+    candidates
+        .iter()
+        .map(|candidate| json!({"$record": candidate}))
+        .collect()
 }
 
 fn schedule_record(schedule: Schedule) -> Value {
@@ -658,7 +861,11 @@ fn webhook_record(webhook: Webhook) -> Value {
 }
 
 fn event_record(event: TaskEvent) -> Value {
-    let value = if event.is_bytes { bytes(&event.value.decode::<Vec<u8>>().unwrap()) } else { event.value.0 };
+    let value = if event.is_bytes {
+        bytes(&event.value.decode::<Vec<u8>>().unwrap())
+    } else {
+        event.value.0
+    };
     record!(event: generation state reason; "time_ms": unix_ms(event.time), "value": value)
 }
 
@@ -696,7 +903,11 @@ impl Given for Duration {
 
 impl Given for Vec<Duration> {
     fn given(value: &Value) -> Result<Self, Error> {
-        if value.is_number() { Ok(vec![Duration::given(value)?]) } else { list(value).iter().map(Duration::given).collect() }
+        if value.is_number() {
+            Ok(vec![Duration::given(value)?])
+        } else {
+            list(value).iter().map(Duration::given).collect()
+        }
     }
 }
 
@@ -704,7 +915,11 @@ impl Given for SystemTime {
     fn given(value: &Value) -> Result<Self, Error> {
         let number = value.get("$time").unwrap_or(value);
         let is_seconds = number.as_f64().is_some_and(|number| number < 1e12);
-        Ok(if is_seconds { SystemTime::UNIX_EPOCH + duration_s(number) } else { time_ms(number) })
+        Ok(if is_seconds {
+            SystemTime::UNIX_EPOCH + duration_s(number)
+        } else {
+            time_ms(number)
+        })
     }
 }
 
@@ -748,21 +963,49 @@ fn apply(inflight: &mut InflightMessages, event: &str, now: Instant, ids: &[i64]
         "fetch" => {
             inflight.on_fetch_sent();
             let texts: Vec<String> = ids.iter().map(i64::to_string).collect();
-            let fence = format!("f({}{})", texts.join(", "), if ids.len() == 1 { "," } else { "" });
-            let lease = Lease::new("box", "g", Duration::from_secs(30), &fence, now, 1, |_, _| {});
-            let messages = ids.iter().map(|id| WireMessage::from(&json!({"msg_id": id})).unwrap().message().unwrap()).collect();
+            let fence = format!(
+                "f({}{})",
+                texts.join(", "),
+                if ids.len() == 1 { "," } else { "" }
+            );
+            let lease = Lease::new(
+                "box",
+                "g",
+                Duration::from_secs(30),
+                &fence,
+                now,
+                1,
+                |_, _| {},
+            );
+            let messages = ids
+                .iter()
+                .map(|id| {
+                    WireMessage::from(&json!({"msg_id": id}))
+                        .unwrap()
+                        .message()
+                        .unwrap()
+                })
+                .collect();
             json!(inflight.add(messages, &lease, now))
         }
         "next" => inflight.next(now).map(|message| message.msg_id).into(),
-        "handled" => inflight.on_handled((ids[0], SystemTime::UNIX_EPOCH), now).into(),
+        "handled" => inflight
+            .on_handled((ids[0], SystemTime::UNIX_EPOCH), now)
+            .into(),
         "kept" => {
             inflight.on_kept(ids[0], now);
             Value::Null
         }
-        "returned" => inflight.on_returned(ids[0], now).map(|lease| lease.fence.clone()).into(),
+        "returned" => inflight
+            .on_returned(ids[0], now)
+            .map(|lease| lease.fence.clone())
+            .into(),
         "lost" => inflight.on_lost(ids[0]).into(),
         "acknowledged" => {
-            let batches = inflight.pending_acks().into_iter().map(|(_, batch)| batch.into_iter().map(|(id, _)| id).collect());
+            let batches = inflight
+                .pending_acks()
+                .into_iter()
+                .map(|(_, batch)| batch.into_iter().map(|(id, _)| id).collect());
             let batches: Vec<Vec<i64>> = batches.collect();
             for id in batches.iter().flatten() {
                 inflight.on_acknowledged(*id);

@@ -23,31 +23,64 @@ pub(crate) struct Content<'a> {
 }
 
 /// `sender` is a key of this program.
-pub(crate) fn seal(sender: &Key, recipient: &Key, head: &[u8], body: &[u8]) -> Result<Vec<u8>, Error> {
+pub(crate) fn seal(
+    sender: &Key,
+    recipient: &Key,
+    head: &[u8],
+    body: &[u8],
+) -> Result<Vec<u8>, Error> {
     let too_long = |_| Error::invalid_request("the address or the type of the message is too long");
     let length = u16::try_from(head.len()).map_err(too_long)?.to_be_bytes();
     let signed = [&sender.public[..], &length, head, body].concat();
     let envelope = sender.secrets.as_ref().and_then(|secrets| {
-        let signature = secrets.signing.sign(&SystemRandom::new(), &signed_text(recipient, &signed)).ok()?;
-        encrypt(&recipient.encryption_point(), INFO, &[signature.as_ref(), &signed].concat())
+        let signature = secrets
+            .signing
+            .sign(&SystemRandom::new(), &signed_text(recipient, &signed))
+            .ok()?;
+        encrypt(
+            &recipient.encryption_point(),
+            INFO,
+            &[signature.as_ref(), &signed].concat(),
+        )
     });
-    envelope.ok_or_else(|| Error::new("INTERNAL", "cannot seal: the system gives no random numbers"))
+    envelope.ok_or_else(|| {
+        Error::new(
+            "INTERNAL",
+            "cannot seal: the system gives no random numbers",
+        )
+    })
 }
 
 /// `keys` are the known agents, including this one.
-pub(crate) fn unseal<'a>(keys: &'a [Key], key_id: &str, envelope: &[u8]) -> Result<Content<'a>, Reason> {
-    let own = keys.iter().filter(|key| key.id == key_id).find_map(|key| Some((key, key.secrets.as_ref()?)));
+pub(crate) fn unseal<'a>(
+    keys: &'a [Key],
+    key_id: &str,
+    envelope: &[u8],
+) -> Result<Content<'a>, Reason> {
+    let own = keys
+        .iter()
+        .filter(|key| key.id == key_id)
+        .find_map(|key| Some((key, key.secrets.as_ref()?)));
     let (own, secrets) = own.ok_or("it is for a key that this program does not have")?;
     let content = decrypt(&secrets.encryption, INFO, envelope).ok_or("it is altered")?;
-    let (signature, signed) = content.split_at_checked(SIGNATURE_BYTES).unwrap_or_default();
+    let (signature, signed) = content
+        .split_at_checked(SIGNATURE_BYTES)
+        .unwrap_or_default();
     let sender = keys.iter().find(|key| signed.starts_with(&key.public));
     let sender = sender.ok_or("the key of its sender is not in the list of agents")?;
     let verifier = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, sender.signing_point());
-    verifier.verify(&signed_text(own, signed), signature).map_err(|_| "its signature is wrong")?;
+    verifier
+        .verify(&signed_text(own, signed), signature)
+        .map_err(|_| "its signature is wrong")?;
     let parts = signed[PUBLIC_BYTES..].split_first_chunk();
-    let parts = parts.and_then(|(length, rest)| rest.split_at_checked(u16::from_be_bytes(*length).into()));
+    let parts =
+        parts.and_then(|(length, rest)| rest.split_at_checked(u16::from_be_bytes(*length).into()));
     let (head, body) = parts.ok_or("its head is invalid")?;
-    Ok(Content { sender: &sender.name, head: head.into(), body: body.into() })
+    Ok(Content {
+        sender: &sender.name,
+        head: head.into(),
+        body: body.into(),
+    })
 }
 
 /// It includes the key of the recipient, so that a recipient cannot pass the content on to another agent.

@@ -82,7 +82,12 @@ pub struct Details {
 
 impl Details {
     fn new(code: &str, text: impl Into<String>) -> Self {
-        Self { code: code.into(), text: text.into(), is_response_lost: false, candidates: None }
+        Self {
+            code: code.into(),
+            text: text.into(),
+            is_response_lost: false,
+            candidates: None,
+        }
     }
 }
 
@@ -112,7 +117,10 @@ macro_rules! details_of {
 impl Error {
     /// The final failure of a task, for the function of a worker.
     pub fn task_failed(reason: impl Into<String>) -> Self {
-        Self::TaskFailed { reason: reason.into(), state: "failed".into() }
+        Self::TaskFailed {
+            reason: reason.into(),
+            state: "failed".into(),
+        }
     }
 
     /// The function of a worker cannot work now, for example because another service is not available.
@@ -120,27 +128,41 @@ impl Error {
     /// The group gets the message again after the pause, which is at most a year. This does not count as an attempt, so it can
     /// last for days. The caller sees the reason.
     pub fn retry_later(pause: Duration, reason: impl Into<String>) -> Self {
-        Self::RetryLater(Later { pause, at: None, reason: reason.into() })
+        Self::RetryLater(Later {
+            pause,
+            at: None,
+            reason: reason.into(),
+        })
     }
 
     /// The same with a point in time, for example when a quota begins again. A time in the past means now.
     pub fn retry_at(time: SystemTime, reason: impl Into<String>) -> Self {
         let pause = time.duration_since(SystemTime::now()).unwrap_or_default();
-        Self::RetryLater(Later { pause, at: Some(time), reason: reason.into() })
+        Self::RetryLater(Later {
+            pause,
+            at: Some(time),
+            reason: reason.into(),
+        })
     }
 
     /// The stable code, for example `MAILBOX_NOT_FOUND`.
     pub fn code(&self) -> &str {
         match self {
             Self::RetryLater(_) => "RETRY_LATER",
-            _ => self.details().map_or("TASK_FAILED", |details| &details.code),
+            _ => self
+                .details()
+                .map_or("TASK_FAILED", |details| &details.code),
         }
     }
 
     /// For `NO_AGENT`: the nearest agents that this client may find, and why each was passed over.
     pub fn candidates(&self) -> Vec<RoutingCandidate> {
-        let candidates = self.details().and_then(|details| details.candidates.as_deref());
-        candidates.and_then(|list| Vec::deserialize(list).ok()).unwrap_or_default()
+        let candidates = self
+            .details()
+            .and_then(|details| details.candidates.as_deref());
+        candidates
+            .and_then(|list| Vec::deserialize(list).ok())
+            .unwrap_or_default()
     }
 
     /// Whether the same request may succeed later.
@@ -157,7 +179,8 @@ impl Error {
     }
 
     pub(crate) fn is_response_lost(&self) -> bool {
-        self.details().is_some_and(|details| details.is_response_lost)
+        self.details()
+            .is_some_and(|details| details.is_response_lost)
     }
 
     pub(crate) fn text(&self) -> &str {
@@ -175,8 +198,9 @@ impl Error {
     /// The error for a code of the broker. An unknown code, for example of a newer broker, is a `Request`.
     pub(crate) fn new(code: &str, text: impl Into<String>) -> Self {
         let kind = match code {
-            "MAILBOX_NOT_FOUND" | "MESSAGE_NOT_FOUND" | "AGENT_NOT_FOUND" | "GROUP_NOT_FOUND" | "TASK_NOT_FOUND"
-            | "TASK_EVICTED" | "OBJECT_NOT_FOUND" | "NO_AGENT" | "SCHEDULE_NOT_FOUND" | "WEBHOOK_NOT_FOUND" => Self::NotFound,
+            "MAILBOX_NOT_FOUND" | "MESSAGE_NOT_FOUND" | "AGENT_NOT_FOUND" | "GROUP_NOT_FOUND"
+            | "TASK_NOT_FOUND" | "TASK_EVICTED" | "OBJECT_NOT_FOUND" | "NO_AGENT"
+            | "SCHEDULE_NOT_FOUND" | "WEBHOOK_NOT_FOUND" => Self::NotFound,
             "MAILBOX_EXISTS" => Self::AlreadyExists,
             "FORBIDDEN" | "POLICY_VIOLATION" => Self::Forbidden,
             "DELIVERY_LOST" => Self::DeliveryLost,
@@ -202,7 +226,10 @@ impl Error {
 
     /// An older broker has ignored a part of a request.
     pub(crate) fn needs_upgrade(effect: &str) -> Self {
-        Self::new("UNKNOWN_COMMAND", format!("the broker {effect}: it must be upgraded"))
+        Self::new(
+            "UNKNOWN_COMMAND",
+            format!("the broker {effect}: it must be upgraded"),
+        )
     }
 
     pub(crate) fn no_key(reason: impl fmt::Display) -> Self {
@@ -219,7 +246,10 @@ impl Error {
 
     pub(crate) fn response_lost() -> Self {
         let text = "unavailable: the connection broke";
-        Self::Unavailable(Details { is_response_lost: true, ..Details::new("UNAVAILABLE", text) })
+        Self::Unavailable(Details {
+            is_response_lost: true,
+            ..Details::new("UNAVAILABLE", text)
+        })
     }
 
     pub(crate) fn canceled(reason: impl fmt::Display) -> Self {
@@ -231,7 +261,9 @@ impl Error {
     pub(crate) fn stored(&self) -> Value {
         let fields = match self {
             Self::TaskFailed { state, .. } => json!({"state": state}),
-            Self::RetryLater(later) => json!({"delay_ms": milliseconds(later.pause), "at_ms": later.at.map(unix_ms)}),
+            Self::RetryLater(later) => {
+                json!({"delay_ms": milliseconds(later.pause), "at_ms": later.at.map(unix_ms)})
+            }
             _ => self
                 .details()
                 .and_then(|details| details.candidates.as_ref())
@@ -247,14 +279,26 @@ impl Error {
             if value["id"] == "" {
                 return Some(Self::new(NO_AGENT, reason).with_candidates(value));
             }
-            return Some(Self::TaskFailed { reason, state: text(&value["state"]) });
+            return Some(Self::TaskFailed {
+                reason,
+                state: text(&value["state"]),
+            });
         };
         let (reason, fields) = (text(&stored["message"]), &stored["fields"]);
         Some(match stored["type"].as_str().unwrap_or_default() {
-            "TASK_FAILED" => Self::TaskFailed { reason, state: text(&fields["state"]) },
+            "TASK_FAILED" => Self::TaskFailed {
+                reason,
+                state: text(&fields["state"]),
+            },
             "RETRY_LATER" => {
                 let pause = Duration::from_millis(fields["delay_ms"].as_u64().unwrap_or_default());
-                Self::RetryLater(Later { pause, at: fields["at_ms"].is_number().then(|| time_ms(&fields["at_ms"])), reason })
+                Self::RetryLater(Later {
+                    pause,
+                    at: fields["at_ms"]
+                        .is_number()
+                        .then(|| time_ms(&fields["at_ms"])),
+                    reason,
+                })
             }
             "STEP_FAILED" => Self::step_failed(reason),
             "CANCELED" => Self::Canceled(Details::new("UNAVAILABLE", reason)),
@@ -288,7 +332,9 @@ impl fmt::Display for Details {
 impl fmt::Display for Error {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::TaskFailed { reason, state } if reason.is_empty() => write!(formatter, "the task is {state}"),
+            Self::TaskFailed { reason, state } if reason.is_empty() => {
+                write!(formatter, "the task is {state}")
+            }
             Self::TaskFailed { reason, .. } => formatter.write_str(reason),
             Self::RetryLater(later) => later.fmt(formatter),
             _ => write!(formatter, "{} ({})", self.text(), self.code()),
@@ -298,7 +344,12 @@ impl fmt::Display for Error {
 
 impl fmt::Display for Later {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "again in {} s: {}", self.pause.as_secs_f64(), self.reason)
+        write!(
+            formatter,
+            "again in {} s: {}",
+            self.pause.as_secs_f64(),
+            self.reason
+        )
     }
 }
 
@@ -348,7 +399,13 @@ pub(crate) fn verdict(failure: &(dyn error::Error + 'static)) -> (Option<Error>,
     let (mut text, mut next) = (String::new(), Some(failure));
     while let Some(each) = next {
         if let Some(Ended(state)) = each.downcast_ref() {
-            return (Some(Error::TaskFailed { reason: text.clone(), state: (*state).into() }), text);
+            return (
+                Some(Error::TaskFailed {
+                    reason: text.clone(),
+                    state: (*state).into(),
+                }),
+                text,
+            );
         }
         if each.is::<Violation>() {
             return (Some(Error::task_failed(&text)), text);
@@ -358,7 +415,11 @@ pub(crate) fn verdict(failure: &(dyn error::Error + 'static)) -> (Option<Error>,
         }
         let part = each.to_string();
         if !text.contains(&part) {
-            text = if text.is_empty() { part } else { format!("{text}: {part}") }; // some errors contain the text of their source
+            text = if text.is_empty() {
+                part
+            } else {
+                format!("{text}: {part}")
+            }; // some errors contain the text of their source
         }
         next = each.source();
     }

@@ -53,18 +53,28 @@ enum Source {
 impl<T: AsRef<Path>> From<T> for File {
     fn from(path: T) -> Self {
         let path = path.as_ref();
-        Self::new(Source::Path(path.into())).with_name(path.file_name().unwrap_or_default().to_string_lossy())
+        Self::new(Source::Path(path.into()))
+            .with_name(path.file_name().unwrap_or_default().to_string_lossy())
     }
 }
 
 impl File {
     fn new(source: Source) -> Self {
-        Self { source, name: String::new(), media_type: String::new(), mark: new_id() }
+        Self {
+            source,
+            name: String::new(),
+            media_type: String::new(),
+            mark: new_id(),
+        }
     }
 
     pub(crate) fn stored(origin: Origin, reference: Reference) -> Self {
         let (name, media_type) = (reference.name.clone(), reference.media_type.clone());
-        Self { name, media_type, ..Self::new(Source::Stored(origin, reference.into())) }
+        Self {
+            name,
+            media_type,
+            ..Self::new(Source::Stored(origin, reference.into()))
+        }
     }
 
     /// The bytes of a stream, whose size need not be known. It can be sent once.
@@ -79,12 +89,20 @@ impl File {
 
     /// The same content with another name.
     pub fn with_name(self, name: impl Into<String>) -> Self {
-        Self { name: name.into(), mark: new_id(), ..self }
+        Self {
+            name: name.into(),
+            mark: new_id(),
+            ..self
+        }
     }
 
     /// The same content with a media type, for example "application/pdf".
     pub fn with_media_type(self, media_type: impl Into<String>) -> Self {
-        Self { media_type: media_type.into(), mark: new_id(), ..self }
+        Self {
+            media_type: media_type.into(),
+            mark: new_id(),
+            ..self
+        }
     }
 
     /// The name, or "". The sender has chosen it, so it is not safe as a path.
@@ -110,12 +128,20 @@ impl File {
     /// The content as a stream.
     pub async fn open(&self) -> Result<Pin<Box<dyn AsyncRead + Send>>, Error> {
         Ok(match &self.source {
-            Source::Path(path) => Box::pin(tokio::fs::File::open(path).await.map_err(|failure| file_error(path, failure))?),
-            Source::Stream(shared) => {
-                shared.lock().unwrap().take().ok_or_else(|| Error::invalid_request("the stream is sent already"))?
-            }
+            Source::Path(path) => Box::pin(
+                tokio::fs::File::open(path)
+                    .await
+                    .map_err(|failure| file_error(path, failure))?,
+            ),
+            Source::Stream(shared) => shared
+                .lock()
+                .unwrap()
+                .take()
+                .ok_or_else(|| Error::invalid_request("the stream is sent already"))?,
             Source::Bytes(content) => Box::pin(Cursor::new(content.clone())),
-            Source::Stored(client, reference) => Box::pin(Content::stored(client, *reference.clone())),
+            Source::Stored(client, reference) => {
+                Box::pin(Content::stored(client, *reference.clone()))
+            }
         })
     }
 
@@ -131,18 +157,29 @@ impl File {
 
     /// What errors call the file.
     pub(crate) fn path(&self) -> &Path {
-        if let Source::Path(path) = &self.source { path } else { Path::new("the stream") }
+        if let Source::Path(path) = &self.source {
+            path
+        } else {
+            Path::new("the stream")
+        }
     }
 
     pub(crate) fn reference(&self) -> Option<&Reference> {
-        if let Source::Stored(_, reference) = &self.source { Some(reference) } else { None }
+        if let Source::Stored(_, reference) = &self.source {
+            Some(reference)
+        } else {
+            None
+        }
     }
 }
 
 impl fmt::Debug for File {
     /// Without the name, which can be a part of a sealed value.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("File").field("size", &self.size()).finish_non_exhaustive()
+        formatter
+            .debug_struct("File")
+            .field("size", &self.size())
+            .finish_non_exhaustive()
     }
 }
 
@@ -162,12 +199,17 @@ impl<T> Drop for Restore<T> {
 
 /// Check and serialize a value, and return its files too. An error calls the value `name`.
 pub(crate) fn finding_files<'a, V: Serialize + ?Sized, T>(
-    value: &'a V, name: &str, encode: fn(&'a V) -> serde_json::Result<T>,
+    value: &'a V,
+    name: &str,
+    encode: fn(&'a V) -> serde_json::Result<T>,
 ) -> (Result<T, Error>, Vec<File>) {
     let _restore = Restore(&FOUND, FOUND.replace(Some(Vec::new())));
     let checked = check(value, name);
     FOUND.set(Some(Vec::new())); // the check has visited them too
-    (checked.and_then(|()| encode(value).map_err(not_json)), FOUND.take().unwrap_or_default())
+    (
+        checked.and_then(|()| encode(value).map_err(not_json)),
+        FOUND.take().unwrap_or_default(),
+    )
 }
 
 /// Deserialize a value. Its references are files only if it has an origin.
@@ -189,7 +231,8 @@ impl Client {
 
 impl Serialize for File {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let added = FOUND.with_borrow_mut(|found| found.as_mut().map(|files| files.push(self.clone())));
+        let added =
+            FOUND.with_borrow_mut(|found| found.as_mut().map(|files| files.push(self.clone())));
         added.ok_or_else(|| ser::Error::custom(ONLY_IN_TASKS))?;
         serializer.serialize_str(&self.mark)
     }
@@ -198,13 +241,17 @@ impl Serialize for File {
 impl<'de> Deserialize<'de> for File {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let found = current_origin().zip(Reference::of_file(&Value::deserialize(deserializer)?));
-        found.map(|(origin, reference)| Self::stored(origin, reference)).ok_or_else(|| de::Error::custom("expected a file"))
+        found
+            .map(|(origin, reference)| Self::stored(origin, reference))
+            .ok_or_else(|| de::Error::custom("expected a file"))
     }
 }
 
 /// A value that has arrived. If it becomes a payload or a result, its files go with it.
 pub(crate) fn passed_on(mut value: Value, origin: &Origin) -> Value {
-    replace_parts(&mut value, &|part| serde_json::to_value(File::stored(origin.clone(), Reference::of_file(part)?)).ok());
+    replace_parts(&mut value, &|part| {
+        serde_json::to_value(File::stored(origin.clone(), Reference::of_file(part)?)).ok()
+    });
     value
 }
 
@@ -212,8 +259,12 @@ pub(crate) fn passed_on(mut value: Value, origin: &Origin) -> Value {
 pub(crate) fn replace_parts(value: &mut Value, replacement: &impl Fn(&Value) -> Option<Value>) {
     match (replacement(value), value) {
         (Some(new), value) => *value = new,
-        (None, Value::Array(items)) => items.iter_mut().for_each(|item| replace_parts(item, replacement)),
-        (None, Value::Object(fields)) => fields.values_mut().for_each(|field| replace_parts(field, replacement)),
+        (None, Value::Array(items)) => items
+            .iter_mut()
+            .for_each(|item| replace_parts(item, replacement)),
+        (None, Value::Object(fields)) => fields
+            .values_mut()
+            .for_each(|field| replace_parts(field, replacement)),
         _ => {}
     }
 }

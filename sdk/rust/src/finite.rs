@@ -4,17 +4,21 @@ use std::fmt::{self, Display};
 
 use serde::Serialize;
 use serde::ser::{
-    Error as SerError, SerializeMap, SerializeSeq, SerializeStruct, SerializeStructVariant, SerializeTuple,
-    SerializeTupleStruct, SerializeTupleVariant, Serializer,
+    Error as SerError, SerializeMap, SerializeSeq, SerializeStruct, SerializeStructVariant,
+    SerializeTuple, SerializeTupleStruct, SerializeTupleVariant, Serializer,
 };
 
 use crate::errors::Error;
 
 /// The error names the place of the value, for example `result['scores'][2]`. `name` is what it calls the whole value.
 pub(crate) fn check<T: Serialize + ?Sized>(value: &T, name: &str) -> Result<(), Error> {
-    value.serialize(Finder).map_err(|Problem { place, reason }| {
-        Error::invalid_request(format_args!("JSON cannot represent {reason} ({name}{place})"))
-    })
+    value
+        .serialize(Finder)
+        .map_err(|Problem { place, reason }| {
+            Error::invalid_request(format_args!(
+                "JSON cannot represent {reason} ({name}{place})"
+            ))
+        })
 }
 
 #[derive(Debug)]
@@ -25,7 +29,10 @@ struct Problem {
 
 impl Problem {
     fn inside(self, place: impl Display) -> Self {
-        Self { place: format!("[{place}]{}", self.place), ..self }
+        Self {
+            place: format!("[{place}]{}", self.place),
+            ..self
+        }
     }
 }
 
@@ -39,7 +46,10 @@ impl std::error::Error for Problem {}
 
 impl SerError for Problem {
     fn custom<T: Display>(reason: T) -> Self {
-        Self { place: String::new(), reason: format!("the value: {reason}") }
+        Self {
+            place: String::new(),
+            reason: format!("the value: {reason}"),
+        }
     }
 }
 
@@ -58,16 +68,27 @@ struct Items {
 impl Items {
     fn next<T: Serialize + ?Sized>(&mut self, value: &T) -> Checked {
         self.count += 1;
-        value.serialize(Finder).map_err(|problem| problem.inside(self.count - 1))
+        value
+            .serialize(Finder)
+            .map_err(|problem| problem.inside(self.count - 1))
     }
 }
 
 fn field<T: Serialize + ?Sized>(name: &str, value: &T) -> Checked {
-    value.serialize(Finder).map_err(|problem| problem.inside(format_args!("'{name}'")))
+    value
+        .serialize(Finder)
+        .map_err(|problem| problem.inside(format_args!("'{name}'")))
 }
 
 fn finite(number: f64) -> Checked {
-    if number.is_finite() { Ok(()) } else { Err(Problem { place: String::new(), reason: number.to_string() }) }
+    if number.is_finite() {
+        Ok(())
+    } else {
+        Err(Problem {
+            place: String::new(),
+            reason: number.to_string(),
+        })
+    }
 }
 
 macro_rules! exact {
@@ -117,12 +138,20 @@ impl Serializer for Finder {
         Ok(())
     }
 
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &'static str, value: &T) -> Checked {
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(
+        self,
+        _: &'static str,
+        value: &T,
+    ) -> Checked {
         value.serialize(self)
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
-        self, _: &'static str, _: u32, variant: &'static str, value: &T,
+        self,
+        _: &'static str,
+        _: u32,
+        variant: &'static str,
+        value: &T,
     ) -> Checked {
         field(variant, value)
     }
@@ -139,7 +168,13 @@ impl Serializer for Finder {
         Ok(Items::default())
     }
 
-    fn serialize_tuple_variant(self, _: &'static str, _: u32, _: &'static str, _: usize) -> Result<Items, Problem> {
+    fn serialize_tuple_variant(
+        self,
+        _: &'static str,
+        _: u32,
+        _: &'static str,
+        _: usize,
+    ) -> Result<Items, Problem> {
         Ok(Items::default())
     }
 
@@ -151,7 +186,13 @@ impl Serializer for Finder {
         Ok(Items::default())
     }
 
-    fn serialize_struct_variant(self, _: &'static str, _: u32, _: &'static str, _: usize) -> Result<Items, Problem> {
+    fn serialize_struct_variant(
+        self,
+        _: &'static str,
+        _: u32,
+        _: &'static str,
+        _: usize,
+    ) -> Result<Items, Problem> {
         Ok(Items::default())
     }
 }
@@ -202,7 +243,10 @@ impl SerializeMap for Items {
     type Error = Problem;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Checked {
-        self.key = serde_json::to_string(key).unwrap_or_default().trim_matches('"').into();
+        self.key = serde_json::to_string(key)
+            .unwrap_or_default()
+            .trim_matches('"')
+            .into();
         Ok(())
     }
 

@@ -48,16 +48,29 @@ impl Drop for Unconfirmed<'_> {
 impl Heartbeats {
     pub fn new(own_agents: Arc<OwnAgents>) -> Self {
         let (turns, lease_id) = (Semaphore::new(REPORTS_AT_ONCE), Mutex::new(new_id()));
-        Self { turns, lease_id, agents: Mutex::default(), starting: Once::new(), own_agents, mailboxes: Mutex::default() }
+        Self {
+            turns,
+            lease_id,
+            agents: Mutex::default(),
+            starting: Once::new(),
+            own_agents,
+            mailboxes: Mutex::default(),
+        }
     }
 
     pub fn add(&self, agent: &Arc<AgentState>) {
         let address = agent.address();
-        self.mailboxes.lock().unwrap().unserved.remove(public_address(&address));
+        self.mailboxes
+            .lock()
+            .unwrap()
+            .unserved
+            .remove(public_address(&address));
         self.agents.lock().unwrap().push(Arc::downgrade(agent));
         let core = &agent.client.core;
         self.starting.call_once(|| {
-            core.connection.runtime().spawn(run(Arc::downgrade(core), core.connection.generation()));
+            core.connection
+                .runtime()
+                .spawn(run(Arc::downgrade(core), core.connection.generation()));
         });
     }
 
@@ -89,7 +102,10 @@ impl Heartbeats {
     /// The error of a worker does not end the program, so its agent continues.
     pub fn on_worker_ended(&self, address: String, has_failed: bool) {
         let mut mailboxes = self.mailboxes.lock().unwrap();
-        let others = mailboxes.workers.remove(&address).map_or(0, |count| count - 1);
+        let others = mailboxes
+            .workers
+            .remove(&address)
+            .map_or(0, |count| count - 1);
         if others > 0 {
             mailboxes.workers.insert(address, others);
         } else if has_failed && self.own_agents.has(&address) {
@@ -108,17 +124,25 @@ impl Heartbeats {
         if leased.is_empty() {
             return;
         }
-        let count = match client.call("AGENT.KEEPALIVE", &[], json!({"lease": lease_id})).await {
+        let count = match client
+            .call("AGENT.KEEPALIVE", &[], json!({"lease": lease_id}))
+            .await
+        {
             Ok(reply) => reply["agents"].as_u64(), // absent if a shard has not replied
             Err(failure) if failure.code() == "UNKNOWN_COMMAND" => Some(0), // an older broker
             Err(failure) => {
-                warn!("cannot send the heartbeat of {} agents: {failure}; retrying", leased.len());
+                warn!(
+                    "cannot send the heartbeat of {} agents: {failure}; retrying",
+                    leased.len()
+                );
                 None
             }
         };
         leased.retain(|agent| agent.is_running());
         if count.is_some_and(|count| count < leased.len() as u64) {
-            leased.iter().for_each(|agent| agent.lease_id.lock().unwrap().clear());
+            leased
+                .iter()
+                .for_each(|agent| agent.lease_id.lock().unwrap().clear());
         }
     }
 
@@ -147,7 +171,10 @@ async fn run(core: Weak<Core>, mut generation: u64) {
             continue;
         }
         (generation, sent) = (core.connection.generation(), Instant::now());
-        let client = Client { core, timeout: HEARTBEAT };
+        let client = Client {
+            core,
+            timeout: HEARTBEAT,
+        };
         client.core.heartbeats.renew(&client).await;
         client.core.heartbeats.start_reports();
     }

@@ -42,20 +42,20 @@ pub(crate) struct Report {
 pub(crate) struct InflightMessages {
     limit: usize,
     pub workers: usize,
-    pub is_unbuffered: bool,              // since a message that must not wait
+    pub is_unbuffered: bool, // since a message that must not wait
     pub leases: HashMap<i64, Arc<Lease>>, // of every message in flight that is not reported
-    first_fences: HashMap<i64, String>,   // of the messages that continue under a new lease
+    first_fences: HashMap<i64, String>, // of the messages that continue under a new lease
     buffer: VecDeque<Message>,
     started: HashMap<i64, Instant>,     // the messages in progress
     handled: BTreeMap<i64, SystemTime>, // not acknowledged yet, with their create times
     kept: HashSet<i64>,                 // the program will acknowledge these messages itself
     finished: HashMap<i64, SystemTime>, // the create times of messages; see on_ack_rejected
-    acknowledged: HashSet<i64>,         // since the last FETCH was sent, whose reply may still contain them
-    slowest: f64,                       // seconds for one message; until the first one is handled, assume slow work
-    waiting_since: Instant,             // when the workers last took a message, or when the buffer was last empty
+    acknowledged: HashSet<i64>, // since the last FETCH was sent, whose reply may still contain them
+    slowest: f64, // seconds for one message; until the first one is handled, assume slow work
+    waiting_since: Instant, // when the workers last took a message, or when the buffer was last empty
 
-    reportable: HashMap<i64, Report>,                 // the unfinished messages of windows
-    reports: Vec<Report>,                             // not sent yet
+    reportable: HashMap<i64, Report>, // the unfinished messages of windows
+    reports: Vec<Report>,             // not sent yet
     reported: HashMap<i64, (SystemTime, Arc<Lease>)>, // not confirmed yet, with their create times
 }
 
@@ -83,7 +83,10 @@ impl InflightMessages {
     }
 
     pub fn add_workers(&mut self, count: isize) {
-        (self.workers, self.limit) = (self.workers.saturating_add_signed(count), self.limit.saturating_add_signed(count));
+        (self.workers, self.limit) = (
+            self.workers.saturating_add_signed(count),
+            self.limit.saturating_add_signed(count),
+        );
     }
 
     /// How many messages may be buffered or in progress.
@@ -99,7 +102,11 @@ impl InflightMessages {
         }
         let window = self.window();
         let free = window.saturating_sub(self.buffer.len() + self.started.len());
-        if window == self.workers || 2 * free >= window { free } else { 0 }
+        if window == self.workers || 2 * free >= window {
+            free
+        } else {
+            0
+        }
     }
 
     /// The messages in flight that the broker counts too.
@@ -143,7 +150,9 @@ impl InflightMessages {
             let old = self.leases.insert(id, lease.clone());
             if let Some(old) = &old {
                 old.finish(id);
-                self.first_fences.entry(id).or_insert_with(|| old.fence.clone());
+                self.first_fences
+                    .entry(id)
+                    .or_insert_with(|| old.fence.clone());
                 self.reportable.remove(&id);
             }
             if !self.handled.contains_key(&id) {
@@ -164,24 +173,42 @@ impl InflightMessages {
 
     /// The time limit of a message in flight, if it has one.
     pub fn time_limit(&self, message: &Message) -> Option<TimeLimit> {
-        TimeLimit::of(message, self.leases.get(&message.msg_id).filter(|_| self.is_unbuffered)?.arrived)
+        TimeLimit::of(
+            message,
+            self.leases
+                .get(&message.msg_id)
+                .filter(|_| self.is_unbuffered)?
+                .arrived,
+        )
     }
 
     /// Whether a message has arrived again because of its time limit, while the program still has the earlier attempt.
     pub fn is_next_attempt(&self, message: &Message, now: Instant) -> bool {
-        self.started.contains_key(&message.msg_id) && self.time_limit(message).is_some_and(|limit| limit.may_have_ended(now))
+        self.started.contains_key(&message.msg_id)
+            && self
+                .time_limit(message)
+                .is_some_and(|limit| limit.may_have_ended(now))
     }
 
     /// Whether the lease of a message belongs to a later attempt than this one, whose end must not change it.
     pub fn is_replaced(&self, id: i64, fence: &str) -> bool {
-        self.leases.get(&id).is_some_and(|lease| lease.fence != fence)
-            && self.first_fences.get(&id).is_none_or(|first| first != fence)
+        self.leases
+            .get(&id)
+            .is_some_and(|lease| lease.fence != fence)
+            && self
+                .first_fences
+                .get(&id)
+                .is_none_or(|first| first != fence)
     }
 
     /// The next buffered message whose lease is valid. It is now in progress.
     pub fn next(&mut self, now: Instant) -> Option<Message> {
         while let Some(message) = self.buffer.pop_front() {
-            if self.leases.get(&message.msg_id).is_some_and(|lease| lease.end() > now) {
+            if self
+                .leases
+                .get(&message.msg_id)
+                .is_some_and(|lease| lease.end() > now)
+            {
                 self.started.insert(message.msg_id, now);
                 self.waiting_since = now;
                 return Some(message);
@@ -208,7 +235,9 @@ impl InflightMessages {
     /// The program has handled a message. Returns false if the message was lost meanwhile.
     pub fn on_handled(&mut self, (id, create_time): Handled, now: Instant) -> bool {
         self.measure(id, now);
-        let Some(lease) = self.leases.get(&id) else { return self.reported.contains_key(&id) };
+        let Some(lease) = self.leases.get(&id) else {
+            return self.reported.contains_key(&id);
+        };
         lease.finish(id);
         self.kept.remove(&id);
         self.handled.insert(id, create_time);
@@ -217,8 +246,12 @@ impl InflightMessages {
 
     /// The same for an acknowledgement without a reply. Returns false, and does nothing, if the message needs an ordinary ACK.
     pub fn report(&mut self, (id, create_time): Handled, now: Instant) -> bool {
-        let Some(report) = self.reportable.remove(&id).filter(|_| !self.is_handled(id)) else { return false };
-        let Some(lease) = self.on_returned(id, now) else { return false };
+        let Some(report) = self.reportable.remove(&id).filter(|_| !self.is_handled(id)) else {
+            return false;
+        };
+        let Some(lease) = self.on_returned(id, now) else {
+            return false;
+        };
         self.reported.insert(id, (create_time, lease));
         self.reports.push(report);
         true
@@ -280,7 +313,10 @@ impl InflightMessages {
         let mut batches: Vec<(Arc<Lease>, Vec<_>)> = Vec::new();
         for (id, create_time) in &self.handled {
             let lease = &self.leases[id];
-            match batches.iter_mut().find(|(other, _)| Arc::ptr_eq(other, lease)) {
+            match batches
+                .iter_mut()
+                .find(|(other, _)| Arc::ptr_eq(other, lease))
+            {
                 Some((_, messages)) => messages.push((*id, *create_time)),
                 None => batches.push((lease.clone(), vec![(*id, *create_time)])),
             }
@@ -333,7 +369,11 @@ impl InflightMessages {
 
     /// Forget the buffered messages.
     pub fn clear_buffer(&mut self) -> Vec<Returned> {
-        let ids = self.buffer.drain(..).map(|message| message.msg_id).collect();
+        let ids = self
+            .buffer
+            .drain(..)
+            .map(|message| message.msg_id)
+            .collect();
         self.forget(ids)
     }
 
@@ -342,8 +382,15 @@ impl InflightMessages {
         if !self.is_unbuffered {
             return Vec::new();
         }
-        let free = self.workers.saturating_sub(self.started.len()).min(self.buffer.len());
-        let ids = self.buffer.drain(free..).map(|message| message.msg_id).collect();
+        let free = self
+            .workers
+            .saturating_sub(self.started.len())
+            .min(self.buffer.len());
+        let ids = self
+            .buffer
+            .drain(free..)
+            .map(|message| message.msg_id)
+            .collect();
         self.forget(ids)
     }
 

@@ -20,7 +20,8 @@ const SECRET_BYTES: usize = 32;
 const SECRET_CHARACTERS: usize = 43;
 const PUBLIC: &str = "mq9pub_";
 const PRIVATE: &str = "mq9key_";
-const BASE64: GeneralPurpose = GeneralPurpose::new(&URL_SAFE, NO_PAD.with_decode_allow_trailing_bits(true));
+const BASE64: GeneralPurpose =
+    GeneralPurpose::new(&URL_SAFE, NO_PAD.with_decode_allow_trailing_bits(true));
 
 /// One line: the name of an agent and its two public points.
 pub(crate) struct Key {
@@ -41,13 +42,27 @@ impl Key {
     /// `None` if a point is not on the curve, or a secret does not belong to its point.
     fn new(name: &str, bytes: &[u8]) -> Option<Self> {
         let (public, secrets) = bytes.split_at(PUBLIC_BYTES);
-        let mut key = Self { name: name.into(), public: public.into(), id: String::new(), secrets: None };
+        let mut key = Self {
+            name: name.into(),
+            public: public.into(),
+            id: String::new(),
+            secrets: None,
+        };
         let (signing_point, encryption_point) = (key.signing_point(), key.encryption_point());
         key.id = hex_digest(&encryption_point, 16);
         if let Some((signing, encryption)) = secrets.split_at_checked(SECRET_BYTES) {
             let (algorithm, random) = (&ECDSA_P256_SHA256_FIXED_SIGNING, SystemRandom::new());
-            let signing = EcdsaKeyPair::from_private_key_and_public_key(algorithm, signing, &signing_point, &random).ok()?;
-            key.secrets = Some(Secrets { signing, encryption: encryption.into() });
+            let signing = EcdsaKeyPair::from_private_key_and_public_key(
+                algorithm,
+                signing,
+                &signing_point,
+                &random,
+            )
+            .ok()?;
+            key.secrets = Some(Secrets {
+                signing,
+                encryption: encryption.into(),
+            });
             return (point_of(encryption)? == encryption_point).then_some(key);
         }
         (is_point(&signing_point) && is_point(&encryption_point)).then_some(key)
@@ -64,18 +79,29 @@ impl Key {
 
 /// The first hexadecimal digits of the SHA-256.
 pub(crate) fn hex_digest(data: &[u8], digits: usize) -> String {
-    digest(&SHA256, data).as_ref()[..digits / 2].iter().map(|byte| format!("{byte:02x}")).collect()
+    digest(&SHA256, data).as_ref()[..digits / 2]
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
 }
 
 /// The known agents: the lines of `key`, followed by those of `agents`. Both are a file or its content, and can be empty.
 pub(crate) fn known_keys(key: &str, agents: &str) -> Result<Vec<Key>, Error> {
     let mut keys = read_keys(key, PRIVATE)?;
     if keys.iter().any(|each| each.name != keys[0].name) {
-        return Err(Error::invalid_request("the lines of a key file must have the same name"));
+        return Err(Error::invalid_request(
+            "the lines of a key file must have the same name",
+        ));
     }
     for each in read_keys(agents, PUBLIC)? {
-        if let Some(other) = keys.iter().find(|other| other.public == each.public && other.name != each.name) {
-            return Err(Error::invalid_request(format_args!("one key has two names: {:?} and {:?}", other.name, each.name)));
+        if let Some(other) = keys
+            .iter()
+            .find(|other| other.public == each.public && other.name != each.name)
+        {
+            return Err(Error::invalid_request(format_args!(
+                "one key has two names: {:?} and {:?}",
+                other.name, each.name
+            )));
         }
         keys.push(each);
     }
@@ -85,7 +111,11 @@ pub(crate) fn known_keys(key: &str, agents: &str) -> Result<Vec<Key>, Error> {
 /// Whether the text has a prefix of keys, or so many characters of base64 in a row.
 fn has_key(text: &str, characters: usize) -> bool {
     let is_separator = |each: char| !each.is_ascii_alphanumeric() && !"-_".contains(each);
-    text.contains(PUBLIC) || text.contains(PRIVATE) || text.split(is_separator).any(|word| word.len() >= characters)
+    text.contains(PUBLIC)
+        || text.contains(PRIVATE)
+        || text
+            .split(is_separator)
+            .any(|word| word.len() >= characters)
 }
 
 /// Whether the name of a file or of an agent can be a key, also one that is cut or wrapped. An error must not show it.
@@ -102,21 +132,35 @@ fn read_keys(source: &str, prefix: &str) -> Result<Vec<Key>, Error> {
     if source.is_empty() {
         return Ok(Vec::new());
     }
-    let option = if prefix == PRIVATE { "`key`" } else { "`agents`" };
-    let hidden = format!("{option} is neither a readable text file nor `NAME {prefix}...` with a complete key");
+    let option = if prefix == PRIVATE {
+        "`key`"
+    } else {
+        "`agents`"
+    };
+    let hidden = format!(
+        "{option} is neither a readable text file nor `NAME {prefix}...` with a complete key"
+    );
     let (place, text) = if is_content(source) {
         (option, source.into())
     } else {
         (
             source,
-            read_text(source).map_err(|failure| if may_be_key(source) { Error::invalid_request(hidden) } else { failure })?,
+            read_text(source).map_err(|failure| {
+                if may_be_key(source) {
+                    Error::invalid_request(hidden)
+                } else {
+                    failure
+                }
+            })?,
         )
     };
     let mut keys = Vec::new();
     for (index, line) in text.replace("\r\n", "\n").split(['\r', '\n']).enumerate() {
         let line = line.trim_start_matches('\u{feff}').trim();
         if !line.is_empty() && !line.starts_with('#') {
-            let invalid = |reason| Error::invalid_request(format_args!("line {} of {place} {reason}", index + 1));
+            let invalid = |reason| {
+                Error::invalid_request(format_args!("line {} of {place} {reason}", index + 1))
+            };
             keys.push(parse(line, prefix).map_err(invalid)?);
         }
     }
@@ -124,45 +168,81 @@ fn read_keys(source: &str, prefix: &str) -> Result<Vec<Key>, Error> {
         check_permissions(source);
     }
     if keys.is_empty() {
-        return Err(Error::invalid_request(format_args!("{place} contains no key")));
+        return Err(Error::invalid_request(format_args!(
+            "{place} contains no key"
+        )));
     }
     Ok(keys)
 }
 
 /// The error says what is wrong with the line.
 fn parse(line: &str, prefix: &str) -> Result<Key, String> {
-    let size = if prefix == PRIVATE { PUBLIC_BYTES + 2 * SECRET_BYTES } else { PUBLIC_BYTES };
+    let size = if prefix == PRIVATE {
+        PUBLIC_BYTES + 2 * SECRET_BYTES
+    } else {
+        PUBLIC_BYTES
+    };
     let (name, word) = line.rsplit_once([' ', '\t']).unwrap_or_default();
     let name = name.trim_end_matches([' ', '\t']);
-    let is_name = !is_content(name) && !name.contains(|each| each < ' ') && !name.ends_with(char::is_whitespace);
-    match word.strip_prefix(prefix).and_then(|text| BASE64.decode(text).ok()) {
-        Some(bytes) if is_name && bytes.len() == size => Key::new(name, &bytes).ok_or_else(|| "has a damaged key".into()),
+    let is_name = !is_content(name)
+        && !name.contains(|each| each < ' ')
+        && !name.ends_with(char::is_whitespace);
+    match word
+        .strip_prefix(prefix)
+        .and_then(|text| BASE64.decode(text).ok())
+    {
+        Some(bytes) if is_name && bytes.len() == size => {
+            Key::new(name, &bytes).ok_or_else(|| "has a damaged key".into())
+        }
         _ => {
             let is_misplaced = prefix == PUBLIC && line.contains(PRIVATE);
-            let hint = if is_misplaced { "; it has a private key, which belongs only in `key`" } else { "" };
-            Err(format!("is not `NAME {prefix}...` with a complete key{hint}"))
+            let hint = if is_misplaced {
+                "; it has a private key, which belongs only in `key`"
+            } else {
+                ""
+            };
+            Err(format!(
+                "is not `NAME {prefix}...` with a complete key{hint}"
+            ))
         }
     }
 }
 
 /// A file in UTF-8, or in UTF-16 with a byte-order mark, as PowerShell writes it.
 fn read_text(path: &str) -> Result<String, Error> {
-    let data = fs::read(path).map_err(|failure| Error::invalid_request(format_args!("cannot read {path}: {failure}")))?;
-    let utf16 =
-        |unit: fn([u8; 2]) -> u16| String::from_utf16(&data.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>()).ok();
+    let data = fs::read(path)
+        .map_err(|failure| Error::invalid_request(format_args!("cannot read {path}: {failure}")))?;
+    let utf16 = |unit: fn([u8; 2]) -> u16| {
+        String::from_utf16(
+            &data
+                .as_chunks()
+                .0
+                .iter()
+                .copied()
+                .map(unit)
+                .collect::<Vec<_>>(),
+        )
+        .ok()
+    };
     let text = match data[..] {
         [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
         [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
         _ => String::from_utf8(data).ok(),
     };
-    text.ok_or_else(|| Error::invalid_request(format_args!("cannot read {path}: it is not a text; save the file as UTF-8")))
+    text.ok_or_else(|| {
+        Error::invalid_request(format_args!(
+            "cannot read {path}: it is not a text; save the file as UTF-8"
+        ))
+    })
 }
 
 #[cfg(unix)]
 fn check_permissions(path: &str) {
     use std::os::unix::fs::PermissionsExt;
     if fs::metadata(path).is_ok_and(|file| file.permissions().mode() & 0o044 != 0) {
-        crate::logs::caution(&format!("other users can read the key file {path}: run `chmod 600` on it"));
+        crate::logs::caution(&format!(
+            "other users can read the key file {path}: run `chmod 600` on it"
+        ));
     }
 }
 

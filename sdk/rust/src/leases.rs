@@ -40,7 +40,12 @@ struct State {
 
 impl Lease {
     pub fn new(
-        address: &str, group_name: &str, length: Duration, fence: &str, now: Instant, generation: u64,
+        address: &str,
+        group_name: &str,
+        length: Duration,
+        fence: &str,
+        now: Instant,
+        generation: u64,
         on_lost: impl Fn(i64, Error) + Send + Sync + 'static,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -50,7 +55,11 @@ impl Lease {
             fence: fence.into(),
             arrived: now,
             on_lost: Box::new(on_lost),
-            state: Mutex::new(State { end: now + length, generation, unfinished: HashSet::new() }),
+            state: Mutex::new(State {
+                end: now + length,
+                generation,
+                unfinished: HashSet::new(),
+            }),
         })
     }
 
@@ -74,23 +83,36 @@ impl Lease {
 
     fn is_due(&self, generation: u64) -> bool {
         let state = self.state();
-        state.generation != generation || state.end.saturating_duration_since(Instant::now()) < self.length * 2 / 3
+        state.generation != generation
+            || state.end.saturating_duration_since(Instant::now()) < self.length * 2 / 3
     }
 
     /// Renew the lease for one unfinished message, and report each message that it does not hold any more.
     async fn renew(self: Arc<Self>, client: Client) {
         loop {
-            let Some(msg_id) = self.state().unfinished.iter().next().copied() else { return };
+            let Some(msg_id) = self.state().unfinished.iter().next().copied() else {
+                return;
+            };
             let (generation, start) = (client.core.connection.generation(), Instant::now());
             let (outcome, fence) = (Some("working".into()), Some(self.fence.clone()));
-            let options = AckOptions { outcome, fence, ack_wait: Some(self.length), ..Default::default() };
-            match client.acknowledge(&self.mail_address, &self.group_name, vec![msg_id], options).await {
+            let options = AckOptions {
+                outcome,
+                fence,
+                ack_wait: Some(self.length),
+                ..Default::default()
+            };
+            match client
+                .acknowledge(&self.mail_address, &self.group_name, vec![msg_id], options)
+                .await
+            {
                 Ok(()) => {
                     let mut state = self.state();
                     (state.end, state.generation) = (start + self.length, generation);
                     return;
                 }
-                Err(failure @ (Error::DeliveryLost(_) | Error::NotFound(_) | Error::TaskEnded(_))) => {
+                Err(
+                    failure @ (Error::DeliveryLost(_) | Error::NotFound(_) | Error::TaskEnded(_)),
+                ) => {
                     if self.finish(msg_id) {
                         (self.on_lost)(msg_id, failure);
                     }
@@ -114,20 +136,39 @@ pub(crate) fn keep(client: &Client, lease: Arc<Lease>) {
     leases.leases.push(lease);
     if !leases.is_running {
         leases.is_running = true;
-        client.core.connection.runtime().spawn(renew_all(Arc::downgrade(&client.core)));
+        client
+            .core
+            .connection
+            .runtime()
+            .spawn(renew_all(Arc::downgrade(&client.core)));
     }
 }
 
 /// Ends when there are no leases any more, or no user of the client.
 async fn renew_all(core: Weak<Core>) {
     loop {
-        let Some(pause) = core.upgrade().and_then(|core| core.leases.lock().unwrap().next_check()) else { return };
+        let Some(pause) = core
+            .upgrade()
+            .and_then(|core| core.leases.lock().unwrap().next_check())
+        else {
+            return;
+        };
         sleep(pause).await;
         let Some(core) = core.upgrade() else { return };
         let generation = core.connection.generation();
-        let due =
-            core.leases.lock().unwrap().leases.iter().filter(|lease| lease.is_due(generation)).cloned().collect::<Vec<_>>();
-        let client = Client { core, timeout: RENEWAL_TIMEOUT };
+        let due = core
+            .leases
+            .lock()
+            .unwrap()
+            .leases
+            .iter()
+            .filter(|lease| lease.is_due(generation))
+            .cloned()
+            .collect::<Vec<_>>();
+        let client = Client {
+            core,
+            timeout: RENEWAL_TIMEOUT,
+        };
         all(due.into_iter().map(|lease| lease.renew(client.clone()))).await;
     }
 }
@@ -135,7 +176,8 @@ async fn renew_all(core: Weak<Core>) {
 impl Leases {
     /// The time until the next check, or `None` if there are no leases.
     fn next_check(&mut self) -> Option<Duration> {
-        self.leases.retain(|lease| !lease.state().unfinished.is_empty());
+        self.leases
+            .retain(|lease| !lease.state().unfinished.is_empty());
         self.is_running = !self.leases.is_empty();
         let shortest = self.leases.iter().map(|lease| lease.length / 6).min()?;
         Some(shortest.min(RENEWAL_TICK))

@@ -113,11 +113,15 @@ pub use context::ContextMessage;
 pub use errors::{Details, Error, Later};
 pub use file::File;
 pub use live_output::Part;
-pub use message::{Agents, GroupInfo, Json, Mailbox, MailboxInfo, Message, MsgIds, Page, Payload, Priority, Receipt, json};
+pub use message::{
+    Agents, GroupInfo, Json, Mailbox, MailboxInfo, Message, MsgIds, Page, Payload, Priority,
+    Receipt, json,
+};
 pub use options::{
-    Ack, ChangeTasks, CheckReplay, Connect, Consume, CountTasks, CreateMailbox, Discover, Fetch, FindTask, ListMailboxes,
-    ListTasks, Move, Nack, Query, ReadStream, Receive, Reply, Route, SelectSchedule, SendMessage, SendSignal, SetSchedule,
-    SetWebhook, StartAgent, TaskResult, Unregister, UpdateMailbox, Watch,
+    Ack, ChangeTasks, CheckReplay, Connect, Consume, CountTasks, CreateMailbox, Discover, Fetch,
+    FindTask, ListMailboxes, ListTasks, Move, Nack, Query, ReadStream, Receive, Reply, Route,
+    SelectSchedule, SendMessage, SendSignal, SetSchedule, SetWebhook, StartAgent, TaskResult,
+    Unregister, UpdateMailbox, Watch,
 };
 pub use paths::AnnouncedServers;
 pub use questions::{Ask, Question};

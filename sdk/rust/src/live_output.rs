@@ -53,7 +53,11 @@ pub struct Part {
 impl Part {
     /// The text that this item adds to the output; "" for other values, a restart and the result.
     pub fn text(&self) -> &str {
-        self.value.0.as_str().filter(|_| ["part", "summary"].contains(&self.kind.as_str())).unwrap_or_default()
+        self.value
+            .0
+            .as_str()
+            .filter(|_| ["part", "summary"].contains(&self.kind.as_str()))
+            .unwrap_or_default()
     }
 }
 
@@ -142,9 +146,16 @@ impl Link {
     /// Wait until the broker has all parts, or has not answered within the deadline of a call. It would reject them after the end
     /// of the attempt.
     pub async fn flush_output(&self) {
-        let Some(limit) = self.limit else { return self.output.flush().await };
-        if timeout(limit.time_for_parts(), self.output.flush()).await.is_err() {
-            self.output.state().warn("the attempt is near its time limit");
+        let Some(limit) = self.limit else {
+            return self.output.flush().await;
+        };
+        if timeout(limit.time_for_parts(), self.output.flush())
+            .await
+            .is_err()
+        {
+            self.output
+                .state()
+                .warn("the attempt is near its time limit");
         }
     }
 
@@ -185,7 +196,13 @@ impl Link {
         let was_sending = replace(&mut state.is_sending, true);
         drop(state); // a runtime that has ended drops the sender at once
         if !was_sending {
-            self.client().core.connection.runtime().spawn(Sender { link: self.clone(), is_done: false }.send_all());
+            self.client().core.connection.runtime().spawn(
+                Sender {
+                    link: self.clone(),
+                    is_done: false,
+                }
+                .send_all(),
+            );
         }
     }
 }
@@ -206,10 +223,19 @@ impl Sender {
 
     /// Send one request. Repeat it while the function runs and no broker is available: the broker ignores known numbers.
     async fn send(&self, mut fields: Value) {
-        let Link { consumer, output, task, .. } = &*self.link;
+        let Link {
+            consumer,
+            output,
+            task,
+            ..
+        } = &*self.link;
         while let Some(lease) = self.link.lease().filter(|_| !output.state().is_closed) {
             fields["fence"] = lease.fence.as_str().into();
-            match consumer.client.call("TASK.EMIT", &[&lease.mail_address, task], fields.clone()).await {
+            match consumer
+                .client
+                .call("TASK.EMIT", &[&lease.mail_address, task], fields.clone())
+                .await
+            {
                 Ok(_) => return,
                 Err(Error::Canceled(_) | Error::DeliveryLost(_) | Error::TaskEnded(_)) => break,
                 Err(failure) if !failure.is_unavailable() => return output.state().warn(failure), // later parts may pass

@@ -16,7 +16,9 @@ use crate::client::Client;
 use crate::consumer::Consumer;
 use crate::context::ContextMessage;
 use crate::errors::Error;
-use crate::file::{File, ONLY_IN_TASKS, Origin, current_origin, finding_files, passed_on, reading_files};
+use crate::file::{
+    File, ONLY_IN_TASKS, Origin, current_origin, finding_files, passed_on, reading_files,
+};
 use crate::finite::check;
 use crate::inflight::Handled;
 use crate::leases::Lease;
@@ -54,8 +56,14 @@ impl FromStr for Priority {
 
     fn from_str(name: &str) -> Result<Self, Error> {
         let all = [Self::Critical, Self::Urgent, Self::Normal, Self::Low];
-        let invalid = || format!("invalid header mq9-priority: {name:?} is not one of critical, urgent, normal, low");
-        all.into_iter().find(|each| each.as_str() == name).ok_or_else(|| Error::new("INVALID_HEADER", invalid()))
+        let invalid = || {
+            format!(
+                "invalid header mq9-priority: {name:?} is not one of critical, urgent, normal, low"
+            )
+        };
+        all.into_iter()
+            .find(|each| each.as_str() == name)
+            .ok_or_else(|| Error::new("INVALID_HEADER", invalid()))
     }
 }
 
@@ -72,7 +80,11 @@ pub struct Payload {
 impl Payload {
     pub(crate) fn bytes(&self) -> Result<&[u8], Error> {
         let data = self.data.as_ref().map_err(Error::clone)?;
-        if self.files.is_empty() { Ok(data) } else { Err(Error::invalid_request(ONLY_IN_TASKS)) }
+        if self.files.is_empty() {
+            Ok(data)
+        } else {
+            Err(Error::invalid_request(ONLY_IN_TASKS))
+        }
     }
 }
 
@@ -90,7 +102,15 @@ pub(crate) fn not_json(failure: serde_json::Error) -> Error {
 impl<T: AsRef<[u8]>> From<T> for Payload {
     fn from(bytes: T) -> Self {
         let data = bytes.as_ref();
-        Self { kind: if is_text::<T>() { type_of_text(data) } else { "" }, data: Ok(data.to_vec()), files: Vec::new() }
+        Self {
+            kind: if is_text::<T>() {
+                type_of_text(data)
+            } else {
+                ""
+            },
+            data: Ok(data.to_vec()),
+            files: Vec::new(),
+        }
     }
 }
 
@@ -135,13 +155,18 @@ impl Json {
     /// The same. An error calls the value `name`.
     pub(crate) fn named<T: Serialize + ?Sized>(value: &T, name: &str) -> Result<Self, Error> {
         check(value, name)?;
-        serde_json::to_value(value).map(Self::plain).map_err(not_json)
+        serde_json::to_value(value)
+            .map(Self::plain)
+            .map_err(not_json)
     }
 
     /// Convert to a type of the program.
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, Error> {
         let invalid = |failure| Error::invalid_request(format_args!("unexpected JSON: {failure}"));
-        without_content(reading_files(self.2.clone(), || T::deserialize(&self.0)).map_err(invalid), self.1)
+        without_content(
+            reading_files(self.2.clone(), || T::deserialize(&self.0)).map_err(invalid),
+            self.1,
+        )
     }
 }
 
@@ -153,7 +178,10 @@ impl PartialEq for Json {
 
 impl fmt::Debug for Json {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_tuple("Json").field(if self.1 { &"(sealed)" } else { &self.0 }).finish()
+        formatter
+            .debug_tuple("Json")
+            .field(if self.1 { &"(sealed)" } else { &self.0 })
+            .finish()
     }
 }
 
@@ -174,7 +202,8 @@ impl Serialize for Json {
 
 impl<'de> Deserialize<'de> for Json {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Value::deserialize(deserializer).map(|value| Self::plain(value).with_files(current_origin()))
+        Value::deserialize(deserializer)
+            .map(|value| Self::plain(value).with_files(current_origin()))
     }
 }
 
@@ -245,7 +274,11 @@ impl fmt::Debug for Message {
         } else {
             String::from_utf8_lossy(&self.payload)
         };
-        formatter.debug_struct("Message").field("msg_id", &self.msg_id).field("payload", &text).finish_non_exhaustive()
+        formatter
+            .debug_struct("Message")
+            .field("msg_id", &self.msg_id)
+            .field("payload", &text)
+            .finish_non_exhaustive()
     }
 }
 
@@ -253,7 +286,10 @@ impl Message {
     /// The payload as text. Bytes that are not UTF-8 are replaced. For a large file, it is empty: see [`loaded`](Self::loaded).
     pub fn text(&self) -> String {
         if self.is_reference() {
-            report(&format!("message {} is a large file, and has no `text`: use `open`, `save` or `loaded`", self.msg_id));
+            report(&format!(
+                "message {} is a large file, and has no `text`: use `open`, `save` or `loaded`",
+                self.msg_id
+            ));
             return String::new();
         }
         String::from_utf8_lossy(&self.payload).into_owned()
@@ -262,15 +298,22 @@ impl Message {
     /// What the sender has sent, as a type of the program: text, a number, a struct, or `Vec<u8>` for bytes that are no text.
     pub fn value<T: DeserializeOwned>(&self) -> Result<T, Error> {
         reading_files(self.origin(), || {
-            without_content(Decoded::new(self.content()?, &self.headers).decode(), self.is_sealed())
+            without_content(
+                Decoded::new(self.content()?, &self.headers).decode(),
+                self.is_sealed(),
+            )
         })
     }
 
     /// Decode the payload, which is JSON.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
-        let invalid = |failure| Error::invalid_request(format_args!("unexpected payload: {failure}"));
+        let invalid =
+            |failure| Error::invalid_request(format_args!("unexpected payload: {failure}"));
         reading_files(self.origin(), || {
-            without_content(serde_json::from_slice(self.content()?).map_err(invalid), self.is_sealed())
+            without_content(
+                serde_json::from_slice(self.content()?).map_err(invalid),
+                self.is_sealed(),
+            )
         })
     }
 
@@ -281,7 +324,11 @@ impl Message {
                 self.size()
             )));
         }
-        if self.seal_error.is_empty() { Ok(&self.payload) } else { Err(Error::not_sealed(&self.seal_error)) }
+        if self.seal_error.is_empty() {
+            Ok(&self.payload)
+        } else {
+            Err(Error::not_sealed(&self.seal_error))
+        }
     }
 
     /// Whether the client has opened the message.
@@ -302,8 +349,19 @@ impl Message {
             Source::Consumer(consumer) => consumer.ack(self).await?,
             Source::Client(client, lease) => {
                 lease.finish(self.msg_id);
-                let options = AckOptions { fence: Some(self.fence.clone()), ..Default::default() };
-                match client.acknowledge(&lease.mail_address, &lease.group_name, vec![self.msg_id], options).await {
+                let options = AckOptions {
+                    fence: Some(self.fence.clone()),
+                    ..Default::default()
+                };
+                match client
+                    .acknowledge(
+                        &lease.mail_address,
+                        &lease.group_name,
+                        vec![self.msg_id],
+                        options,
+                    )
+                    .await
+                {
                     Err(Error::DeliveryLost(_) | Error::NotFound(_)) => false,
                     result => result.map(|()| true)?,
                 }
@@ -325,23 +383,55 @@ impl Message {
         (self.msg_id, self.create_time)
     }
 
-    pub(crate) async fn return_to_group(self, delay: Option<Duration>, reason: Option<String>) -> Result<(), Error> {
-        self.give_back("retry", AckOptions { delay, reason, ..Default::default() }).await
+    pub(crate) async fn return_to_group(
+        self,
+        delay: Option<Duration>,
+        reason: Option<String>,
+    ) -> Result<(), Error> {
+        self.give_back(
+            "retry",
+            AckOptions {
+                delay,
+                reason,
+                ..Default::default()
+            },
+        )
+        .await
     }
 
     /// Make the message a dead letter before the program sees it, because another delivery would not change it.
     pub(crate) async fn refuse(self, mail_address: &str, reason: &str) {
-        let (msg_id, address, reason) = (self.msg_id, public_address(mail_address), format!("NOT_SEALED: {reason}"));
-        report(&format!("message {msg_id} of {address} becomes a dead letter: {reason}"));
-        if let Err(failure) = self.give_back("dead", AckOptions { reason: Some(reason), ..Default::default() }).await {
-            warn!("message {msg_id} of {address} is delivered again when its lease expires: {failure}");
+        let (msg_id, address, reason) = (
+            self.msg_id,
+            public_address(mail_address),
+            format!("NOT_SEALED: {reason}"),
+        );
+        report(&format!(
+            "message {msg_id} of {address} becomes a dead letter: {reason}"
+        ));
+        if let Err(failure) = self
+            .give_back(
+                "dead",
+                AckOptions {
+                    reason: Some(reason),
+                    ..Default::default()
+                },
+            )
+            .await
+        {
+            warn!(
+                "message {msg_id} of {address} is delivered again when its lease expires: {failure}"
+            );
         }
     }
 
     /// With the outcome "release", the delivery does not count as an attempt.
     pub(crate) async fn give_back(self, outcome: &str, options: AckOptions) -> Result<(), Error> {
         if self.outcome.get() == Some(&true) {
-            return Err(Error::invalid_request(format_args!("message {} is acknowledged already", self.msg_id)));
+            return Err(Error::invalid_request(format_args!(
+                "message {} is acknowledged already",
+                self.msg_id
+            )));
         }
         let (client, lease) = match self.source {
             Source::Unleased => return Err(without_lease()),
@@ -351,24 +441,49 @@ impl Message {
                 None if self.fence.is_empty() || consumer.ended.happened() => return Ok(()),
                 None => {
                     // An earlier call may have failed. If the broker rejects this one, the group has the message already.
-                    let options = AckOptions { outcome: Some(outcome.into()), fence: Some(self.fence), ..options };
+                    let options = AckOptions {
+                        outcome: Some(outcome.into()),
+                        fence: Some(self.fence),
+                        ..options
+                    };
                     let (client, ids) = (&consumer.client, vec![self.msg_id]);
-                    let result = client.acknowledge(consumer.mail_address(), &consumer.group_name, ids, options).await;
-                    return result.or_else(|failure| if failure.is_retryable() { Err(failure) } else { Ok(()) });
+                    let result = client
+                        .acknowledge(consumer.mail_address(), &consumer.group_name, ids, options)
+                        .await;
+                    return result.or_else(|failure| {
+                        if failure.is_retryable() {
+                            Err(failure)
+                        } else {
+                            Ok(())
+                        }
+                    });
                 }
             },
         };
         lease.finish(self.msg_id);
         let (outcome, fence) = (Some(outcome.into()), Some(lease.fence.clone()));
-        let options = AckOptions { outcome, fence, ..options };
-        client.acknowledge(&lease.mail_address, &lease.group_name, vec![self.msg_id], options).await?;
+        let options = AckOptions {
+            outcome,
+            fence,
+            ..options
+        };
+        client
+            .acknowledge(
+                &lease.mail_address,
+                &lease.group_name,
+                vec![self.msg_id],
+                options,
+            )
+            .await?;
         let _ = self.outcome.set(false);
         Ok(())
     }
 }
 
 fn without_lease() -> Error {
-    Error::invalid_request("this message was read without a lease, so it cannot be acknowledged; use receive or consume")
+    Error::invalid_request(
+        "this message was read without a lease, so it cannot be acknowledged; use receive or consume",
+    )
 }
 
 /// The messages of an acknowledgement: one id, which includes the messages before it, or exactly those of a list.
@@ -380,13 +495,19 @@ pub struct MsgIds {
 
 impl From<i64> for MsgIds {
     fn from(msg_id: i64) -> Self {
-        Self { ids: vec![msg_id], is_single: true }
+        Self {
+            ids: vec![msg_id],
+            is_single: true,
+        }
     }
 }
 
 impl From<Vec<i64>> for MsgIds {
     fn from(ids: Vec<i64>) -> Self {
-        Self { ids, is_single: false }
+        Self {
+            ids,
+            is_single: false,
+        }
     }
 }
 

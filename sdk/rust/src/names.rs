@@ -25,18 +25,30 @@ impl Client {
     /// The address for a text, as far as the client knows.
     pub(crate) fn known_address(&self, text: &str) -> String {
         let names = self.core.names.lock().unwrap();
-        names.get(text).and_then(|lookup| lookup.get()?.clone().ok()).unwrap_or_else(|| text.into())
+        names
+            .get(text)
+            .and_then(|lookup| lookup.get()?.clone().ok())
+            .unwrap_or_else(|| text.into())
     }
 
     /// The text means a mailbox of this client, unless the client has used it for an agent.
     pub(crate) fn use_as_address(&self, text: &str) {
         let known = Arc::new(OnceCell::new_with(Some(Ok(text.to_string()))));
-        self.core.names.lock().unwrap().entry(text.into()).or_insert(known);
+        self.core
+            .names
+            .lock()
+            .unwrap()
+            .entry(text.into())
+            .or_insert(known);
     }
 
     /// The address for a text. One that looks like an ordinary address costs no request.
     pub(crate) async fn resolve(&self, text: &str) -> Result<String, Error> {
-        if text.bytes().all(|each| matches!(each, b'a'..=b'z' | b'0'..=b'9' | b'.')) || !may_be_name(text) {
+        if text
+            .bytes()
+            .all(|each| matches!(each, b'a'..=b'z' | b'0'..=b'9' | b'.'))
+            || !may_be_name(text)
+        {
             return Ok(self.known_address(text));
         }
         Box::pin(self.look_up(text)).await // in a box, because each call moves this future
@@ -52,14 +64,23 @@ impl Client {
 
     /// Make a call with the address for a text. If it finds no mailbox, and the broker knows another address, repeat it.
     pub(crate) async fn at_address<T, F: Future<Output = Result<T, Error>>>(
-        &self, text: &str, call: impl Fn(String) -> F,
+        &self,
+        text: &str,
+        call: impl Fn(String) -> F,
     ) -> Result<T, Error> {
         let address = self.resolve(text).await?;
         let failure = match call(address.clone()).await {
-            Err(failure) if matches!(failure.code(), "MAILBOX_NOT_FOUND" | "FORBIDDEN") && may_be_name(text) => failure,
+            Err(failure)
+                if matches!(failure.code(), "MAILBOX_NOT_FOUND" | "FORBIDDEN")
+                    && may_be_name(text) =>
+            {
+                failure
+            }
             result => return result,
         };
-        self.forget(text, |known| known.as_ref().is_ok_and(|known| *known == address));
+        self.forget(text, |known| {
+            known.as_ref().is_ok_and(|known| *known == address)
+        });
         match Box::pin(self.look_up(text)).await {
             Ok(other) if other != address && other != text => call(other).await,
             _ => Err(failure),
@@ -68,7 +89,11 @@ impl Client {
 
     fn forget(&self, text: &str, is_wrong: impl Fn(&Result<String, Error>) -> bool) {
         let mut names = self.core.names.lock().unwrap();
-        if names.get(text).and_then(|lookup| lookup.get()).is_some_and(is_wrong) {
+        if names
+            .get(text)
+            .and_then(|lookup| lookup.get())
+            .is_some_and(is_wrong)
+        {
             names.remove(text);
         }
     }
@@ -86,14 +111,24 @@ impl Client {
             names.entry(text.into()).or_default().clone()
         };
         let ask = || async {
-            match self.send_command(Request::new(subject("AGENT.RESOLVE", &[])?), &json!({"name": text})).await {
+            match self
+                .send_command(
+                    Request::new(subject("AGENT.RESOLVE", &[])?),
+                    &json!({"name": text}),
+                )
+                .await
+            {
                 Err(failure) if failure.code() == "UNKNOWN_COMMAND" => Ok(text.into()), // an older broker
                 reply => Ok(optional_text(&reply?["mail_address"]).unwrap_or_else(|| text.into())),
             }
         };
         lookup.get_or_init(ask).await.clone().or_else(|failure| {
             self.forget(text, Result::is_err);
-            if failure.is_retryable() { Err(failure) } else { Ok(text.into()) }
+            if failure.is_retryable() {
+                Err(failure)
+            } else {
+                Ok(text.into())
+            }
         })
     }
 }

@@ -46,35 +46,65 @@ pub(crate) struct WithFiles {
 impl WithFiles {
     pub fn of_result(result: &impl Serialize) -> Result<Self, Error> {
         let (value, files) = finding_files(result, "result", serde_json::to_value);
-        Ok(Self { value: value?, files })
+        Ok(Self {
+            value: value?,
+            files,
+        })
     }
 
     /// The local file that is the whole value. Clients of earlier releases can read it too.
     pub fn whole_file(&self) -> Option<&File> {
-        self.files.iter().find(|file| self.value == file.mark && file.reference().is_none())
+        self.files
+            .iter()
+            .find(|file| self.value == file.mark && file.reference().is_none())
     }
 
     /// The value with references, and the header `mq9-files`.
     pub async fn store<F: Future<Output = Result<Reference, Error>>>(
-        mut self, is_sealed: bool, upload: impl Fn(Reader) -> F,
+        mut self,
+        is_sealed: bool,
+        upload: impl Fn(Reader) -> F,
     ) -> Result<(Value, Headers), Error> {
-        let files: BTreeMap<_, _> = self.files.into_iter().map(|file| (file.mark.clone(), file)).collect();
+        let files: BTreeMap<_, _> = self
+            .files
+            .into_iter()
+            .map(|file| (file.mark.clone(), file))
+            .collect();
         if files.len() > FILES_MAX {
-            return Err(Error::invalid_request(format_args!("a value can have {FILES_MAX} files, not {}", files.len())));
+            return Err(Error::invalid_request(format_args!(
+                "a value can have {FILES_MAX} files, not {}",
+                files.len()
+            )));
         }
         let (mut references, mut entries) = (BTreeMap::new(), BTreeSet::new());
         for (mark, file) in files {
             // A plain value must not show a key, and a sealed one must not have plain content.
-            let stored = match file.reference().filter(|reference| reference.key.is_empty() != is_sealed) {
+            let stored = match file
+                .reference()
+                .filter(|reference| reference.key.is_empty() != is_sealed)
+            {
                 Some(reference) => reference.clone(),
                 None => upload(Reader::open(&file).await?).await?,
             };
             entries.insert(format!("{} {}", stored.header(), stored.mailbox));
             let (name, media_type) = (file.name().into(), file.media_type().into());
-            references.insert(mark, Reference { name, media_type, kind: String::new(), ..stored });
+            references.insert(
+                mark,
+                Reference {
+                    name,
+                    media_type,
+                    kind: String::new(),
+                    ..stored
+                },
+            );
         }
-        replace_parts(&mut self.value, &|part| references.get(part.as_str()?).map(Reference::to_value));
-        Ok((self.value, [(FILES.into(), Vec::from_iter(entries).join(","))].into()))
+        replace_parts(&mut self.value, &|part| {
+            references.get(part.as_str()?).map(Reference::to_value)
+        });
+        Ok((
+            self.value,
+            [(FILES.into(), Vec::from_iter(entries).join(","))].into(),
+        ))
     }
 }
 
@@ -87,13 +117,19 @@ pub(crate) struct Reader {
 impl Reader {
     pub async fn open(file: &File) -> Result<Self, Error> {
         check_size(file.size().unwrap_or_default())?;
-        Ok(Self { path: file.path().into(), stream: file.open().await? })
+        Ok(Self {
+            path: file.path().into(),
+            stream: file.open().await?,
+        })
     }
 
     /// `count` bytes, or fewer at the end.
     async fn read(&mut self, count: usize) -> Result<Vec<u8>, Error> {
         let mut bytes = Vec::with_capacity(count);
-        let read = (&mut self.stream).take(count as u64).read_to_end(&mut bytes).await;
+        let read = (&mut self.stream)
+            .take(count as u64)
+            .read_to_end(&mut bytes)
+            .await;
         read.map_err(|failure| file_error(&self.path, failure))?;
         Ok(bytes)
     }
@@ -101,12 +137,16 @@ impl Reader {
 
 /// The error of the client that an `io::Error` contains, or one that names the file.
 pub(crate) fn file_error(path: &Path, failure: io::Error) -> Error {
-    failure.downcast().unwrap_or_else(|failure| Error::invalid_request(format_args!("{}: {failure}", path.display())))
+    failure.downcast().unwrap_or_else(|failure| {
+        Error::invalid_request(format_args!("{}: {failure}", path.display()))
+    })
 }
 
 fn check_size(size: u64) -> Result<(), Error> {
     if size > OBJECT_BYTES_MAX {
-        return Err(too_large(&format!("a file can have {OBJECT_BYTES_MAX} bytes, and this one has at least {size}")));
+        return Err(too_large(&format!(
+            "a file can have {OBJECT_BYTES_MAX} bytes, and this one has at least {size}"
+        )));
     }
     Ok(())
 }
@@ -114,39 +154,65 @@ fn check_size(size: u64) -> Result<(), Error> {
 impl Client {
     /// Send the content of a path or a [`File`], as [`send`](Self::send) does. Above half of `max_payload`, the message contains
     /// a reference, and readers use [`Message::open`](crate::Message::open) or [`Message::save`](crate::Message::save).
-    pub fn send_file(&self, mail_address: &str, file: impl Into<File>) -> SendMessage<Reply<Receipt>> {
+    pub fn send_file(
+        &self,
+        mail_address: &str,
+        file: impl Into<File>,
+    ) -> SendMessage<Reply<Receipt>> {
         let (client, address, file) = (self.clone(), mail_address.to_owned(), file.into());
         SendMessage::call(move |mut options| async move {
             client.check_options(&options)?;
-            let mut call = client.send(&address, client.file_payload(&address, &file, &mut options, None).await?);
+            let mut call = client.send(
+                &address,
+                client
+                    .file_payload(&address, &file, &mut options, None)
+                    .await?,
+            );
             call.options = options;
             call.await
         })
     }
 
     /// Open a task for a file; see [`send_file`](Self::send_file) and [`submit`](Self::submit).
-    pub fn submit_file(&self, mail_address: &str, file: impl Into<File>) -> SendMessage<Reply<Task>> {
+    pub fn submit_file(
+        &self,
+        mail_address: &str,
+        file: impl Into<File>,
+    ) -> SendMessage<Reply<Task>> {
         self.submit(mail_address, json(&file.into()))
     }
 
     /// Wrong options must fail before a long upload.
     fn check_options(&self, options: &SendOptions) -> Result<(), Error> {
         send_headers(options.clone(), None)?;
-        options.seal_for.as_ref().map(|name| self.core.sealer.recipient(name)).transpose().map(drop)
+        options
+            .seal_for
+            .as_ref()
+            .map(|name| self.core.sealer.recipient(name))
+            .transpose()
+            .map(drop)
     }
 
     /// Store the files in the payload of a task, and add their header to the options. A subtask has a `parent`.
     pub(crate) async fn attach_files(
-        &self, address: &str, payload: &mut Payload, options: &mut SendOptions, parent: Option<&str>,
+        &self,
+        address: &str,
+        payload: &mut Payload,
+        options: &mut SendOptions,
+        parent: Option<&str>,
     ) -> Result<(), Error> {
         if payload.files.is_empty() {
             return Ok(());
         }
         self.check_options(options)?;
-        let input =
-            WithFiles { files: take(&mut payload.files), value: serde_json::from_slice(payload.bytes()?).map_err(not_json)? };
+        let input = WithFiles {
+            files: take(&mut payload.files),
+            value: serde_json::from_slice(payload.bytes()?).map_err(not_json)?,
+        };
         if let Some(file) = input.whole_file() {
-            *payload = Box::pin(self.file_payload(address, file, options, parent)).await?.into();
+            *payload = Box::pin(self.file_payload(address, file, options, parent))
+                .await?
+                .into();
             return Ok(());
         }
         let address = &Box::pin(self.pin_recipient(address, options)).await?;
@@ -160,36 +226,72 @@ impl Client {
 
     /// The bytes of a file if they are few, else the reference to its upload, whose header is added to the options.
     async fn file_payload(
-        &self, address: &str, file: &File, options: &mut SendOptions, parent: Option<&str>,
+        &self,
+        address: &str,
+        file: &File,
+        options: &mut SendOptions,
+        parent: Option<&str>,
     ) -> Result<Vec<u8>, Error> {
-        options.headers.get_or_insert_default().retain(|name, _| !name.eq_ignore_ascii_case(OBJECT));
-        let (mut reader, inline_max) = (Reader::open(file).await?, self.core.connection.payload_max() / 2);
+        options
+            .headers
+            .get_or_insert_default()
+            .retain(|name, _| !name.eq_ignore_ascii_case(OBJECT));
+        let (mut reader, inline_max) = (
+            Reader::open(file).await?,
+            self.core.connection.payload_max() / 2,
+        );
         let beginning = reader.read(inline_max + 1).await?;
         if beginning.len() <= inline_max {
             return Ok(beginning);
         }
         let address = &self.pin_recipient(address, options).await?;
         reader.stream = Box::pin(Cursor::new(beginning).chain(reader.stream));
-        let reference = self.upload_to(address, reader, options.seal_for.is_some(), parent).await?;
-        options.headers.get_or_insert_default().insert(OBJECT.into(), reference.header());
+        let reference = self
+            .upload_to(address, reader, options.seal_for.is_some(), parent)
+            .await?;
+        options
+            .headers
+            .get_or_insert_default()
+            .insert(OBJECT.into(), reference.header());
         Ok(reference.to_value().to_string().into())
     }
 
     /// Upload to an address or a name.
-    async fn upload_to(&self, to: &str, reader: Reader, is_sealed: bool, parent: Option<&str>) -> Result<Reference, Error> {
+    async fn upload_to(
+        &self,
+        to: &str,
+        reader: Reader,
+        is_sealed: bool,
+        parent: Option<&str>,
+    ) -> Result<Reference, Error> {
         let put = |part: Arc<[u8]>, headers: Headers| async move {
             let (part, headers) = (&part, &headers);
-            self.at_address(to, |address| async move { self.put_part(&address, part, headers.clone(), parent).await }).await
+            self.at_address(to, |address| async move {
+                self.put_part(&address, part, headers.clone(), parent).await
+            })
+            .await
         };
         self.upload(to, reader, is_sealed, put).await
     }
 
     /// Store the content as a new object, each part with `put`. Empty content is one empty part.
     pub(crate) async fn upload<F: Future<Output = Result<(), Error>>>(
-        &self, address: &str, mut reader: Reader, is_sealed: bool, put: impl Fn(Arc<[u8]>, Headers) -> F,
+        &self,
+        address: &str,
+        mut reader: Reader,
+        is_sealed: bool,
+        put: impl Fn(Arc<[u8]>, Headers) -> F,
     ) -> Result<Reference, Error> {
-        let key = if is_sealed { BASE64.encode(rand::random::<[u8; 32]>()) } else { String::new() };
-        let mut reference = Reference { id: new_id(), key, ..Default::default() };
+        let key = if is_sealed {
+            BASE64.encode(rand::random::<[u8; 32]>())
+        } else {
+            String::new()
+        };
+        let mut reference = Reference {
+            id: new_id(),
+            key,
+            ..Default::default()
+        };
         let part_bytes = (self.core.connection.payload_max() / 2).clamp(1, PART_BYTES_MAX);
         let (mut hash, mut width, mut has_ended) = (Context::new(&SHA256), 1, false);
         while !has_ended {
@@ -199,30 +301,62 @@ impl Client {
                 has_ended = content.len() < part_bytes;
                 if !content.is_empty() || number == 0 {
                     hash.update(&content);
-                    (reference.size, reference.parts) = (reference.size + content.len() as u64, number + 1);
-                    let headers = [(OBJECT.into(), reference.id.clone()), ("mq9-part".into(), number.to_string())];
-                    puts.push(put(reference.encrypt(number, content)?.into(), headers.into()));
+                    (reference.size, reference.parts) =
+                        (reference.size + content.len() as u64, number + 1);
+                    let headers = [
+                        (OBJECT.into(), reference.id.clone()),
+                        ("mq9-part".into(), number.to_string()),
+                    ];
+                    puts.push(put(
+                        reference.encrypt(number, content)?.into(),
+                        headers.into(),
+                    ));
                 }
             }
             check_size(reference.size)?;
             let (start, slow) = (Instant::now(), SLOW_PART * puts.len() as u32);
-            in_order(puts).await.into_iter().collect::<Result<(), _>>()?;
-            width = if start.elapsed() < slow { PARTS_IN_FLIGHT } else { 1 };
+            in_order(puts)
+                .await
+                .into_iter()
+                .collect::<Result<(), _>>()?;
+            width = if start.elapsed() < slow {
+                PARTS_IN_FLIGHT
+            } else {
+                1
+            };
         }
-        Ok(Reference { sha256: hex(&hash), mailbox: public_address(&self.known_address(address)).into(), ..reference })
+        Ok(Reference {
+            sha256: hex(&hash),
+            mailbox: public_address(&self.known_address(address)).into(),
+            ..reference
+        })
     }
 
     /// Returns once the part is durable. A part that a running `task` needs may use the overdraft of a limit.
     pub(crate) async fn put_part(
-        &self, address: &str, part: &[u8], mut headers: Headers, task: Option<&str>,
+        &self,
+        address: &str,
+        part: &[u8],
+        mut headers: Headers,
+        task: Option<&str>,
     ) -> Result<(), Error> {
         if task == Some(DRY_RUN) {
             return Ok(());
         }
         headers.extend(task.map(|task| ("mq9-for-task".into(), task.into())));
-        let request = Request { headers, ..Request::new(subject("OBJECT.PUT", &[address])?) };
-        match self.for_parts().exchange(&request, |_| part.to_vec(), reply_fields).await.0 {
-            Err(failure) if failure.code() == "UNKNOWN_COMMAND" => Err(too_large("this broker stores no files; upgrade it")),
+        let request = Request {
+            headers,
+            ..Request::new(subject("OBJECT.PUT", &[address])?)
+        };
+        match self
+            .for_parts()
+            .exchange(&request, |_| part.to_vec(), reply_fields)
+            .await
+            .0
+        {
+            Err(failure) if failure.code() == "UNKNOWN_COMMAND" => {
+                Err(too_large("this broker stores no files; upgrade it"))
+            }
             result => result.map(drop),
         }
     }

@@ -46,7 +46,10 @@ pub(crate) fn caught<T>(is_sealed: bool, code: impl FnOnce() -> T) -> Result<T, 
 }
 
 /// The same for a future: a panic is its error.
-pub(crate) async fn without_panic<T>(future: impl Future<Output = Result<T, Failure>>, is_sealed: bool) -> Result<T, Failure> {
+pub(crate) async fn without_panic<T>(
+    future: impl Future<Output = Result<T, Failure>>,
+    is_sealed: bool,
+) -> Result<T, Failure> {
     let mut future = pin!(future);
     poll_fn(|context| {
         let result = caught(is_sealed, || future.as_mut().poll(context));
@@ -63,12 +66,21 @@ fn install_hook() {
         Some(false) => {
             let stack = Backtrace::capture();
             let has_stack = stack.status() == BacktraceStatus::Captured;
-            TRACEBACK.set(if has_stack { format!("{panic}\n{stack}") } else { panic.to_string() });
+            TRACEBACK.set(if has_stack {
+                format!("{panic}\n{stack}")
+            } else {
+                panic.to_string()
+            });
             earlier(panic);
         }
         Some(true) => {
-            let place = panic.location().map(ToString::to_string).unwrap_or_default();
-            report(&format!("the function has panicked at {place} (no text, because the message is sealed)"));
+            let place = panic
+                .location()
+                .map(ToString::to_string)
+                .unwrap_or_default();
+            report(&format!(
+                "the function has panicked at {place} (no text, because the message is sealed)"
+            ));
         }
     }));
 }
@@ -82,7 +94,10 @@ pub(crate) fn traceback(failure: &(dyn Error + 'static)) -> Option<String> {
     };
     let (mut letters, gap) = (Vec::from_iter(text.chars()), "\n...\n");
     if letters.len() > TRACEBACK_CHARS_MAX {
-        letters.splice(TRACEBACK_CHARS_MAX / 2 - gap.len()..letters.len() - TRACEBACK_CHARS_MAX / 2, gap.chars());
+        letters.splice(
+            TRACEBACK_CHARS_MAX / 2 - gap.len()..letters.len() - TRACEBACK_CHARS_MAX / 2,
+            gap.chars(),
+        );
     }
     Some(String::from_iter(letters))
 }

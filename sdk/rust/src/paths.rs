@@ -34,7 +34,9 @@ impl AnnouncedServers {
             "" | "auto" => Ok(Self::Auto),
             "follow" => Ok(Self::Follow),
             "ignore" => Ok(Self::Ignore),
-            _ => Err(Error::invalid_request(format_args!("{source} must be auto, follow or ignore, not {text:?}"))),
+            _ => Err(Error::invalid_request(format_args!(
+                "{source} must be auto, follow or ignore, not {text:?}"
+            ))),
         }
     }
 }
@@ -65,7 +67,9 @@ pub(crate) struct Address {
 
 impl Address {
     pub fn is_allowed(&self) -> bool {
-        self.announced_by.as_ref().is_none_or(|entrance| entrance.may_follow.happened())
+        self.announced_by
+            .as_ref()
+            .is_none_or(|entrance| entrance.may_follow.happened())
     }
 
     /// The host for which its certificate must be valid.
@@ -79,7 +83,9 @@ impl Address {
     /// Whether the server with this INFO may get credentials.
     pub fn accepts(&self, info: &ServerInfo) -> bool {
         let is_member = info.cluster.is_some() || !info.connect_urls.is_empty(); // before release 0.6, brokers have no id
-        self.announced_by.as_ref().is_none_or(|entrance| is_member && info.cluster == entrance.cluster)
+        self.announced_by
+            .as_ref()
+            .is_none_or(|entrance| is_member && info.cluster == entrance.cluster)
     }
 }
 
@@ -92,34 +98,73 @@ pub(crate) struct Paths {
 }
 
 impl Paths {
-    pub fn new(mut configured: Vec<ServerAddr>, mode: Option<AnnouncedServers>) -> Result<Self, Error> {
-        let of_environment = || AnnouncedServers::read(MODE_VARIABLE, &variable(MODE_VARIABLE).unwrap_or_default());
+    pub fn new(
+        mut configured: Vec<ServerAddr>,
+        mode: Option<AnnouncedServers>,
+    ) -> Result<Self, Error> {
+        let of_environment =
+            || AnnouncedServers::read(MODE_VARIABLE, &variable(MODE_VARIABLE).unwrap_or_default());
         configured.shuffle(&mut rand::rng());
-        Ok(Self { mode: mode.map_or_else(of_environment, Ok)?, configured, announced: Vec::new(), entrance: None })
+        Ok(Self {
+            mode: mode.map_or_else(of_environment, Ok)?,
+            configured,
+            announced: Vec::new(),
+            entrance: None,
+        })
     }
 
     /// The configured addresses, then the announced ones.
     pub fn addresses(&self) -> Vec<Address> {
-        let configured = self.configured.iter().map(|url| Address { url: url.clone(), announced_by: None });
-        let others = self.announced.iter().filter(|url| !self.configured.iter().any(|each| is_same(each, url)));
-        configured.chain(others.map(|url| Address { url: url.clone(), announced_by: self.entrance.clone() })).collect()
+        let configured = self.configured.iter().map(|url| Address {
+            url: url.clone(),
+            announced_by: None,
+        });
+        let others = self
+            .announced
+            .iter()
+            .filter(|url| !self.configured.iter().any(|each| is_same(each, url)));
+        configured
+            .chain(others.map(|url| Address {
+                url: url.clone(),
+                announced_by: self.entrance.clone(),
+            }))
+            .collect()
     }
 
     /// The address for a suggested move, if the client may follow it. Other clients can publish to the inbox too.
     pub fn suggested(&self, text: &str) -> Option<Address> {
-        let entrance = self.entrance.as_ref().filter(|entrance| entrance.may_follow.happened())?;
+        let entrance = self
+            .entrance
+            .as_ref()
+            .filter(|entrance| entrance.may_follow.happened())?;
         let wanted = announced_url(&entrance.url, text)?;
-        self.addresses().into_iter().find(|each| is_same(&each.url, &wanted))
+        self.addresses()
+            .into_iter()
+            .find(|each| is_same(&each.url, &wanted))
     }
 
     /// The entrance, if it is not known to be direct, and this matters.
     pub fn undecided(&self) -> Option<Arc<Entrance>> {
-        self.entrance.clone().filter(|entrance| !entrance.may_follow.happened() && !self.announced.is_empty())
+        self.entrance
+            .clone()
+            .filter(|entrance| !entrance.may_follow.happened() && !self.announced.is_empty())
     }
 
     /// The client has logged in at a configured address.
-    pub fn on_entered(&mut self, url: ServerAddr, remote: SocketAddr, has_tls: bool, info: &ServerInfo) {
-        let entrance = Entrance { url, remote, cluster: info.cluster.clone(), has_tls, may_follow: Event::new() };
+    pub fn on_entered(
+        &mut self,
+        url: ServerAddr,
+        remote: SocketAddr,
+        has_tls: bool,
+        info: &ServerInfo,
+    ) {
+        let entrance = Entrance {
+            url,
+            remote,
+            cluster: info.cluster.clone(),
+            has_tls,
+            may_follow: Event::new(),
+        };
         if self.mode == AnnouncedServers::Follow {
             entrance.may_follow.set();
         }
@@ -130,13 +175,23 @@ impl Paths {
 
     /// Remember what the connection in use announces. Names are resolved now, because that of a failed broker can disappear.
     pub fn on_info(&mut self, info: &ServerInfo) {
-        let Some(entrance) = &self.entrance else { return };
+        let Some(entrance) = &self.entrance else {
+            return;
+        };
         if self.mode == AnnouncedServers::Ignore || info.connect_urls.is_empty() {
             return;
         }
-        let mut urls: Vec<_> = info.connect_urls.iter().filter_map(|text| announced_url(&entrance.url, text)).collect();
-        let is_entrance = |url: &ServerAddr| is_same(url, &entrance.url) || url.host().parse() == Ok(entrance.remote.ip());
-        let with_same_port = urls.iter().filter(|url| url.port() == entrance.remote.port());
+        let mut urls: Vec<_> = info
+            .connect_urls
+            .iter()
+            .filter_map(|text| announced_url(&entrance.url, text))
+            .collect();
+        let is_entrance = |url: &ServerAddr| {
+            is_same(url, &entrance.url) || url.host().parse() == Ok(entrance.remote.ip())
+        };
+        let with_same_port = urls
+            .iter()
+            .filter(|url| url.port() == entrance.remote.port());
         if with_same_port.clone().any(is_entrance) {
             entrance.may_follow.set();
         }
@@ -157,7 +212,11 @@ impl Paths {
 }
 
 async fn look_for(entrance: Arc<Entrance>, announced: ServerAddr) {
-    if announced.socket_addrs().await.is_ok_and(|mut found| found.any(|each| each == entrance.remote)) {
+    if announced
+        .socket_addrs()
+        .await
+        .is_ok_and(|mut found| found.any(|each| each == entrance.remote))
+    {
         entrance.may_follow.set();
     }
 }

@@ -56,7 +56,10 @@ pub(crate) struct Pattern<'a> {
 
 impl<'a> Pattern<'a> {
     pub fn new(parent: &'a Consumer) -> Self {
-        Self { parent, members: HashMap::new() }
+        Self {
+            parent,
+            members: HashMap::new(),
+        }
     }
 
     /// Start and stop members. With `until_empty`, only the first list counts.
@@ -64,7 +67,9 @@ impl<'a> Pattern<'a> {
         let (pattern, until_empty) = (self.parent.mail_address(), self.parent.ends_when_empty());
         let mut pause = self.update().await?;
         if self.members.is_empty() {
-            caution(&format!("no mailbox that the client may list matches {pattern} yet"));
+            caution(&format!(
+                "no mailbox that the client may list matches {pattern} yet"
+            ));
         }
         while !(until_empty && self.members.is_empty()) {
             sleep(pause).await; // the broker does not announce new mailboxes
@@ -86,24 +91,43 @@ impl<'a> Pattern<'a> {
 
     /// Drain the members, or stop them at this event.
     pub async fn finish(self, is_canceled: &Event) {
-        let draining: Vec<_> = self.members.values().map(|member| member.clone().drain(None)).collect();
+        let draining: Vec<_> = self
+            .members
+            .values()
+            .map(|member| member.clone().drain(None))
+            .collect();
         either(all(draining), is_canceled.wait()).await;
         all(self.members.into_values().map(Consumer::stop)).await;
     }
 
     /// Make the members agree with the list of the broker. Returns the pause until the next list.
     async fn update(&mut self) -> Result<Duration, Error> {
-        let Consumer { client, workers, .. } = self.parent;
-        let reply = client.call("MAILBOX.MATCH", &[], json!({"pattern": self.parent.mail_address()})).await?;
+        let Consumer {
+            client, workers, ..
+        } = self.parent;
+        let reply = client
+            .call(
+                "MAILBOX.MATCH",
+                &[],
+                json!({"pattern": self.parent.mail_address()}),
+            )
+            .await?;
         if let Some(workers) = workers {
             workers.has_worked.store(true, Ordering::Relaxed); // the program has not dropped the worker at once
         }
         let addresses: HashSet<_> = list(&reply["addresses"]).iter().map(text).collect();
-        self.members.iter().filter(|(address, _)| !addresses.contains(*address)).for_each(|(_, member)| member.cancel());
+        self.members
+            .iter()
+            .filter(|(address, _)| !addresses.contains(*address))
+            .for_each(|(_, member)| member.cancel());
         for address in addresses {
-            self.members.entry(address).or_insert_with_key(|address| self.parent.start_member(address));
+            self.members
+                .entry(address)
+                .or_insert_with_key(|address| self.parent.start_member(address));
         }
-        Ok(reply["again_ms"].as_u64().map_or(RETRY, Duration::from_millis))
+        Ok(reply["again_ms"]
+            .as_u64()
+            .map_or(RETRY, Duration::from_millis))
     }
 
     /// Returns the error of a member, unless it concerns only the mailbox of this member.

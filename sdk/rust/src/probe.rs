@@ -46,13 +46,24 @@ impl Endpoint {
         let socket = TcpStream::connect(self.remote).await?;
         let local = socket.local_addr()?;
         let may_greet_first = options.tls_first != Some(true) && !self.address.url.is_websocket();
-        if !self.needs_tls || (may_greet_first && timeout(TLS_FIRST_WAIT, socket.peek(&mut [0])).await.is_ok()) {
+        if !self.needs_tls
+            || (may_greet_first && timeout(TLS_FIRST_WAIT, socket.peek(&mut [0])).await.is_ok())
+        {
             return self.read_greeting(socket, local).await;
         }
         let options = options.clone();
         let connector = spawn_blocking(move || tls_connector(&options)).await??;
-        match connector.connect(ServerName::try_from(self.address.tls_name().to_owned())?, socket).await {
-            Ok(stream) => Ok(Greeting { is_tls_first: true, ..self.read_greeting(stream, local).await? }),
+        match connector
+            .connect(
+                ServerName::try_from(self.address.tls_name().to_owned())?,
+                socket,
+            )
+            .await
+        {
+            Ok(stream) => Ok(Greeting {
+                is_tls_first: true,
+                ..self.read_greeting(stream, local).await?
+            }),
             Err(failure) if !is_clear_text(&failure) => Err(failure.into()),
             Err(_) if may_greet_first => {
                 let socket = TcpStream::connect(self.remote).await?; // the server was only slow
@@ -63,7 +74,11 @@ impl Endpoint {
         }
     }
 
-    async fn read_greeting(&self, stream: impl AsyncRead + AsyncWrite + Unpin, local: SocketAddr) -> Result<Greeting, Failure> {
+    async fn read_greeting(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Unpin,
+        local: SocketAddr,
+    ) -> Result<Greeting, Failure> {
         let line = self.first_line(stream).await?;
         let fields: Value = match line.trim().split_once([' ', '\t']) {
             Some(("INFO", json)) => serde_json::from_str(json)?,
@@ -71,34 +86,55 @@ impl Endpoint {
             _ if line.is_empty() => return Err("the server has closed the connection".into()),
             _ => return Err("the server does not speak the NATS protocol".into()),
         };
-        let is_same_server = text(&fields["server_ip"]).parse() == Ok(self.remote.ip()) && fields["port"] == self.remote.port();
+        let is_same_server = text(&fields["server_ip"]).parse() == Ok(self.remote.ip())
+            && fields["port"] == self.remote.port();
         let is_unrelayed = is_same_server && fields["client_port"] == local.port();
-        Ok(Greeting { info: serde_json::from_value(fields)?, is_tls_first: false, is_unrelayed })
+        Ok(Greeting {
+            info: serde_json::from_value(fields)?,
+            is_tls_first: false,
+            is_unrelayed,
+        })
     }
 
-    async fn first_line(&self, stream: impl AsyncRead + AsyncWrite + Unpin) -> Result<String, Failure> {
+    async fn first_line(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Unpin,
+    ) -> Result<String, Failure> {
         #[cfg(feature = "websockets")]
         if self.address.url.is_websocket() {
-            let request = tokio_websockets::ClientBuilder::new().uri(self.address.url.as_url_str())?;
+            let request =
+                tokio_websockets::ClientBuilder::new().uri(self.address.url.as_url_str())?;
             let (mut frames, _) = request.connect_on(stream).await?;
-            let Some(frame) = crate::stream::next(&mut frames).await else { return Ok(String::new()) };
-            return Ok(String::from_utf8_lossy(frame?.as_payload()).lines().next().unwrap_or_default().into());
+            let Some(frame) = crate::stream::next(&mut frames).await else {
+                return Ok(String::new());
+            };
+            return Ok(String::from_utf8_lossy(frame?.as_payload())
+                .lines()
+                .next()
+                .unwrap_or_default()
+                .into());
         }
         let mut line = String::new();
-        BufReader::new(stream.take(GREETING_BYTES_MAX)).read_line(&mut line).await?;
+        BufReader::new(stream.take(GREETING_BYTES_MAX))
+            .read_line(&mut line)
+            .await?;
         Ok(line)
     }
 }
 
 /// Whether the answer to a handshake was not TLS.
 fn is_clear_text(failure: &io::Error) -> bool {
-    matches!(failure.get_ref().and_then(|cause| cause.downcast_ref()), Some(rustls::Error::InvalidMessage(_)))
+    matches!(
+        failure.get_ref().and_then(|cause| cause.downcast_ref()),
+        Some(rustls::Error::InvalidMessage(_))
+    )
 }
 
 /// It trusts the same authorities as async-nats, and shows the same certificate. This reads files.
 fn tls_connector(options: &ConnectOptions) -> Result<TlsConnector, Failure> {
     let certificates = |path: &String| {
-        let found = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+        let found =
+            CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
         found.map_err(|failure| format!("cannot read {path}: {failure}"))
     };
     let mut roots = RootCertStore::empty();
@@ -110,7 +146,8 @@ fn tls_connector(options: &ConnectOptions) -> Result<TlsConnector, Failure> {
     let builder = ClientConfig::builder().with_root_certificates(roots);
     let config = match (&options.tls_cert, &options.tls_key) {
         (Some(cert), Some(key)) => {
-            let key = PrivateKeyDer::from_pem_file(key).map_err(|failure| format!("cannot read {key}: {failure}"))?;
+            let key = PrivateKeyDer::from_pem_file(key)
+                .map_err(|failure| format!("cannot read {key}: {failure}"))?;
             builder.with_client_auth_cert(certificates(cert)?, key)?
         }
         _ => builder.with_no_client_auth(),

@@ -43,12 +43,22 @@ impl Task {
         if id.is_empty() || (self.is_sealed() && !id.starts_with('.')) {
             return Ok(None);
         }
-        let rules = if self.is_sealed() { &Value::Null } else { fields };
+        let rules = if self.is_sealed() {
+            &Value::Null
+        } else {
+            fields
+        };
         Ok(Some(Question {
             id,
-            value: self.event_from(&json!({"event": fields["question"]}))?.value,
+            value: self
+                .event_from(&json!({"event": fields["question"]}))?
+                .value,
             agent: text(&fields["agent"]),
-            choices: list(&rules["choices"]).iter().cloned().map(Json::plain).collect(),
+            choices: list(&rules["choices"])
+                .iter()
+                .cloned()
+                .map(Json::plain)
+                .collect(),
             kind: text(&rules["type"]),
             default: Json::plain(rules["default"].clone()),
             deadline: optional_time_ms(&fields["deadline_ms"]),
@@ -65,10 +75,12 @@ impl Rules {
     pub fn for_broker(&self, is_sealed: bool) -> Result<Value, Error> {
         match (self.0.get("timeout_ms"), self.0.get("default")) {
             (None, Some(_)) => Err(Error::invalid_request("`default` needs `timeout`")),
-            (_, Some(_)) if is_sealed => {
-                Err(Error::invalid_request("a sealed task has no `default`: the broker cannot sign an answer"))
+            (_, Some(_)) if is_sealed => Err(Error::invalid_request(
+                "a sealed task has no `default`: the broker cannot sign an answer",
+            )),
+            (timeout, _) if is_sealed => {
+                Ok(timeout.map(|timeout| json!({"timeout_ms": timeout})).into())
             }
-            (timeout, _) if is_sealed => Ok(timeout.map(|timeout| json!({"timeout_ms": timeout})).into()),
             _ => Ok(self.0.clone()),
         }
     }
@@ -76,16 +88,23 @@ impl Rules {
     /// The broker cannot check a sealed answer, and an older broker checks none.
     pub fn permit(&self, answer: &Decoded) -> bool {
         let (choices, kind) = (list(&self.0["choices"]), self.0["type"].as_str());
-        let Decoded::Json(answer) = answer else { return choices.is_empty() && kind.is_none() };
+        let Decoded::Json(answer) = answer else {
+            return choices.is_empty() && kind.is_none();
+        };
         let has_kind = kind.is_none_or(|kind| match answer {
             Value::Null => false,
             Value::Bool(_) => kind == "boolean",
-            Value::Number(number) => kind == "number" || (kind == "integer" && number.as_f64().map(f64::fract) == Some(0.0)),
+            Value::Number(number) => {
+                kind == "number"
+                    || (kind == "integer" && number.as_f64().map(f64::fract) == Some(0.0))
+            }
             Value::String(_) => kind == "string",
             Value::Array(_) => kind == "array",
             Value::Object(_) => kind == "object",
         });
-        let is_chosen = |choice: &Value| choice == answer || (choice.is_number() && choice.as_f64() == answer.as_f64());
+        let is_chosen = |choice: &Value| {
+            choice == answer || (choice.is_number() && choice.as_f64() == answer.as_f64())
+        };
         has_kind && (choices.is_empty() || choices.iter().any(is_chosen))
     }
 }
@@ -105,7 +124,13 @@ impl RunningTask {
     /// An answer that does not fit is refused, and the question stays open.
     pub fn ask_for<T>(&self, question: &(impl Serialize + ?Sized)) -> Ask<T> {
         let question = Json::named(question, "question");
-        let ask = Ask { task: self.clone(), question, name: None, rules: Rules::default(), answer: PhantomData };
+        let ask = Ask {
+            task: self.clone(),
+            question,
+            name: None,
+            rules: Rules::default(),
+            answer: PhantomData,
+        };
         macro_rules! kinds {
             ($($kind:literal: $($each:ty)*;)*) => {
                 $(if [$(typeid::of::<$each>()),*].contains(&typeid::of::<T>()) { return ask.kind($kind); })*
@@ -119,7 +144,10 @@ impl RunningTask {
 impl<T> Ask<T> {
     /// Names the question in each run, so that its text can differ between runs, for example because a model has written it.
     pub fn name(self, name: impl Into<String>) -> Self {
-        Self { name: Some(name.into()), ..self }
+        Self {
+            name: Some(name.into()),
+            ..self
+        }
     }
 
     /// The possible answers: 1 to 100 values.
@@ -157,7 +185,13 @@ impl<T: DeserializeOwned + 'static> IntoFuture for Ask<T> {
 
     fn into_future(self) -> Reply<T> {
         Box::pin(async move {
-            self.task.decode_answer(self.task.answer_to(self.question, self.name.as_deref(), &self.rules).await?).await
+            self.task
+                .decode_answer(
+                    self.task
+                        .answer_to(self.question, self.name.as_deref(), &self.rules)
+                        .await?,
+                )
+                .await
         })
     }
 }

@@ -44,10 +44,16 @@ impl Parcel {
 
 impl Drop for Parcel {
     fn drop(&mut self) {
-        let (client, Some((message, lease))) = (self.client.clone(), self.content.take()) else { return };
+        let (client, Some((message, lease))) = (self.client.clone(), self.content.take()) else {
+            return;
+        };
         lease.finish(message.msg_id);
         let runtime = client.core.connection.runtime().clone();
-        let returning = runtime.spawn(async move { client.release(&lease.mail_address, &lease.group_name, &[message]).await });
+        let returning = runtime.spawn(async move {
+            client
+                .release(&lease.mail_address, &lease.group_name, &[message])
+                .await
+        });
         *self.inbox.returning.lock().unwrap() = Some(returning);
     }
 }
@@ -78,25 +84,41 @@ pub(crate) struct Inboxes(Mutex<Vec<Arc<Inbox>>>);
 
 impl Inboxes {
     pub async fn receive(
-        &self, client: &Client, mail_address: &str, group_name: &str, time: Option<Duration>, sealed_only: bool,
+        &self,
+        client: &Client,
+        mail_address: &str,
+        group_name: &str,
+        time: Option<Duration>,
+        sealed_only: bool,
     ) -> Result<Message, Error> {
         let (inbox, oldest) = self.select(mail_address, group_name);
         if let Some(oldest) = oldest {
             oldest.close(client, true).await;
         }
         let Ok(mut reading) = inbox.reading.try_lock() else {
-            let (address, advice) = (public_address(mail_address), "to process several messages at the same time, use `work`");
-            return Err(Error::invalid_request(format_args!("another call receives from {address}; {advice}")));
+            let (address, advice) = (
+                public_address(mail_address),
+                "to process several messages at the same time, use `work`",
+            );
+            return Err(Error::invalid_request(format_args!(
+                "another call receives from {address}; {advice}"
+            )));
         };
         let end = time.and_then(|time| Instant::now().checked_add(time));
-        let received = either(reading.receive(client, &inbox, end, sealed_only), inbox.is_closing.wait()).await;
+        let received = either(
+            reading.receive(client, &inbox, end, sealed_only),
+            inbox.is_closing.wait(),
+        )
+        .await;
         received.unwrap_or_else(|| Err(Error::canceled("the client is closed")))
     }
 
     /// The inbox for a mailbox, and the oldest one from which no call receives if there are too many.
     fn select(&self, mail_address: &str, group_name: &str) -> (Arc<Inbox>, Option<Arc<Inbox>>) {
         let mut inboxes = self.0.lock().unwrap();
-        let index = inboxes.iter().position(|each| each.mail_address == mail_address && each.group_name == group_name);
+        let index = inboxes
+            .iter()
+            .position(|each| each.mail_address == mail_address && each.group_name == group_name);
         let inbox = index.map(|index| inboxes.remove(index)).unwrap_or_else(|| {
             let (mail_address, group_name) = (mail_address.into(), group_name.into());
             Arc::new(Inbox {
@@ -109,7 +131,10 @@ impl Inboxes {
             })
         });
         let is_idle = |each: &Arc<Inbox>| each.reading.try_lock().is_ok();
-        let oldest = inboxes.iter().position(is_idle).filter(|_| inboxes.len() >= INBOXES_MAX);
+        let oldest = inboxes
+            .iter()
+            .position(is_idle)
+            .filter(|_| inboxes.len() >= INBOXES_MAX);
         let oldest = oldest.map(|index| inboxes.remove(index));
         inboxes.push(inbox.clone());
         (inbox, oldest)
@@ -131,11 +156,20 @@ impl Inbox {
         // If this fails, the group gets the messages when their leases expire.
         if is_handled {
             if let Err(failure) = reading.acknowledge(client).await {
-                caution(&format!("the last message is not acknowledged, and may come again: {failure}"));
+                caution(&format!(
+                    "the last message is not acknowledged, and may come again: {failure}"
+                ));
             }
-        } else if let Some((message, lease)) = reading.message.take().filter(|(message, _)| message.outcome.get().is_none()) {
+        } else if let Some((message, lease)) = reading
+            .message
+            .take()
+            .filter(|(message, _)| message.outcome.get().is_none())
+        {
             // The attempt counts, because the program has failed.
-            let message = Message { source: Source::Client(client.clone(), lease), ..message };
+            let message = Message {
+                source: Source::Client(client.clone(), lease),
+                ..message
+            };
             let _ = message.return_to_group(Some(Duration::ZERO), None).await;
         }
         if let Some(fetching) = reading.fetching.take() {
@@ -144,7 +178,12 @@ impl Inbox {
     }
 
     /// Give the next message to the program if it still waits.
-    async fn fetch(self: Arc<Self>, client: Client, wait: Duration, has_failed: bool) -> Result<(), Error> {
+    async fn fetch(
+        self: Arc<Self>,
+        client: Client,
+        wait: Duration,
+        has_failed: bool,
+    ) -> Result<(), Error> {
         let returning = self.returning.lock().unwrap().take();
         if let Some(returning) = returning {
             let _ = returning.await; // otherwise this FETCH could get a later message first
@@ -157,15 +196,35 @@ impl Inbox {
             fence: Some(true),
             ..Default::default()
         };
-        let Batch { messages, lease: length, .. } = client.fetch_leased(&self.mail_address, options).await?;
-        let Some(message) = messages.into_iter().next() else { return Ok(()) };
+        let Batch {
+            messages,
+            lease: length,
+            ..
+        } = client.fetch_leased(&self.mail_address, options).await?;
+        let Some(message) = messages.into_iter().next() else {
+            return Ok(());
+        };
         let generation = client.core.connection.generation();
-        let on_lost = |msg_id, reason| warn!("the program should stop its work on message {msg_id}: {reason}");
+        let on_lost = |msg_id, reason| {
+            warn!("the program should stop its work on message {msg_id}: {reason}")
+        };
         let (address, now) = (&client.known_address(&self.mail_address), Instant::now());
-        let lease = Lease::new(address, &self.group_name, length, &message.fence, now, generation, on_lost);
+        let lease = Lease::new(
+            address,
+            &self.group_name,
+            length,
+            &message.fence,
+            now,
+            generation,
+            on_lost,
+        );
         lease.begin(message.msg_id);
         keep(&client, lease.clone());
-        let parcel = Parcel { content: Some((message, lease)), client, inbox: self.clone() };
+        let parcel = Parcel {
+            content: Some((message, lease)),
+            client,
+            inbox: self.clone(),
+        };
         if let Some(waiter) = self.waiter.lock().unwrap().take() {
             let _ = waiter.send(parcel);
         }
@@ -176,14 +235,23 @@ impl Inbox {
 impl Reading {
     /// Acknowledge the previous message, and get the next one.
     async fn receive(
-        &mut self, client: &Client, inbox: &Arc<Inbox>, end: Option<Instant>, sealed_only: bool,
+        &mut self,
+        client: &Client,
+        inbox: &Arc<Inbox>,
+        end: Option<Instant>,
+        sealed_only: bool,
     ) -> Result<Message, Error> {
         let mut pauses = Backoff::new();
         loop {
-            let remaining = end.map_or(Duration::MAX, |end| end.saturating_duration_since(Instant::now()));
+            let remaining = end.map_or(Duration::MAX, |end| {
+                end.saturating_duration_since(Instant::now())
+            });
             match self.try_receive(client, inbox, remaining).await {
                 Ok(Some((message, lease))) => {
-                    let leased = Message { source: Source::Client(client.clone(), lease.clone()), ..message.clone() };
+                    let leased = Message {
+                        source: Source::Client(client.clone(), lease.clone()),
+                        ..message.clone()
+                    };
                     let Some(reason) = refusal(&message, sealed_only) else {
                         self.message = Some((message, lease));
                         return Ok(leased);
@@ -193,7 +261,10 @@ impl Reading {
                 Ok(None) => {}
                 // Too many waiting workers are a temporary problem too.
                 Err(failure) if failure.is_retryable() && !remaining.is_zero() => {
-                    warn!("cannot receive from {}: {failure}; retrying", public_address(&inbox.mail_address));
+                    warn!(
+                        "cannot receive from {}: {failure}; retrying",
+                        public_address(&inbox.mail_address)
+                    );
                     pauses.pause().await;
                     continue;
                 }
@@ -201,20 +272,40 @@ impl Reading {
             }
             if end.is_some_and(|end| Instant::now() >= end) {
                 let address = public_address(&inbox.mail_address);
-                return Err(Error::new("TIMEOUT", format!("no message arrived in {address} before the deadline")));
+                return Err(Error::new(
+                    "TIMEOUT",
+                    format!("no message arrived in {address} before the deadline"),
+                ));
             }
         }
     }
 
-    async fn try_receive(&mut self, client: &Client, inbox: &Arc<Inbox>, remaining: Duration) -> Result<Option<Leased>, Error> {
+    async fn try_receive(
+        &mut self,
+        client: &Client,
+        inbox: &Arc<Inbox>,
+        remaining: Duration,
+    ) -> Result<Option<Leased>, Error> {
         self.acknowledge(client).await?;
         let (sender, mut receiver) = oneshot::channel();
         *inbox.waiter.lock().unwrap() = Some(sender);
         // The broker replies to a new FETCH in time. An older one may wait longer than this call.
-        let limit = if self.fetching.is_some() { remaining } else { Duration::MAX };
-        let fetch = || inbox.clone().fetch(client.clone(), remaining.min(WAIT), self.has_failed);
-        let fetching = self.fetching.get_or_insert_with(|| client.core.connection.runtime().spawn(fetch()));
-        let Ok(result) = timeout(limit, fetching).await else { return Ok(None) };
+        let limit = if self.fetching.is_some() {
+            remaining
+        } else {
+            Duration::MAX
+        };
+        let fetch = || {
+            inbox
+                .clone()
+                .fetch(client.clone(), remaining.min(WAIT), self.has_failed)
+        };
+        let fetching = self
+            .fetching
+            .get_or_insert_with(|| client.core.connection.runtime().spawn(fetch()));
+        let Ok(result) = timeout(limit, fetching).await else {
+            return Ok(None);
+        };
         self.fetching = None;
         let result = result.unwrap_or_else(|_| Err(Error::canceled("the client is closed")));
         self.has_failed = result.is_err();
@@ -223,8 +314,17 @@ impl Reading {
 
     /// Acknowledge the previous message, unless the program has done so, or has returned it.
     async fn acknowledge(&mut self, client: &Client) -> Result<(), Error> {
-        if let Some((message, lease)) = self.message.clone().filter(|(message, _)| message.outcome.get().is_none()) {
-            Message { source: Source::Client(client.clone(), lease), ..message }.ack().await?;
+        if let Some((message, lease)) = self
+            .message
+            .clone()
+            .filter(|(message, _)| message.outcome.get().is_none())
+        {
+            Message {
+                source: Source::Client(client.clone(), lease),
+                ..message
+            }
+            .ack()
+            .await?;
         }
         self.message = None;
         Ok(())

@@ -43,16 +43,24 @@ impl Reference {
 
     pub fn from_value(value: &Value) -> Result<Self, Error> {
         let is_valid = |found: &Self| {
-            let is_id = found.id.len() == 32 && found.id.bytes().all(|each| matches!(each, b'0'..=b'9' | b'a'..=b'f'));
+            let is_id = found.id.len() == 32
+                && found
+                    .id
+                    .bytes()
+                    .all(|each| matches!(each, b'0'..=b'9' | b'a'..=b'f'));
             is_id && found.parts > 0 && (found.key.is_empty() || found.cipher().is_some())
         };
         let found = Self::deserialize(&value["$object"]).ok();
-        found.filter(is_valid).ok_or_else(|| damaged("the reference to the content is invalid"))
+        found
+            .filter(is_valid)
+            .ok_or_else(|| damaged("the reference to the content is invalid"))
     }
 
     /// The file that a part of a value stands for.
     pub fn of_file(part: &Value) -> Option<Self> {
-        part.as_object().filter(|fields| fields.len() == 1).and_then(|_| Self::from_value(part).ok())
+        part.as_object()
+            .filter(|fields| fields.len() == 1)
+            .and_then(|_| Self::from_value(part).ok())
     }
 
     pub fn to_value(&self) -> Value {
@@ -65,7 +73,9 @@ impl Reference {
     }
 
     fn cipher(&self) -> Option<LessSafeKey> {
-        UnboundKey::new(&AES_256_GCM, &BASE64.decode(&self.key).ok()?).ok().map(LessSafeKey::new)
+        UnboundKey::new(&AES_256_GCM, &BASE64.decode(&self.key).ok()?)
+            .ok()
+            .map(LessSafeKey::new)
     }
 
     /// A part as the broker gets it.
@@ -91,7 +101,12 @@ fn nonce(number: u64) -> Nonce {
 }
 
 pub(crate) fn hex(hash: &Context) -> String {
-    hash.clone().finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    hash.clone()
+        .finish()
+        .as_ref()
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
 }
 
 pub(crate) fn damaged(reason: &str) -> Error {
@@ -113,24 +128,35 @@ pub(crate) struct PartChecker {
 
 impl PartChecker {
     pub fn new(reference: Reference) -> Self {
-        Self { reference, count: 0, size: 0, hash: Context::new(&SHA256) }
+        Self {
+            reference,
+            count: 0,
+            size: 0,
+            hash: Context::new(&SHA256),
+        }
     }
 
     /// The content of the next part. The last one is returned only if everything is right.
     pub fn add(&mut self, mut part: Vec<u8>) -> Result<Vec<u8>, Error> {
         if let Some(cipher) = self.reference.cipher() {
             let opened = cipher.open_in_place(nonce(self.count), Aad::empty(), &mut part);
-            let length = opened.map_err(|_| damaged("a part of the content is altered"))?.len();
+            let length = opened
+                .map_err(|_| damaged("a part of the content is altered"))?
+                .len();
             part.truncate(length);
         }
         (self.size, self.count) = (self.size + part.len() as u64, self.count + 1);
         self.hash.update(&part);
         let is_last = self.count == self.reference.parts;
         if self.size > self.reference.size || (is_last && self.size < self.reference.size) {
-            return Err(damaged("the content does not have the size of its reference"));
+            return Err(damaged(
+                "the content does not have the size of its reference",
+            ));
         }
         if is_last && hex(&self.hash) != self.reference.sha256 {
-            return Err(damaged("the content does not have the SHA-256 of its reference"));
+            return Err(damaged(
+                "the content does not have the SHA-256 of its reference",
+            ));
         }
         Ok(part)
     }

@@ -42,7 +42,9 @@ impl RunningTask {
         }
         scope.run.change(|state| {
             state.catch_up(Sight::OnlyCalls);
-            state.machine.patched(&stored_name(scope.run.secret(), name))
+            state
+                .machine
+                .patched(&stored_name(scope.run.secret(), name))
         })
     }
 }
@@ -65,7 +67,11 @@ pub struct ReplayDifference {
 
 impl fmt::Display for ReplayDifference {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{} (expected: {}; actual: {})", self.reason, self.expected, self.actual)
+        write!(
+            formatter,
+            "{} (expected: {}; actual: {})",
+            self.reason, self.expected, self.actual
+        )
     }
 }
 
@@ -75,20 +81,40 @@ impl Mismatch {
             Difference::Added => "the function makes another call than in its first run",
             Difference::Missing => "the function does not make a recorded call",
             Difference::Changed => "the input of a call has changed",
-            Difference::Ambiguous => "concurrent calls cannot be told apart: give each one a `branch` or a stable `input`",
+            Difference::Ambiguous => {
+                "concurrent calls cannot be told apart: give each one a `branch` or a stable `input`"
+            }
             Difference::Taken => "a call with another input has got the outcome of this one",
             Difference::Canceled => "the function cancels other calls than in its first run",
             Difference::Patch => "the function does not reach a recorded patch marker",
             Difference::Type => "a recorded value does not fit its type",
             Difference::Raised => "the function fails before the end of its journal",
         };
-        if self.detail.is_empty() { text.into() } else { format!("{text}: {}", self.detail) }
+        if self.detail.is_empty() {
+            text.into()
+        } else {
+            format!("{text}: {}", self.detail)
+        }
     }
 
     fn describe(&self, task: &str, pauses: bool) -> ReplayDifference {
-        let text = |call: &Began| format!("{} {:?} with input {:.8}", call.kind, call.name, call.input());
-        let [expected, actual] = [&self.expected, &self.actual].map(|call| call.as_ref().map_or("no call".into(), text));
-        ReplayDifference { task: task.into(), reason: self.reason(), expected, actual, pauses }
+        let text = |call: &Began| {
+            format!(
+                "{} {:?} with input {:.8}",
+                call.kind,
+                call.name,
+                call.input()
+            )
+        };
+        let [expected, actual] =
+            [&self.expected, &self.actual].map(|call| call.as_ref().map_or("no call".into(), text));
+        ReplayDifference {
+            task: task.into(),
+            reason: self.reason(),
+            expected,
+            actual,
+            pauses,
+        }
     }
 }
 
@@ -96,7 +122,13 @@ impl State {
     pub fn keep_warning(&mut self, name: &str, error: String) {
         if self.warned.insert(error.clone()) {
             warn!("{error}");
-            self.writer.queue.push(Row { error, ..Row::new(WARNING, name) }.into());
+            self.writer.queue.push(
+                Row {
+                    error,
+                    ..Row::new(WARNING, name)
+                }
+                .into(),
+            );
         }
     }
 }
@@ -108,7 +140,11 @@ impl Run {
             return;
         }
         for warning in take(&mut state.machine.warnings) {
-            let call = warning.actual.clone().or(warning.expected.clone()).unwrap_or_default();
+            let call = warning
+                .actual
+                .clone()
+                .or(warning.expected.clone())
+                .unwrap_or_default();
             let error = format!("{}: {} {:?}", warning.reason(), call.kind, call.name); // its input can differ in each run
             state.keep_warning(&format!("{:?}", warning.code).to_lowercase(), error);
         }
@@ -116,13 +152,24 @@ impl Run {
 
     /// Report the pause. The error is `RetryLater` if the worker must return the message instead.
     pub async fn pause(&self) -> Result<(), Error> {
-        let Some(difference) = self.state().paused.as_ref().map(|mismatch| mismatch.describe(&self.id, true)) else {
+        let Some(difference) = self
+            .state()
+            .paused
+            .as_ref()
+            .map(|mismatch| mismatch.describe(&self.id, true))
+        else {
             return Ok(());
         };
-        report(&format!("the task of message {} pauses: {difference}", self.link.current.msg_id));
-        let pause =
-            json!({"reason": short_reason(&difference.reason), "expected": difference.expected, "actual": difference.actual});
-        match self.link.send(Update::task("TASK.UPDATE", json!({"pause": pause}))).await {
+        report(&format!(
+            "the task of message {} pauses: {difference}",
+            self.link.current.msg_id
+        ));
+        let pause = json!({"reason": short_reason(&difference.reason), "expected": difference.expected, "actual": difference.actual});
+        match self
+            .link
+            .send(Update::task("TASK.UPDATE", json!({"pause": pause})))
+            .await
+        {
             Ok(reply) if integer(&reply["journal"]) >= FORMAT => Ok(()),
             _ => Err(Error::retry_later(PAUSE_DELAY, difference.to_string())),
         }
@@ -133,7 +180,9 @@ impl Client {
     /// Replay the open tasks of a mailbox with this function, and return the differences. It executes no step, and changes no task.
     /// Code outside steps does run.
     pub fn check_replay<F, R, E>(
-        &self, mail_address: &str, function: impl Fn(RunningTask) -> F + Send + Sync + 'static,
+        &self,
+        mail_address: &str,
+        function: impl Fn(RunningTask) -> F + Send + Sync + 'static,
     ) -> CheckReplay<Reply<Vec<ReplayDifference>>>
     where
         F: Future<Output = Result<R, E>> + Send + 'static,
@@ -144,34 +193,66 @@ impl Client {
         CheckReplay::call(move |options| async move {
             let open_tasks = || client.task_list(&address).state(["open"]);
             let (mut page, mut differences) = (open_tasks().await?, Vec::new());
-            let options = ConsumeOptions { strict: options.strict, ..ConsumeOptions::default() };
-            let consumer = Consumer::new(&client, &client.known_address(&address), options, None, None);
+            let options = ConsumeOptions {
+                strict: options.strict,
+                ..ConsumeOptions::default()
+            };
+            let consumer = Consumer::new(
+                &client,
+                &client.known_address(&address),
+                options,
+                None,
+                None,
+            );
             loop {
                 for status in page.items.iter().filter(|status| status.attempt > 0) {
-                    match check(&consumer, status.id.rsplit('/').next().unwrap_or_default(), &function).await {
+                    match check(
+                        &consumer,
+                        status.id.rsplit('/').next().unwrap_or_default(),
+                        &function,
+                    )
+                    .await
+                    {
                         Err(failure) if failure.code() == "TASK_NOT_FOUND" => {} // it has ended meanwhile
-                        found => differences
-                            .extend(found.map_err(|failure| failure.with_note(&format!("; the task is {}", status.id)))?),
+                        found => differences.extend(found.map_err(|failure| {
+                            failure.with_note(&format!("; the task is {}", status.id))
+                        })?),
                     }
                 }
-                let Some(next) = page.next else { return Ok(differences) };
+                let Some(next) = page.next else {
+                    return Ok(differences);
+                };
                 page = open_tasks().after(next).await?;
             }
         })
     }
 }
 
-async fn check(consumer: &Arc<Consumer>, name: &str, function: &Function) -> Result<Vec<ReplayDifference>, Error> {
+async fn check(
+    consumer: &Arc<Consumer>,
+    name: &str,
+    function: &Function,
+) -> Result<Vec<ReplayDifference>, Error> {
     let (client, address) = (&consumer.client, consumer.mail_address());
-    let mut reply = client.call("TASK.GET", &[address, name], json!({"limit": 0, "details": true})).await?;
+    let mut reply = client
+        .call(
+            "TASK.GET",
+            &[address, name],
+            json!({"limit": 0, "details": true}),
+        )
+        .await?;
     if integer(&reply["steps"]) == 0 {
         return Ok(Vec::new()); // a function without steps would do its work
     }
-    let input = reply.get_mut("input").ok_or_else(|| damaged("the broker does not have the input of a task"))?;
+    let input = reply
+        .get_mut("input")
+        .ok_or_else(|| damaged("the broker does not have the input of a task"))?;
     input["msg_id"] = 0.into(); // the broker does not keep it
     let mut message = WireMessage::from(input)?.message()?;
     message.task = name.into();
-    client.on_fetched(from_mut(&mut message), address, false).await;
+    client
+        .on_fetched(from_mut(&mut message), address, false)
+        .await;
     if !message.seal_error.is_empty() {
         return Err(Error::not_sealed(&message.seal_error));
     }
@@ -188,8 +269,22 @@ async fn check(consumer: &Arc<Consumer>, name: &str, function: &Function) -> Res
     }
     let run = Run::new(&link, store, rows, snapshot, true);
     run.execute(call_function(&run, function)).await;
-    let State { machine, paused, aborted, .. } = &*run.state();
+    let State {
+        machine,
+        paused,
+        aborted,
+        ..
+    } = &*run.state();
     aborted.clone().map_or(Ok(()), Err)?;
-    let warnings = machine.warnings.iter().map(|warning| warning.describe(&run.id, false));
-    Ok(warnings.chain(paused.iter().map(|mismatch| mismatch.describe(&run.id, true))).collect())
+    let warnings = machine
+        .warnings
+        .iter()
+        .map(|warning| warning.describe(&run.id, false));
+    Ok(warnings
+        .chain(
+            paused
+                .iter()
+                .map(|mismatch| mismatch.describe(&run.id, true)),
+        )
+        .collect())
 }

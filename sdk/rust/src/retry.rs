@@ -49,7 +49,10 @@ pub(crate) struct Event {
 
 impl Event {
     pub fn new() -> Self {
-        Self { happened: AtomicBool::new(false), waiters: Notify::new() }
+        Self {
+            happened: AtomicBool::new(false),
+            waiters: Notify::new(),
+        }
     }
 
     /// Wakes no task if nothing changes, because consumers do this for each message.
@@ -95,21 +98,30 @@ pub(crate) async fn either<T>(first: impl Future<Output = T>, second: impl Futur
 
 /// Run some futures at the same time in this task, and wait for all. They begin in their order, and the results have it too.
 pub(crate) async fn in_order<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
-    let mut calls: Vec<_> = futures.into_iter().map(|future| (Box::pin(future), None)).collect();
+    let mut calls: Vec<_> = futures
+        .into_iter()
+        .map(|future| (Box::pin(future), None))
+        .collect();
     poll_fn(|context| {
         for (future, result) in calls.iter_mut().filter(|(_, result)| result.is_none()) {
             if let Poll::Ready(output) = future.as_mut().poll(context) {
                 *result = Some(output);
             }
         }
-        if calls.iter().all(|(_, result)| result.is_some()) { Poll::Ready(()) } else { Poll::Pending }
+        if calls.iter().all(|(_, result)| result.is_some()) {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
     })
     .await;
     calls.into_iter().filter_map(|(_, result)| result).collect()
 }
 
 /// Run futures at the same time, and wait for all. The results are in any order.
-pub(crate) async fn all<F: Future + Send + 'static>(futures: impl IntoIterator<Item = F>) -> Vec<F::Output>
+pub(crate) async fn all<F: Future + Send + 'static>(
+    futures: impl IntoIterator<Item = F>,
+) -> Vec<F::Output>
 where
     F::Output: Send + 'static,
 {

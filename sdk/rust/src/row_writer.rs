@@ -33,7 +33,10 @@ pub(crate) struct Queued {
 
 impl From<Row> for Queued {
     fn from(row: Row) -> Self {
-        Self { row, ..Self::default() }
+        Self {
+            row,
+            ..Self::default()
+        }
     }
 }
 
@@ -50,7 +53,11 @@ pub(crate) struct Writer {
 impl Writer {
     pub fn running_names(&mut self) -> Vec<String> {
         self.running.retain(|(_, step)| step.strong_count() > 0);
-        self.running.iter().take(RUNNING_NAMES_MAX).map(|(name, _)| name.clone()).collect()
+        self.running
+            .iter()
+            .take(RUNNING_NAMES_MAX)
+            .map(|(name, _)| name.clone())
+            .collect()
     }
 }
 
@@ -63,13 +70,27 @@ impl State {
         added.row.order = take(&mut self.machine.events);
         while added.row.order.len() > EVENTS_MAX {
             let order = added.row.order.drain(..EVENTS_MAX / 2).collect(); // the last two can belong to the row
-            self.writer.queue.push(Row { order, ..Row::new(CALLS, CALLS) }.into());
+            self.writer.queue.push(
+                Row {
+                    order,
+                    ..Row::new(CALLS, CALLS)
+                }
+                .into(),
+            );
         }
         self.writer.queue.push(added);
     }
 
     /// Its number is 0 if an older broker cannot have the row.
-    fn on_stored(&mut self, Queued { row, call, is_outcome, .. }: Queued) {
+    fn on_stored(
+        &mut self,
+        Queued {
+            row,
+            call,
+            is_outcome,
+            ..
+        }: Queued,
+    ) {
         match call {
             Some(call) if is_outcome => {
                 self.machine.stored(call);
@@ -80,20 +101,34 @@ impl State {
         }
         self.snapshot.on_stored(&row);
         if row.number != 0 {
-            self.rows.push(Arc::new(Row { value: json!({"node": row.value["node"]}), ..row })); // only `save` reads it
+            self.rows.push(Arc::new(Row {
+                value: json!({"node": row.value["node"]}),
+                ..row
+            })); // only `save` reads it
         }
     }
 
     /// Replace an outcome by the error of the broker, such as that of its content policy. `None` if this is not possible.
     fn on_refused(&mut self, refused: &mut Queued, failure: &Error) -> Option<()> {
-        let is_final = matches!(failure, Error::Request(_) | Error::Forbidden(_) | Error::NotFound(_));
-        let call = refused.call.filter(|_| is_final && refused.is_outcome && refused.row.kind != CALLS)?;
+        let is_final = matches!(
+            failure,
+            Error::Request(_) | Error::Forbidden(_) | Error::NotFound(_)
+        );
+        let call = refused
+            .call
+            .filter(|_| is_final && refused.is_outcome && refused.row.kind != CALLS)?;
         self.dispatcher.slots.get_mut(&call)?.error = Some(failure.clone());
         let ended = self.machine.record_mut(call)?.ended.as_mut()?;
         (ended.error, ended.is_final) = (true, false);
         let mut order = take(&mut refused.row.order);
-        *order.iter_mut().rfind(|event| matches!(event, Event::End(_)))? = Event::End(*ended);
-        refused.row = Row { order, value: json!({"exception": failure.stored()}), ..Row::new(CALLS, CALLS) };
+        *order
+            .iter_mut()
+            .rfind(|event| matches!(event, Event::End(_)))? = Event::End(*ended);
+        refused.row = Row {
+            order,
+            value: json!({"exception": failure.stored()}),
+            ..Row::new(CALLS, CALLS)
+        };
         refused.extras = Extras::default();
         Some(())
     }
@@ -102,30 +137,56 @@ impl State {
 impl Execution {
     /// Store a row that is not the outcome. Returns its `due_ms`.
     pub async fn write(&self, row: Row, extras: Extras) -> Result<i64, Error> {
-        self.run.state().enqueue(Queued { row, extras, call: Some(self.id), is_outcome: false });
+        self.run.state().enqueue(Queued {
+            row,
+            extras,
+            call: Some(self.id),
+            is_outcome: false,
+        });
         self.run.flush().await?;
-        Ok(self.run.state().writer.due_ms.remove(&self.id).unwrap_or_default())
+        Ok(self
+            .run
+            .state()
+            .writer
+            .due_ms
+            .remove(&self.id)
+            .unwrap_or_default())
     }
 
     /// Store the outcome. Without a row, it travels with the next one.
     pub fn end(&self, row: Option<Row>, extras: Extras, error: Option<Error>) {
         // A task can wait for days with `RetryLater`. Its rows are needed only if the function continues.
-        let is_deferred = row.is_none() || matches!(error, Some(Error::RetryLater(_))) || !self.run.stores_rows();
-        let is_final = row.as_ref().is_some_and(|row| row.value.get("state").is_some());
+        let is_deferred =
+            row.is_none() || matches!(error, Some(Error::RetryLater(_))) || !self.run.stores_rows();
+        let is_final = row
+            .as_ref()
+            .is_some_and(|row| row.value.get("state").is_some());
         self.run.change(|state| {
             if !state.machine.open.contains(&self.id) {
                 return row.iter().for_each(|row| state.signals.put_back(row)); // the function has just dropped the call
             }
             state.machine.end(self.id, error.is_some(), is_final);
             if let Some(row) = row {
-                state.enqueue(Queued { row, extras, call: Some(self.id), is_outcome: true });
+                state.enqueue(Queued {
+                    row,
+                    extras,
+                    call: Some(self.id),
+                    is_outcome: true,
+                });
             }
             if is_deferred {
                 state.machine.stored(self.id);
-                state.writer.deferred.extend(error.as_ref().map(|_| self.id));
+                state
+                    .writer
+                    .deferred
+                    .extend(error.as_ref().map(|_| self.id));
             }
             let work = Some(self.run.waits.work());
-            state.dispatcher.slots.entry(self.id).and_modify(|slot| (slot.error, slot.work) = (error, work));
+            state
+                .dispatcher
+                .slots
+                .entry(self.id)
+                .and_modify(|slot| (slot.error, slot.work) = (error, work));
         });
         if !is_deferred {
             self.run.begin_flush();
@@ -158,7 +219,9 @@ impl Run {
     /// Return when the broker has all rows.
     pub async fn flush(self: &Arc<Self>) -> Result<(), Error> {
         if self.stores_rows() {
-            self.begin_flush().await.map_err(|_| Error::canceled("the runtime has ended"))?;
+            self.begin_flush()
+                .await
+                .map_err(|_| Error::canceled("the runtime has ended"))?;
         }
         self.state().aborted.clone().map_or(Ok(()), Err)
     }
@@ -181,9 +244,15 @@ impl Run {
         while !rows.is_empty() {
             limit = limit.min(rows.len());
             match self.link.own_call(self.store.add(&mut rows[..limit]).await) {
-                Ok(count) => self.change(|state| rows.drain(..count).for_each(|stored| state.on_stored(stored))),
+                Ok(count) => self.change(|state| {
+                    rows.drain(..count)
+                        .for_each(|stored| state.on_stored(stored))
+                }),
                 Err(_) if limit > 1 => limit = 1, // which one has the broker refused?
-                Err(failure) => self.state().on_refused(&mut rows[0], &failure).ok_or(failure)?,
+                Err(failure) => self
+                    .state()
+                    .on_refused(&mut rows[0], &failure)
+                    .ok_or(failure)?,
             }
         }
         Ok(())

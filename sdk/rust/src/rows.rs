@@ -56,7 +56,12 @@ pub(crate) struct Row {
 
 impl Row {
     pub fn new(kind: &str, name: &str) -> Self {
-        Self { kind: kind.into(), name: name.into(), is_own: true, ..Self::default() }
+        Self {
+            kind: kind.into(),
+            name: name.into(),
+            is_own: true,
+            ..Self::default()
+        }
     }
 
     /// Names a question without a name in a snapshot. Equal questions get their answers in order, so it has no count.
@@ -69,8 +74,13 @@ impl Row {
 
     /// `order` without the fields that have their defaults.
     pub fn stored_order(&self) -> Value {
-        let stored =
-            |event: &Event| if matches!(event, Event::Mark { .. }) { json!(event) } else { without_empty(json!(event)) };
+        let stored = |event: &Event| {
+            if matches!(event, Event::Mark { .. }) {
+                json!(event)
+            } else {
+                without_empty(json!(event))
+            }
+        };
         self.order.iter().map(stored).collect()
     }
 }
@@ -79,7 +89,11 @@ impl Row {
 pub(crate) fn field_names(value: &Value) -> BTreeSet<&str> {
     match value {
         Value::Array(items) => items.iter().flat_map(field_names).collect(),
-        Value::Object(fields) => fields.keys().map(String::as_str).chain(fields.values().flat_map(field_names)).collect(),
+        Value::Object(fields) => fields
+            .keys()
+            .map(String::as_str)
+            .chain(fields.values().flat_map(field_names))
+            .collect(),
         _ => BTreeSet::new(),
     }
 }
@@ -99,7 +113,9 @@ pub(crate) fn input_json(value: &Value) -> Vec<u8> {
 pub(crate) fn check_name(name: &str, call: &str) -> Result<(), Error> {
     if !(1..=NAME_BYTES_MAX).contains(&name.len()) {
         let size = name.len();
-        return Err(Error::invalid_request(format_args!("`{call}` needs a name of 1 to {NAME_BYTES_MAX} bytes, not {size}")));
+        return Err(Error::invalid_request(format_args!(
+            "`{call}` needs a name of 1 to {NAME_BYTES_MAX} bytes, not {size}"
+        )));
     }
     Ok(())
 }

@@ -104,11 +104,21 @@ impl Run {
         if link.head().is_some() || (!link.task.is_empty() && link.current.attempt != 1) {
             snapshot = Box::pin(load_snapshot(link)).await?; // in a box, because each run moves this future
         }
-        let rows = if snapshot.has_rows { Box::pin(store.load()).await? } else { Vec::new() };
+        let rows = if snapshot.has_rows {
+            Box::pin(store.load()).await?
+        } else {
+            Vec::new()
+        };
         Ok(Self::new(link, store, rows, snapshot, false))
     }
 
-    pub fn new(link: &Arc<Link>, store: StepStore, rows: Vec<Arc<Row>>, mut snapshot: Snapshot, is_dry: bool) -> Arc<Self> {
+    pub fn new(
+        link: &Arc<Link>,
+        store: StepStore,
+        rows: Vec<Arc<Row>>,
+        mut snapshot: Snapshot,
+        is_dry: bool,
+    ) -> Arc<Self> {
         let (options, waits) = (&link.consumer.options, Arc::new(Waits::default()));
         if is_dry || !rows.is_empty() {
             waits.become_durable();
@@ -116,19 +126,42 @@ impl Run {
         // The snapshot can have answers that are rows too: the previous run has stored them, and has not written it again.
         rows.iter().for_each(|row| snapshot.on_stored(row));
         let journal = Journal::new(&rows, snapshot.floor, store.retried_at);
-        let mut machine = Machine::new(journal, options.strict == Some(true), options.version.as_deref().unwrap_or_default());
-        machine.matcher.starts_from_top = may_start_from_top(machine.journal().records.values().chain(&snapshot.new_answers()));
+        let mut machine = Machine::new(
+            journal,
+            options.strict == Some(true),
+            options.version.as_deref().unwrap_or_default(),
+        );
+        machine.matcher.starts_from_top = may_start_from_top(
+            machine
+                .journal()
+                .records
+                .values()
+                .chain(&snapshot.new_answers()),
+        );
         let state = State {
             signals: Signals::new(&rows, machine.journal()),
             sent: sent_messages(&rows, snapshot.floor),
-            saves: Saves::new(rows.iter().rfind(|row| is_save(row)).map_or(0, |row| row.number).max(snapshot.floor)),
-            warned: rows.iter().filter(|row| row.kind == WARNING).map(|row| row.error.clone()).collect(),
+            saves: Saves::new(
+                rows.iter()
+                    .rfind(|row| is_save(row))
+                    .map_or(0, |row| row.number)
+                    .max(snapshot.floor),
+            ),
+            warned: rows
+                .iter()
+                .filter(|row| row.kind == WARNING)
+                .map(|row| row.error.clone())
+                .collect(),
             machine,
             rows,
             snapshot,
             ..State::default()
         };
-        let id = if is_dry { format!("{}/{}", link.address(), store.name) } else { link.current.task.clone() };
+        let id = if is_dry {
+            format!("{}/{}", link.address(), store.name)
+        } else {
+            link.current.task.clone()
+        };
         let (waker, changed, storing, saving) = Default::default();
         Arc::new(Self {
             link: link.clone(),
@@ -155,7 +188,11 @@ impl Run {
 
     /// What the broker and the log may know of an error.
     pub fn public_text<'a>(&self, text: &'a str) -> &'a str {
-        if self.link.head().is_some() { "no text, because the message is sealed" } else { text }
+        if self.link.head().is_some() {
+            "no text, because the message is sealed"
+        } else {
+            text
+        }
     }
 
     /// Whether the function passes code that an earlier run has passed, and whose progress is known.
@@ -165,13 +202,23 @@ impl Run {
 
     /// Names a call for other systems: the same text in each run, and another one for each call.
     pub fn stable_key(&self, call: &Began) -> String {
-        let (task, round, floor) = (&self.link.current.task, self.store.round, self.state().saves.key_floor);
-        hex_digest(format!("{task}\n{round}\n{floor}\n{}\n{}", call.name, call.key).as_bytes(), 32)
+        let (task, round, floor) = (
+            &self.link.current.task,
+            self.store.round,
+            self.state().saves.key_floor,
+        );
+        hex_digest(
+            format!("{task}\n{round}\n{floor}\n{}\n{}", call.name, call.key).as_bytes(),
+            32,
+        )
     }
 
     /// Wait for the end of the run.
     pub async fn halt(&self) -> Error {
-        let Err(reason) = self.waits.wait::<Infallible>(Wait::default(), pending()).await;
+        let Err(reason) = self
+            .waits
+            .wait::<Infallible>(Wait::default(), pending())
+            .await;
         reason
     }
 
@@ -179,7 +226,8 @@ impl Run {
 
     /// Run the function until it ends. `None` means that the broker has the task back, and that the future is dropped.
     pub async fn execute<T>(
-        self: &Arc<Self>, function: impl Future<Output = Result<T, Failure>>,
+        self: &Arc<Self>,
+        function: impl Future<Output = Result<T, Failure>>,
     ) -> Option<Result<T, Failure>> {
         let _closing = Closing(self);
         let mut ending = pin!(self.end_when_idle());
@@ -187,7 +235,12 @@ impl Run {
             let failure = self.dispatch().await;
             self.state().aborted.get_or_insert(failure);
         };
-        let mut result = either(either(self.waker.around(function), dispatching), &mut ending).await.flatten();
+        let mut result = either(
+            either(self.waker.around(function), dispatching),
+            &mut ending,
+        )
+        .await
+        .flatten();
         if result.is_some() && either(self.waits.finish(), ending).await.is_none() {
             result = None;
         }
@@ -197,20 +250,31 @@ impl Run {
         Box::pin(self.conclude(result)).await
     }
 
-    async fn conclude<T>(self: &Arc<Self>, result: Option<Result<T, Failure>>) -> Option<Result<T, Failure>> {
+    async fn conclude<T>(
+        self: &Arc<Self>,
+        result: Option<Result<T, Failure>>,
+    ) -> Option<Result<T, Failure>> {
         self.waits.close();
         self.on_closed();
         let result = match result {
             _ if self.state().paused.is_some() => None,
             Some(Ok(result)) => self.on_completed().await.map(|()| Ok(result)),
             Some(Err(failure)) => Some(Err(self.on_failed(failure).await)),
-            None if self.state().is_released => Some(Err(Error::retry_later(Duration::ZERO, "the worker stops").into())),
+            None if self.state().is_released => {
+                Some(Err(
+                    Error::retry_later(Duration::ZERO, "the worker stops").into()
+                ))
+            }
             None => None,
         };
         if self.state().paused.is_some() && !self.is_dry {
             return self.pause().await.err().map(|later| Err(later.into()));
         }
-        self.state().aborted.clone().map(|failure| Err(failure.into())).or(result)
+        self.state()
+            .aborted
+            .clone()
+            .map(|failure| Err(failure.into()))
+            .or(result)
     }
 
     async fn on_completed(self: &Arc<Self>) -> Option<()> {
@@ -233,48 +297,83 @@ impl Run {
             self.waits.wait_for_work(FINISH).await;
         }
         let (needs_row, is_handled) = {
-            let State { machine, dispatcher, paused, writer, children, .. } = &mut *self.state();
+            let State {
+                machine,
+                dispatcher,
+                paused,
+                writer,
+                children,
+                ..
+            } = &mut *self.state();
             if let Some(missing) = machine.missing() {
-                let is_misfit = children.misfit.as_ref().is_some_and(|misfit| text.contains(misfit));
-                let is_new_failure = self.link.is_for_check || (ends_task && machine.version != machine.journal().version);
+                let is_misfit = children
+                    .misfit
+                    .as_ref()
+                    .is_some_and(|misfit| text.contains(misfit));
+                let is_new_failure = self.link.is_for_check
+                    || (ends_task && machine.version != machine.journal().version);
                 if failure.is::<Panic>() || is_misfit || is_new_failure {
-                    paused.get_or_insert(Difference::Raised.between(Some(missing), None).because(self.public_text(&text)));
+                    paused.get_or_insert(
+                        Difference::Raised
+                            .between(Some(missing), None)
+                            .because(self.public_text(&text)),
+                    );
                 }
                 return failure;
             }
             // Types like `anyhow::Error` show only the text of their cause.
-            let causes = dispatcher.failed.iter().filter(|(_, error)| text.contains(&error.to_string()));
+            let causes = dispatcher
+                .failed
+                .iter()
+                .filter(|(_, error)| text.contains(&error.to_string()));
             let causes = Vec::from_iter(causes.map(|(call, _)| *call));
             if !causes.is_empty() {
                 separate_jobs(machine);
             }
             let again = machine.fail(&causes);
-            let is_of_step = causes.iter().filter_map(|call| machine.record(*call)).any(|record| record.began.kind == STEP);
-            (again.iter().any(|call| !writer.deferred.contains(call)), is_of_step && again.is_empty())
+            let is_of_step = causes
+                .iter()
+                .filter_map(|call| machine.record(*call))
+                .any(|record| record.began.kind == STEP);
+            (
+                again.iter().any(|call| !writer.deferred.contains(call)),
+                is_of_step && again.is_empty(),
+            )
         };
         if needs_row {
             let _ = self.flush_events().await; // `conclude` reports the error
         }
         drop(self.storing.lock().await); // the broker accepts no row after the end
-        let advice =
-            "the function has continued after this error, so the step cannot run again. Give it `attempts` to retry it first";
-        if is_handled && !ends_task { Error::task_failed(format!("{text}: {advice}")).into() } else { failure }
+        let advice = "the function has continued after this error, so the step cannot run again. Give it `attempts` to retry it first";
+        if is_handled && !ends_task {
+            Error::task_failed(format!("{text}: {advice}")).into()
+        } else {
+            failure
+        }
     }
 
     /// Whether the error of a function is `TaskFailed`, or contains it.
     pub fn ends_task(&self, failure: &Failure) -> bool {
-        matches!(caught(self.link.head().is_some(), || verdict(&**failure)), Ok((Some(Error::TaskFailed { .. }), _)))
+        matches!(
+            caught(self.link.head().is_some(), || verdict(&**failure)),
+            Ok((Some(Error::TaskFailed { .. }), _))
+        )
     }
 
     // --- Suspension -------------------------------------------------------------------------------------------------
 
     async fn end_when_idle(self: &Arc<Self>) {
         loop {
-            let waits = self.waits.begin_end(|waits| Box::pin(self.patience(waits))).await;
+            let waits = self
+                .waits
+                .begin_end(|waits| Box::pin(self.patience(waits)))
+                .await;
             if self.is_dry || self.state().paused.is_some() {
                 return;
             }
-            let ends_soon = waits.iter().any(|wait| wait.question.is_some() || !wait.child.is_empty());
+            let ends_soon = waits
+                .iter()
+                .any(|wait| wait.question.is_some() || !wait.child.is_empty());
             if self.sight() >= Sight::Collection && !ends_soon && !self.state().is_released {
                 self.state().keep_warning("suspended", CUT_OFF.into());
             }
@@ -290,18 +389,29 @@ impl Run {
 
     /// How long the run stays if only these waits remain.
     async fn patience(&self, waits: Vec<Wait>) -> Duration {
-        let (linger, asks) = (self.link.client().core.linger, first_question(&waits).is_some());
+        let (linger, asks) = (
+            self.link.client().core.linger,
+            first_question(&waits).is_some(),
+        );
         let is_paused = self.state().paused.is_some();
         if is_paused || self.state().is_released {
             return Duration::ZERO;
         }
-        let may_never_end =
-            !asks && waits.iter().all(|wait| wait.child.is_empty()) && waits.iter().any(|wait| !wait.signal.is_empty());
+        let may_never_end = !asks
+            && waits.iter().all(|wait| wait.child.is_empty())
+            && waits.iter().any(|wait| !wait.signal.is_empty());
         match self.sight() {
             Sight::Other if may_never_end => BUSY,
             Sight::Other | Sight::Collection => linger,
             _ if asks || self.is_dry || self.link.consumer.is_stopping.happened() => Duration::ZERO,
-            _ if self.link.read_queue().await.is_ok_and(|queue| queue["backlog"] == true) => Duration::ZERO,
+            _ if self
+                .link
+                .read_queue()
+                .await
+                .is_ok_and(|queue| queue["backlog"] == true) =>
+            {
+                Duration::ZERO
+            }
             _ => linger,
         }
     }
@@ -312,8 +422,12 @@ impl Run {
         let (asked, sends) = (first_question(waits), self.take_sends());
         let mut fields = json!({"sends": send_items(&sends)});
         if self.waits.is_durable() {
-            let rows = sends.iter().filter_map(Outgoing::row).map(|row| self.store.item(&row));
-            fields["steps"] = json!(Some(rows.collect::<Result<Vec<_>, _>>()?).filter(|rows| !rows.is_empty()));
+            let rows = sends
+                .iter()
+                .filter_map(Outgoing::row)
+                .map(|row| self.store.item(&row));
+            fields["steps"] =
+                json!(Some(rows.collect::<Result<Vec<_>, _>>()?).filter(|rows| !rows.is_empty()));
             fields["wait"] = wait_fields(waits, asked.is_some());
         }
         {
@@ -326,12 +440,19 @@ impl Run {
                 }
                 fields["state"] = "input-required".into();
                 (fields["event"], fields["ask"]) = (asked.question.clone(), asked.rules.clone());
-                fields["snapshot"] = snapshot.next(&snapshot.value, Some(self.link.first()), Occasion::Question(&asked));
+                fields["snapshot"] = snapshot.next(
+                    &snapshot.value,
+                    Some(self.link.first()),
+                    Occasion::Question(&asked),
+                );
             } else if snapshot.is_record {
                 // The next run gets the first message, and no answer.
                 fields["snapshot"] = snapshot.next(&snapshot.value, None, Occasion::Wait);
             }
         }
-        self.link.update(fields).await.inspect_err(|_| drop(self.state().sends.splice(..0, sends)))
+        self.link
+            .update(fields)
+            .await
+            .inspect_err(|_| drop(self.state().sends.splice(..0, sends)))
     }
 }

@@ -36,7 +36,10 @@ pub(crate) struct Source(Mutex<Vec<Arc<Emitted>>>);
 impl Source {
     /// Take those that are not void. They cannot be withdrawn any more.
     pub fn take_parts(&self) -> Vec<Value> {
-        take(&mut *self.0.lock().unwrap()).iter().filter_map(|part| part.valid().cloned()).collect()
+        take(&mut *self.0.lock().unwrap())
+            .iter()
+            .filter_map(|part| part.valid().cloned())
+            .collect()
     }
 }
 
@@ -49,11 +52,19 @@ pub(crate) struct Kept {
 
 impl Link {
     /// Send a part. Any thread can call this. The error is PAYLOAD_TOO_LARGE.
-    pub fn emit<'a>(self: &Arc<Self>, value: Value, sources: impl IntoIterator<Item = &'a Source>) -> Result<(), Error> {
+    pub fn emit<'a>(
+        self: &Arc<Self>,
+        value: Value,
+        sources: impl IntoIterator<Item = &'a Source>,
+    ) -> Result<(), Error> {
         let sent = self.as_sent(&value)?;
         let mut kept = self.kept_parts.lock().unwrap();
         let size_bytes = self.add_part(sent)?;
-        let part = Arc::new(Emitted { value, size_bytes, is_void: AtomicBool::new(false) });
+        let part = Arc::new(Emitted {
+            value,
+            size_bytes,
+            is_void: AtomicBool::new(false),
+        });
         for source in sources {
             source.0.lock().unwrap().push(part.clone());
         }
@@ -72,7 +83,8 @@ impl Link {
         if void.is_empty() {
             return;
         }
-        void.iter().for_each(|part| part.is_void.store(true, Ordering::Relaxed));
+        void.iter()
+            .for_each(|part| part.is_void.store(true, Ordering::Relaxed));
         self.restart_output();
         for value in kept.parts.iter().filter_map(|part| part.valid()) {
             let _ = self.as_sent(value).and_then(|sent| self.add_part(sent)); // it has passed the same checks before
@@ -80,7 +92,13 @@ impl Link {
     }
 
     fn as_sent(&self, value: &Value) -> Result<Value, Error> {
-        let Some(head) = self.head() else { return Ok(value.clone()) };
-        self.sealer().seal_value(self.caller(), &Head::new("part", &head.to, &new_id(), &self.first().sealed_id), value)
+        let Some(head) = self.head() else {
+            return Ok(value.clone());
+        };
+        self.sealer().seal_value(
+            self.caller(),
+            &Head::new("part", &head.to, &new_id(), &self.first().sealed_id),
+            value,
+        )
     }
 }

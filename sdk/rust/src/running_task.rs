@@ -48,7 +48,11 @@ pub fn current_task() -> Option<RunningTask> {
 
 impl RunningTask {
     pub(crate) fn new(scope: Scope) -> Self {
-        Self { id: scope.run.id.clone(), message: scope.run.link.first().clone(), scope }
+        Self {
+            id: scope.run.id.clone(),
+            message: scope.run.link.first().clone(),
+            scope,
+        }
     }
 
     /// Where the caller runs.
@@ -82,7 +86,10 @@ impl RunningTask {
             return Ok(());
         }
         let _work = run.waits.enter().await?;
-        link.own_call(run.keeping_cause(link.update(json!({"event": event}))).await)
+        link.own_call(
+            run.keeping_cause(link.update(json!({"event": event})))
+                .await,
+        )
     }
 
     /// Add a part to the live output that [`Task::stream`](crate::Task::stream) returns, for example some words of a model.
@@ -95,13 +102,18 @@ impl RunningTask {
     }
 
     /// The part becomes void with the running step, and with `source`.
-    pub(crate) fn emit_from<T: Serialize + ?Sized>(&self, value: &T, source: Option<&Source>) -> Result<(), Error> {
+    pub(crate) fn emit_from<T: Serialize + ?Sized>(
+        &self,
+        value: &T,
+        source: Option<&Source>,
+    ) -> Result<(), Error> {
         let Scope { run, step, .. } = self.scope();
         run.link.check_running("emit")?;
         let part = Json::named(value, "part")?.0;
         if run.id.is_empty() || run.is_dry {
             return Ok(());
         }
-        run.link.emit(part, step.iter().map(|step| &step.output).chain(source))
+        run.link
+            .emit(part, step.iter().map(|step| &step.output).chain(source))
     }
 }

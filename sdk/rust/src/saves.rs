@@ -31,7 +31,10 @@ pub(crate) struct Saves {
 
 impl Saves {
     pub fn new(key_floor: i64) -> Self {
-        Self { key_floor, ..Self::default() }
+        Self {
+            key_floor,
+            ..Self::default()
+        }
     }
 }
 
@@ -52,11 +55,20 @@ impl State {
     pub fn read_snapshot(&mut self) -> Value {
         if self.saves.read_after.is_none() {
             self.catch_up(Sight::OnlyCalls);
-            let newest = self.machine.calls.values().filter_map(|call| call.record).max();
+            let newest = self
+                .machine
+                .calls
+                .values()
+                .filter_map(|call| call.record)
+                .max();
             self.saves.read_after = Some(newest.unwrap_or_default().max(self.machine.position));
             self.machine.matcher.has_read_snapshot = true;
         }
-        self.saves.latest.as_ref().unwrap_or(&self.snapshot.value).clone()
+        self.saves
+            .latest
+            .as_ref()
+            .unwrap_or(&self.snapshot.value)
+            .clone()
     }
 
     fn begin_save(&mut self, run: &Run) -> Save {
@@ -69,7 +81,12 @@ impl State {
         let machine = &mut self.machine;
         if run.is_dry || self.paused.is_some() || machine.is_behind() {
             machine.restart_counts();
-            if machine.journal().records.get(&machine.position).is_some_and(|latest| latest.is_by_name) {
+            if machine
+                .journal()
+                .records
+                .get(&machine.position)
+                .is_some_and(|latest| latest.is_by_name)
+            {
                 self.saves.key_floor = self.saves.key_floor.max(machine.position); // format 1 has no marks
             }
             return Save::Nothing;
@@ -79,7 +96,10 @@ impl State {
             machine.restart_counts();
             return Save::SameFloor;
         }
-        let (has_read_snapshot, starts_from_top) = (machine.matcher.has_read_snapshot, machine.matcher.starts_from_top);
+        let (has_read_snapshot, starts_from_top) = (
+            machine.matcher.has_read_snapshot,
+            machine.matcher.starts_from_top,
+        );
         if !run.waits.is_durable() {
             self.writer.queue.clear();
             machine.events.clear();
@@ -90,27 +110,46 @@ impl State {
         }
         self.machine.saved();
         // The snapshot can still have answers.
-        (self.machine.matcher.has_read_snapshot, self.machine.matcher.starts_from_top) = (has_read_snapshot, starts_from_top);
+        (
+            self.machine.matcher.has_read_snapshot,
+            self.machine.matcher.starts_from_top,
+        ) = (has_read_snapshot, starts_from_top);
         (self.dispatcher.failed, self.sent) = Default::default();
         Save::NewFloor
     }
 
     /// The rows after the calls that each run repeats.
     pub fn rows_after_read(&self) -> &[Arc<Row>] {
-        let Some(read_after) = self.saves.read_after else { return &[] };
+        let Some(read_after) = self.saves.read_after else {
+            return &[];
+        };
         let is_repeated = |row: &Arc<Row>| calls_of(row).any(|id| id <= read_after);
-        &self.rows[self.rows.iter().rposition(is_repeated).map_or(0, |index| index + 1)..]
+        &self.rows[self
+            .rows
+            .iter()
+            .rposition(is_repeated)
+            .map_or(0, |index| index + 1)..]
     }
 
     /// The rows that no run needs any more. A clean-up replays the function, so it needs all before it.
     fn replaced_rows(&self, floor: i64) -> Vec<Arc<Row>> {
         let rows = self.rows_after_read();
-        let open = HashSet::<i64>::from_iter(self.machine.open.iter().filter_map(|call| self.machine.calls[call].record));
+        let open = HashSet::<i64>::from_iter(
+            self.machine
+                .open
+                .iter()
+                .filter_map(|call| self.machine.calls[call].record),
+        );
         if rows.iter().any(|row| row.kind == CLEANUP) || open.len() >= OPEN_CALLS_MAX {
             return Vec::new();
         }
-        let is_replaced = |row: &&Arc<Row>| row.number < floor && !calls_of(row).any(|id| open.contains(&id));
-        rows[kept_count(rows)..].iter().filter(is_replaced).cloned().collect()
+        let is_replaced =
+            |row: &&Arc<Row>| row.number < floor && !calls_of(row).any(|id| open.contains(&id));
+        rows[kept_count(rows)..]
+            .iter()
+            .filter(is_replaced)
+            .cloned()
+            .collect()
     }
 }
 
@@ -118,21 +157,31 @@ impl State {
 fn calls_of(row: &Row) -> impl Iterator<Item = i64> {
     let id_in = |event: &Event| match event {
         Event::Call(began) if !began.optional => Some(began.id),
-        Event::Row { id } | Event::Void { id, .. } | Event::End(Ended { id, .. }) | Event::Drop(Dropped { id, .. }) => {
-            Some(*id)
-        }
+        Event::Row { id }
+        | Event::Void { id, .. }
+        | Event::End(Ended { id, .. })
+        | Event::Drop(Dropped { id, .. }) => Some(*id),
         _ => None,
     };
-    row.order.iter().filter_map(id_in).chain(row.order.is_empty().then_some(row.number))
+    row.order
+        .iter()
+        .filter_map(id_in)
+        .chain(row.order.is_empty().then_some(row.number))
 }
 
 /// The number of rows before the function repeats a name, and so has begun its loop.
 fn kept_count(rows: &[Arc<Row>]) -> usize {
     let mut seen = HashSet::new();
-    let mut repeats =
-        |event: &Event| matches!(event, Event::Call(began) if !began.optional && !seen.insert(began.by(By::Name)));
-    let count = rows.iter().take(KEPT_ROWS_MAX).take_while(|row| !row.order.iter().any(&mut repeats)).count();
-    rows[..count].iter().rposition(|row| !is_save(row)).map_or(0, |index| index + 1)
+    let mut repeats = |event: &Event| matches!(event, Event::Call(began) if !began.optional && !seen.insert(began.by(By::Name)));
+    let count = rows
+        .iter()
+        .take(KEPT_ROWS_MAX)
+        .take_while(|row| !row.order.iter().any(&mut repeats))
+        .count();
+    rows[..count]
+        .iter()
+        .rposition(|row| !is_save(row))
+        .map_or(0, |index| index + 1)
 }
 
 impl Run {
@@ -155,43 +204,78 @@ impl Run {
             run.change(|state| state.dispatcher.is_saving = false);
             result
         });
-        let result = storing.await.map_err(|_| Error::canceled("the runtime has ended"))?;
+        let result = storing
+            .await
+            .map_err(|_| Error::canceled("the runtime has ended"))?;
         self.change(|state| state.branches.is_reacting |= !state.branches.is_spawned()); // as at the start of the next run
         result
     }
 
-    async fn store_snapshot(self: &Arc<Self>, value: Value, sends: Option<Vec<Value>>, save: Save) -> Result<(), Error> {
+    async fn store_snapshot(
+        self: &Arc<Self>,
+        value: Value,
+        sends: Option<Vec<Value>>,
+        save: Save,
+    ) -> Result<(), Error> {
         self.flush().await?;
         let (floor, replaced, snapshot) = {
             let mut state = self.state();
             let (mut floor, mut replaced) = (state.snapshot.floor, Vec::new());
             if save == Save::NewFloor {
-                floor = state.rows.iter().rfind(|row| is_save(row)).or(state.rows.last()).map_or(floor, |row| row.number);
+                floor = state
+                    .rows
+                    .iter()
+                    .rfind(|row| is_save(row))
+                    .or(state.rows.last())
+                    .map_or(floor, |row| row.number);
                 state.saves.key_floor = floor;
-                replaced.extend(state.replaced_rows(floor).into_iter().filter(|_| self.store.has_journal()));
+                replaced.extend(
+                    state
+                        .replaced_rows(floor)
+                        .into_iter()
+                        .filter(|_| self.store.has_journal()),
+                );
             }
             let first = state.snapshot.has_message.then(|| self.link.first());
-            (floor, replaced, state.snapshot.next(&value, first, Occasion::Save { floor }))
+            (
+                floor,
+                replaced,
+                state.snapshot.next(&value, first, Occasion::Save { floor }),
+            )
         };
         self.link.update(json!({"snapshot": snapshot, "sends": sends, "free": self.free_field(&replaced).await?})).await?;
         let mut state = self.state();
         state.snapshot.on_saved(value, floor);
-        state.rows.retain(|row| replaced.binary_search_by_key(&row.number, |each| each.number).is_err());
-        replaced.iter().filter(|row| row.kind == SIGNAL).for_each(|row| state.signals.forget(row.reference));
+        state.rows.retain(|row| {
+            replaced
+                .binary_search_by_key(&row.number, |each| each.number)
+                .is_err()
+        });
+        replaced
+            .iter()
+            .filter(|row| row.kind == SIGNAL)
+            .for_each(|row| state.signals.forget(row.reference));
         Ok(())
     }
 
     async fn free_field(&self, rows: &[Arc<Row>]) -> Result<Option<Value>, Error> {
         let ranges = rows.chunk_by(|row, next| row.number + 1 == next.number);
-        let steps = Vec::from_iter(ranges.map(|range| [range[0].number, range[range.len() - 1].number]));
-        let signals = rows.iter().filter(|row| row.kind == SIGNAL).map(|row| row.reference);
-        let signals = HashSet::<i64>::from_iter(signals.filter(|number| self.state().signals.is_read(*number)));
+        let steps =
+            Vec::from_iter(ranges.map(|range| [range[0].number, range[range.len() - 1].number]));
+        let signals = rows
+            .iter()
+            .filter(|row| row.kind == SIGNAL)
+            .map(|row| row.reference);
+        let signals = HashSet::<i64>::from_iter(
+            signals.filter(|number| self.state().signals.is_read(*number)),
+        );
         let mut children = Vec::new();
         for row in rows {
             if row.kind == RESULT {
                 children.extend(optional_text(&self.store.value(row).await?["node"]));
             }
         }
-        Ok((!rows.is_empty()).then(|| json!({"steps": steps, "signals": signals, "children": children})))
+        Ok((!rows.is_empty())
+            .then(|| json!({"steps": steps, "signals": signals, "children": children})))
     }
 }

@@ -9,7 +9,9 @@ use crate::errors::Error;
 use crate::message::Payload;
 use crate::options::{Reply, ScheduleOptions, SelectSchedule, SendOptions, SetSchedule};
 use crate::times::{duration_s, optional_time_ms, seconds, unix_s};
-use crate::wire::{check_mailbox, encode_message, integer, list, message_fields, optional_text, send_headers, text};
+use crate::wire::{
+    check_mailbox, encode_message, integer, list, message_fields, optional_text, send_headers, text,
+};
 
 const NAME_DEFAULT: &str = "default";
 const EVERY_MAX: Duration = Duration::from_secs(1_000_000_000); // a longer duration is probably the time since 1970
@@ -61,7 +63,9 @@ impl When {
         match self {
             Self::Cron(cron) => Ok(json!({"cron": cron})),
             Self::At(at) => Ok(json!({"at": unix_s(at)})),
-            Self::Every(every) if !every.is_zero() && every < EVERY_MAX => Ok(json!({"every": seconds(every)})),
+            Self::Every(every) if !every.is_zero() && every < EVERY_MAX => {
+                Ok(json!({"every": seconds(every)}))
+            }
             Self::Every(every) => Err(Error::invalid_request(format_args!(
                 "{every:?} is no time between the runs of a schedule; for one run, pass a SystemTime"
             ))),
@@ -71,7 +75,11 @@ impl When {
     fn from_reply(fields: &Value) -> Self {
         match (optional_text(&fields["cron"]), duration_s(&fields["every"])) {
             (Some(cron), _) => Self::Cron(cron),
-            (None, Duration::ZERO) => Self::At(UNIX_EPOCH.checked_add(duration_s(&fields["at"])).unwrap_or(UNIX_EPOCH)),
+            (None, Duration::ZERO) => Self::At(
+                UNIX_EPOCH
+                    .checked_add(duration_s(&fields["at"]))
+                    .unwrap_or(UNIX_EPOCH),
+            ),
             (None, every) => Self::Every(every),
         }
     }
@@ -124,14 +132,28 @@ impl Client {
     /// program can call this at each start. All calls for schedules need the address of the owner of the mailbox. The message
     /// cannot be sealed, because the broker has no key.
     pub fn schedule(
-        &self, mail_address: &str, when: impl Into<When>, payload: impl Into<Payload>,
+        &self,
+        mail_address: &str,
+        when: impl Into<When>,
+        payload: impl Into<Payload>,
     ) -> SetSchedule<Reply<Schedule>> {
-        let (client, address, when, payload) = (self.clone(), mail_address.to_owned(), when.into(), payload.into());
-        SetSchedule::call(move |options| async move { client.set_schedule(&address, when, payload, options).await })
+        let (client, address, when, payload) = (
+            self.clone(),
+            mail_address.to_owned(),
+            when.into(),
+            payload.into(),
+        );
+        SetSchedule::call(move |options| async move {
+            client.set_schedule(&address, when, payload, options).await
+        })
     }
 
     async fn set_schedule(
-        &self, address: &str, when: When, payload: Payload, options: ScheduleOptions,
+        &self,
+        address: &str,
+        when: When,
+        payload: Payload,
+        options: ScheduleOptions,
     ) -> Result<Schedule, Error> {
         check_mailbox(address, "schedule")?;
         let message = SendOptions {
@@ -156,14 +178,18 @@ impl Client {
         fields["timezone"] = options.timezone.into();
         fields["missed"] = options.missed.into();
         fields["message"] = message_fields(data.into(), &headers);
-        Ok(Schedule::from_reply(&self.call("SCHEDULE.SET", &[address], fields).await?["schedule"]))
+        Ok(Schedule::from_reply(
+            &self.call("SCHEDULE.SET", &[address], fields).await?["schedule"],
+        ))
     }
 
     /// Get all schedules of a mailbox.
     pub async fn schedule_list(&self, mail_address: &str) -> Result<Vec<Schedule>, Error> {
         let (mut schedules, mut after) = (Vec::new(), None);
         loop {
-            let reply = self.call("SCHEDULE.LIST", &[mail_address], json!({"after": after})).await?;
+            let reply = self
+                .call("SCHEDULE.LIST", &[mail_address], json!({"after": after}))
+                .await?;
             schedules.extend(list(&reply["schedules"]).iter().map(Schedule::from_reply));
             after = optional_text(&reply["next"]);
             if after.is_none() {
@@ -186,7 +212,9 @@ impl Client {
         let (client, address) = (self.clone(), mail_address.to_owned());
         SelectSchedule::call(move |options| async move {
             let fields = json!({"name": name_or_default(options.name), "paused": paused});
-            Ok(Schedule::from_reply(&client.call("SCHEDULE.PAUSE", &[&address], fields).await?["schedule"]))
+            Ok(Schedule::from_reply(
+                &client.call("SCHEDULE.PAUSE", &[&address], fields).await?["schedule"],
+            ))
         })
     }
 
@@ -194,7 +222,14 @@ impl Client {
     pub fn schedule_remove(&self, mail_address: &str) -> SelectSchedule<Reply<()>> {
         let (client, address) = (self.clone(), mail_address.to_owned());
         SelectSchedule::call(move |options| async move {
-            client.call("SCHEDULE.REMOVE", &[&address], json!({"name": name_or_default(options.name)})).await.map(drop)
+            client
+                .call(
+                    "SCHEDULE.REMOVE",
+                    &[&address],
+                    json!({"name": name_or_default(options.name)}),
+                )
+                .await
+                .map(drop)
         })
     }
 }

@@ -33,7 +33,11 @@ pub(crate) struct StepKeys {
 
 impl StepKeys {
     pub fn new(own: String, is_shared: bool) -> Arc<Self> {
-        Arc::new(Self { own, is_shared, counts: Mutex::default() })
+        Arc::new(Self {
+            own,
+            is_shared,
+            counts: Mutex::default(),
+        })
     }
 
     /// Count the call of a nested step.
@@ -42,7 +46,13 @@ impl StepKeys {
             return self.for_next_try();
         }
         let call = format!("{}\n{name}\n{}", self.own, hex_digest(input, 64));
-        let count = *self.counts.lock().unwrap().entry(call.clone()).and_modify(|count| *count += 1).or_insert(1);
+        let count = *self
+            .counts
+            .lock()
+            .unwrap()
+            .entry(call.clone())
+            .and_modify(|count| *count += 1)
+            .or_insert(1);
         Self::new(hex_digest(format!("{call}\n{count}").as_bytes(), 32), false)
     }
 
@@ -64,7 +74,12 @@ pub(crate) struct StepScope {
 impl Scope {
     /// Outside all steps.
     pub fn of(run: &Arc<Run>) -> Self {
-        Self { run: run.clone(), step: None, keys: None, path: String::new() }
+        Self {
+            run: run.clone(),
+            step: None,
+            keys: None,
+            path: String::new(),
+        }
     }
 
     /// That of the future which calls.
@@ -74,8 +89,12 @@ impl Scope {
 
     /// The scope of a call through a handle that has this one. The function of a step can use the handle of its caller.
     pub fn of_caller(&self) -> Self {
-        let is_inner = |current: &Self| current.step.is_some() && Arc::ptr_eq(&current.run.link, &self.run.link);
-        Self::current().filter(is_inner).unwrap_or_else(|| self.clone())
+        let is_inner = |current: &Self| {
+            current.step.is_some() && Arc::ptr_eq(&current.run.link, &self.run.link)
+        };
+        Self::current()
+            .filter(is_inner)
+            .unwrap_or_else(|| self.clone())
     }
 
     /// Run a future in this scope.
@@ -86,7 +105,9 @@ impl Scope {
     /// An error if the function cannot wait here.
     pub fn check_wait(&self, call: &str) -> Result<(), Error> {
         if self.run.id.is_empty() {
-            return Err(Error::task_failed(format!("`{call}` needs a task, but the message was not sent with `submit`")));
+            return Err(Error::task_failed(format!(
+                "`{call}` needs a task, but the message was not sent with `submit`"
+            )));
         }
         if self.step.is_some() {
             let advice = "call it between two steps";

@@ -28,7 +28,8 @@ use crate::wire::{header, random_hex, unix_ms};
 pub(crate) const SEALED: &str = "mq9-sealed"; // the header
 const VALUE: &str = "$sealed"; // the only key of a sealed value
 const VERSION: &str = "1";
-const WITHOUT_FEATURE: &str = "encryption needs the feature `sealed` of the crate mq9: enable it in Cargo.toml";
+const WITHOUT_FEATURE: &str =
+    "encryption needs the feature `sealed` of the crate mq9: enable it in Cargo.toml";
 
 /// With these headers, the broker would need to read the message, or could give it to another agent.
 const EXCLUDED: [&str; 3] = [CONTEXT, "mq9-alternatives", CAPABILITY];
@@ -65,7 +66,14 @@ impl Head {
     /// The head of an envelope that is made now.
     pub fn new(kind: &str, address: &str, id: &str, re: &str) -> Self {
         let (time, to) = (unix_ms(SystemTime::now()), signed_address(address).into());
-        Self { id: id.into(), time, to, kind: kind.into(), re: re.into(), ..Self::default() }
+        Self {
+            id: id.into(),
+            time,
+            to,
+            kind: kind.into(),
+            re: re.into(),
+            ..Self::default()
+        }
     }
 }
 
@@ -81,7 +89,11 @@ pub(crate) fn new_id() -> String {
 
 /// The name of a step or a signal as the broker gets it. `sealed_id` is that of the first message; empty if it is plain.
 pub(crate) fn stored_name(sealed_id: &str, name: &str) -> String {
-    if sealed_id.is_empty() { name.into() } else { hex_digest(format!("{sealed_id}\n{name}").as_bytes(), 32) }
+    if sealed_id.is_empty() {
+        name.into()
+    } else {
+        hex_digest(format!("{sealed_id}\n{name}").as_bytes(), 32)
+    }
 }
 
 /// For whom the client seals a message, and with which head.
@@ -97,7 +109,10 @@ impl MessageSeal {
         let recipient = options.seal_for.clone()?;
         let msg_id = options.msg_id.as_ref().filter(|msg_id| !msg_id.is_empty());
         let id = msg_id.map_or_else(new_id, |msg_id| hex_digest(msg_id.as_bytes(), 32));
-        Some(Self { recipient, head: Head::new("message", address, &id, "") })
+        Some(Self {
+            recipient,
+            head: Head::new("message", address, &id, ""),
+        })
     }
 }
 
@@ -121,17 +136,28 @@ impl Sealer {
     /// Read the keys of the options, or of the environment.
     pub fn new(key: Option<String>, agents: Option<String>) -> Result<Self, Error> {
         let source = |option: Option<String>, variable| {
-            let preset = || env::var_os(variable).unwrap_or_default().to_string_lossy().into_owned();
-            option.filter(|text| !text.is_empty()).unwrap_or_else(preset)
+            let preset = || {
+                env::var_os(variable)
+                    .unwrap_or_default()
+                    .to_string_lossy()
+                    .into_owned()
+            };
+            option
+                .filter(|text| !text.is_empty())
+                .unwrap_or_else(preset)
         };
         let (key, agents) = (source(key, "MQ9_KEY"), source(agents, "MQ9_AGENTS"));
         if key.is_empty() && agents.is_empty() {
             return Ok(Self::default());
         }
         if !IS_AVAILABLE {
-            return Err(Error::no_key(format_args!("`key`, `agents`, MQ9_KEY or MQ9_AGENTS is set, but {WITHOUT_FEATURE}")));
+            return Err(Error::no_key(format_args!(
+                "`key`, `agents`, MQ9_KEY or MQ9_AGENTS is set, but {WITHOUT_FEATURE}"
+            )));
         }
-        Ok(Self { keys: known_keys(&key, &agents)? })
+        Ok(Self {
+            keys: known_keys(&key, &agents)?,
+        })
     }
 
     /// The key that signs: the first one, because other agents may not know a newer one yet.
@@ -141,30 +167,52 @@ impl Sealer {
         } else {
             WITHOUT_FEATURE
         };
-        self.keys.first().filter(|key| key.secrets.is_some()).ok_or_else(|| Error::no_key(reason))
+        self.keys
+            .first()
+            .filter(|key| key.secrets.is_some())
+            .ok_or_else(|| Error::no_key(reason))
     }
 
     /// The newest key of an agent.
     pub fn recipient(&self, name: &str) -> Result<&Key, Error> {
-        let agent = if may_be_key(name) { "this name, which looks like a key".into() } else { format!("{name:?}") };
+        let agent = if may_be_key(name) {
+            "this name, which looks like a key".into()
+        } else {
+            format!("{name:?}")
+        };
         self.find(|key| key.name == name, &format!("for {agent}"))
     }
 
     /// The agent that has this key.
     pub fn name_of(&self, key_id: &str) -> Result<&str, Error> {
-        Ok(&self.find(|key| key.id == key_id, &format!("with the key {key_id}"))?.name)
+        Ok(&self
+            .find(|key| key.id == key_id, &format!("with the key {key_id}"))?
+            .name)
     }
 
     fn find(&self, is_wanted: impl Fn(&Key) -> bool, description: &str) -> Result<&Key, Error> {
         self.own_key()?;
-        let missing = || Error::no_key(format_args!("the list of agents (`agents` or MQ9_AGENTS) has no line {description}"));
-        self.keys.iter().rfind(|key| is_wanted(key)).ok_or_else(missing)
+        let missing = || {
+            Error::no_key(format_args!(
+                "the list of agents (`agents` or MQ9_AGENTS) has no line {description}"
+            ))
+        };
+        self.keys
+            .iter()
+            .rfind(|key| is_wanted(key))
+            .ok_or_else(missing)
     }
 
     /// The label, which names the version and the key, and the envelope.
     fn seal(&self, name: &str, head: &Head, body: &[u8]) -> Result<(String, Vec<u8>), Error> {
-        let (recipient, head) = (self.recipient(name)?, serde_json::to_vec(head).map_err(not_json)?);
-        Ok((format!("{VERSION} {}", recipient.id), seal(self.own_key()?, recipient, &head, body)?))
+        let (recipient, head) = (
+            self.recipient(name)?,
+            serde_json::to_vec(head).map_err(not_json)?,
+        );
+        Ok((
+            format!("{VERSION} {}", recipient.id),
+            seal(self.own_key()?, recipient, &head, body)?,
+        ))
     }
 
     /// The sender, the head and the body.
@@ -172,24 +220,41 @@ impl Sealer {
         let (version, key_id) = label.split_once(' ').unwrap_or((label, ""));
         check(version == VERSION, "this client does not know its version")?;
         check(IS_AVAILABLE, WITHOUT_FEATURE)?;
-        check(!self.keys.is_empty(), "it is encrypted, and this program has no key: set `key` or MQ9_KEY")?;
+        check(
+            !self.keys.is_empty(),
+            "it is encrypted, and this program has no key: set `key` or MQ9_KEY",
+        )?;
         let content = unseal(&self.keys, key_id, envelope)?;
-        let fields = serde_json::from_slice(&content.head).ok().filter(Value::is_object); // serde also reads a list as a struct
-        let head = fields.and_then(|fields| Head::deserialize(fields).ok()).ok_or("its head is invalid")?;
+        let fields = serde_json::from_slice(&content.head)
+            .ok()
+            .filter(Value::is_object); // serde also reads a list as a struct
+        let head = fields
+            .and_then(|fields| Head::deserialize(fields).ok())
+            .ok_or("its head is invalid")?;
         Ok((content.sender, head, content.body))
     }
 
     // --- Messages ---------------------------------------------------------------------------------------------------
 
     /// The payload for the broker. The type of the value moves from the headers into the head.
-    pub fn seal_message(&self, mut seal: MessageSeal, payload: &[u8], headers: &mut Headers) -> Result<Vec<u8>, Error> {
-        let excluded = EXCLUDED.into_iter().find(|name| header(headers, name).is_some());
+    pub fn seal_message(
+        &self,
+        mut seal: MessageSeal,
+        payload: &[u8],
+        headers: &mut Headers,
+    ) -> Result<Vec<u8>, Error> {
+        let excluded = EXCLUDED
+            .into_iter()
+            .find(|name| header(headers, name).is_some());
         if let Some(name) = excluded.or(is_capability(&seal.head.to).then_some(CAPABILITY)) {
             let option = name.trim_start_matches("mq9-");
-            return Err(Error::invalid_request(format_args!("`seal_for` and `{option}` exclude each other")));
+            return Err(Error::invalid_request(format_args!(
+                "`seal_for` and `{option}` exclude each other"
+            )));
         }
         seal.head.value_type = header(headers, TYPE).unwrap_or_default().into();
-        let stored = [OBJECT, FILES].map(|name| Some((name.to_owned(), header(headers, name)?.to_owned()))); // for the broker
+        let stored =
+            [OBJECT, FILES].map(|name| Some((name.to_owned(), header(headers, name)?.to_owned()))); // for the broker
         [seal.head.object, seal.head.files] = stored.each_ref().map(Option::is_some);
         let (label, envelope) = self.seal(&seal.recipient, &seal.head, payload)?;
         remove_not_signed(headers);
@@ -200,19 +265,37 @@ impl Sealer {
 
     /// Replace the payload of a sealed message by its content. If that fails, set `seal_error` and change nothing else.
     /// Returns whether the message is sealed.
-    pub fn open_message(&self, message: &mut Message, address: &str, has_group: bool, tenant: Option<&str>) -> bool {
-        let Some(label) = header(&message.headers, SEALED) else { return false };
-        let origin = ORIGINS.into_iter().find_map(|name| header(&message.headers, name));
+    pub fn open_message(
+        &self,
+        message: &mut Message,
+        address: &str,
+        has_group: bool,
+        tenant: Option<&str>,
+    ) -> bool {
+        let Some(label) = header(&message.headers, SEALED) else {
+            return false;
+        };
+        let origin = ORIGINS
+            .into_iter()
+            .find_map(|name| header(&message.headers, name));
         let open = || {
             check(
                 origin.is_none() || !has_group,
                 "it is a copy from another mailbox, which only readers without a group open",
             )?;
             let (sender, head, body) = self.open(label, &message.payload)?;
-            check(["message", "answer"].contains(&head.kind.as_str()), "it is not a message")?;
+            check(
+                ["message", "answer"].contains(&head.kind.as_str()),
+                "it is not a message",
+            )?;
             let to = signed_address(origin.unwrap_or(address));
-            let is_in_tenant = origin.and(tenant).is_some_and(|tenant| to == format!("{tenant}.{}", head.to));
-            check(head.to == to || is_in_tenant, "it was sent to another address")?;
+            let is_in_tenant = origin
+                .and(tenant)
+                .is_some_and(|tenant| to == format!("{tenant}.{}", head.to));
+            check(
+                head.to == to || is_in_tenant,
+                "it was sent to another address",
+            )?;
             let reference = head.object.then(|| sealed_reference(&body)).transpose()?;
             Ok::<_, Reason>((sender, head, body, reference))
         };
@@ -220,12 +303,17 @@ impl Sealer {
             Err(reason) => message.seal_error = reason.into(),
             Ok((sender, head, body, reference)) => {
                 remove_not_signed(&mut message.headers);
-                message.headers.extend(reference.map(|reference| (OBJECT.into(), reference.header())));
-                message.headers.extend(head.files.then(|| (FILES.into(), "sealed".into())));
+                message
+                    .headers
+                    .extend(reference.map(|reference| (OBJECT.into(), reference.header())));
+                message
+                    .headers
+                    .extend(head.files.then(|| (FILES.into(), "sealed".into())));
                 if !head.value_type.is_empty() {
                     message.headers.insert(TYPE.into(), head.value_type.clone());
                 }
-                (message.payload, message.sender, message.sealed_id) = (body, sender.into(), head.id.clone());
+                (message.payload, message.sender, message.sealed_id) =
+                    (body, sender.into(), head.id.clone());
                 message.head = Some(Arc::new(head));
             }
         }
@@ -241,27 +329,47 @@ impl Sealer {
     }
 
     /// The value, if the agent of the task has sealed it as this kind for this task. The error is NOT_SEALED.
-    pub fn open_value(&self, value: &Value, kind: &str, task: &TaskSeal) -> Result<(Value, Head), Error> {
+    pub fn open_value(
+        &self,
+        value: &Value,
+        kind: &str,
+        task: &TaskSeal,
+    ) -> Result<(Value, Head), Error> {
         let invalid = |reason| Error::not_sealed(format_args!("the {kind} {reason}"));
-        let text = sealed_text(value).ok_or_else(|| invalid("of a sealed task is missing or plain"))?;
+        let text =
+            sealed_text(value).ok_or_else(|| invalid("of a sealed task is missing or plain"))?;
         let (label, envelope) = text.rsplit_once(' ').unwrap_or_default();
         let envelope = BASE64.decode(envelope).map_err(|_| invalid("is altered"))?;
         let (sender, head, body) = self.open(label, &envelope).map_err(Error::not_sealed)?;
-        let is_of_task = head.to == signed_address(&task.address) && (task.id.is_empty() || head.re == task.id);
+        let is_of_task =
+            head.to == signed_address(&task.address) && (task.id.is_empty() || head.re == task.id);
         if sender != task.agent || head.kind != kind || !is_of_task {
             return Err(invalid("belongs to another task, or is from another agent"));
         }
-        head.object.then(|| sealed_reference(&body)).transpose().map_err(Error::not_sealed)?;
-        Ok((serde_json::from_slice(&body).map_err(|_| invalid("is altered"))?, head))
+        head.object
+            .then(|| sealed_reference(&body))
+            .transpose()
+            .map_err(Error::not_sealed)?;
+        Ok((
+            serde_json::from_slice(&body).map_err(|_| invalid("is altered"))?,
+            head,
+        ))
     }
 }
 
 fn sealed_reference(body: &[u8]) -> Result<Reference, Reason> {
-    Reference::from_payload(body).ok().filter(|reference| !reference.key.is_empty()).ok_or("its reference is invalid")
+    Reference::from_payload(body)
+        .ok()
+        .filter(|reference| !reference.key.is_empty())
+        .ok_or("its reference is invalid")
 }
 
 fn sealed_text(value: &Value) -> Option<&str> {
-    value.as_object().filter(|fields| fields.len() == 1)?.get(VALUE)?.as_str()
+    value
+        .as_object()
+        .filter(|fields| fields.len() == 1)?
+        .get(VALUE)?
+        .as_str()
 }
 
 /// Whether a value of a task has the form that `Sealer::seal_value` returns.
@@ -279,12 +387,21 @@ pub(crate) fn refusal(message: &Message, sealed_only: bool) -> Option<String> {
 
 /// The result of decoding a value. The errors of serde quote the value, so a sealed one gets another text.
 pub(crate) fn without_content<T>(decoded: Result<T, Error>, is_sealed: bool) -> Result<T, Error> {
-    let hidden = || Error::invalid_request(format_args!("the sealed value does not fit the type {}", type_name::<T>()));
+    let hidden = || {
+        Error::invalid_request(format_args!(
+            "the sealed value does not fit the type {}",
+            type_name::<T>()
+        ))
+    };
     decoded.map_err(|failure| if is_sealed { hidden() } else { failure })
 }
 
 fn remove_not_signed(headers: &mut Headers) {
-    headers.retain(|name, _| !NOT_SIGNED.iter().any(|each| each.eq_ignore_ascii_case(name)));
+    headers.retain(|name, _| {
+        !NOT_SIGNED
+            .iter()
+            .any(|each| each.eq_ignore_ascii_case(name))
+    });
 }
 
 fn check(condition: bool, reason: Reason) -> Result<(), Reason> {

@@ -47,20 +47,39 @@ impl RunningTask {
         let (scope, address, payload) = (self.scope(), mail_address.to_owned(), payload.into());
         SendMessage::call(move |options| async move {
             scope.run.link.check_running("send")?;
-            scope.run.link.own_call(scope.run.keeping_cause(add_send(&scope, &address, &payload, options)).await)
+            scope.run.link.own_call(
+                scope
+                    .run
+                    .keeping_cause(add_send(&scope, &address, &payload, options))
+                    .await,
+            )
         })
     }
 }
 
-async fn add_send(scope: &Scope, to: &str, payload: &Payload, mut options: SendOptions) -> Result<(), Error> {
+async fn add_send(
+    scope: &Scope,
+    to: &str,
+    payload: &Payload,
+    mut options: SendOptions,
+) -> Result<(), Error> {
     let (_work, link) = (scope.run.waits.work(), &scope.run.link);
     let address = link.client().look_up(to).await?; // the error for a name would come only with the result
     link.client().resolve_option(&mut options.session).await?;
     let seal = MessageSeal::of(&address, &options);
     // A hash would let the broker guess a sealed payload.
-    let input = if seal.is_some() { Vec::new() } else { [selection_of(to).as_bytes(), payload.bytes()?].concat() };
+    let input = if seal.is_some() {
+        Vec::new()
+    } else {
+        [selection_of(to).as_bytes(), payload.bytes()?].concat()
+    };
     let item = SendItem::with_options(&address, payload, options, seal, link.sealer())?;
-    let send = Outgoing { item, recipient: recipient_name(&address), input, call: None };
+    let send = Outgoing {
+        item,
+        recipient: recipient_name(&address),
+        input,
+        call: None,
+    };
     match &scope.step {
         Some(step) => step.sends.lock().unwrap().push(send),
         None => scope.run.state().sends.push(send),
@@ -74,8 +93,15 @@ impl Run {
         let is_durable = self.waits.is_durable();
         let State { sends, sent, .. } = &mut *self.state();
         let mut sends = take(sends);
-        for send in sends.iter_mut().filter(|send| is_durable && send.call.is_none()) {
-            let began = Began { kind: SEND.into(), name: stored_name(self.secret(), &send.recipient), ..Began::default() };
+        for send in sends
+            .iter_mut()
+            .filter(|send| is_durable && send.call.is_none())
+        {
+            let began = Began {
+                kind: SEND.into(),
+                name: stored_name(self.secret(), &send.recipient),
+                ..Began::default()
+            };
             sent.count(send.call.insert(Call {
                 began,
                 input: digest(self.secret(), &send.input),
@@ -84,7 +110,8 @@ impl Run {
             }));
         }
         for key_of in [Began::by_key, Began::by_place] {
-            let mut take_row = |call: &Call| sent.first(&[key_of(&call.began)]).map(|id| sent.claim(id));
+            let mut take_row =
+                |call: &Call| sent.first(&[key_of(&call.began)]).map(|id| sent.claim(id));
             sends.retain(|send| send.call.as_ref().and_then(&mut take_row).is_none());
         }
         sends
@@ -94,8 +121,18 @@ impl Run {
 /// The rows of messages after this floor. They are no calls, so only key and place count.
 pub(crate) fn sent_messages(rows: &[Arc<Row>], floor: i64) -> Matcher {
     let mut journal = Journal::default();
-    for row in rows.iter().filter(|row| row.kind == SEND && row.number > floor) {
-        journal.records.insert(row.number, Record { began: Began::of(SEND, row), is_by_name: true, ..Record::default() });
+    for row in rows
+        .iter()
+        .filter(|row| row.kind == SEND && row.number > floor)
+    {
+        journal.records.insert(
+            row.number,
+            Record {
+                began: Began::of(SEND, row),
+                is_by_name: true,
+                ..Record::default()
+            },
+        );
     }
     Matcher::new(journal)
 }

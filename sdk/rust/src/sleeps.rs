@@ -22,31 +22,43 @@ impl RunningTask {
     ///
     /// The task needs no worker meanwhile. The run ends here, and its future is dropped. In the next run, this call returns.
     pub async fn sleep(&self, name: &str, duration: Duration) -> Result<(), Error> {
-        self.link().own_call(sleep_for(self.scope(), name, duration, None).await)
+        self.link()
+            .own_call(sleep_for(self.scope(), name, duration, None).await)
     }
 
     /// The same until a point in time. A time in the past means now.
     pub async fn sleep_until(&self, name: &str, time: SystemTime) -> Result<(), Error> {
         let duration = time.duration_since(SystemTime::now()).unwrap_or_default();
-        self.link().own_call(sleep_for(self.scope(), name, duration, Some(unix_ms(time))).await)
+        self.link()
+            .own_call(sleep_for(self.scope(), name, duration, Some(unix_ms(time))).await)
     }
 }
 
 /// A duration for a row, or INVALID_REQUEST if the broker cannot wait so long.
 pub(crate) fn delay_ms(duration: Duration, call: &str) -> Result<i64, Error> {
     if duration > Duration::from_secs(DAYS_MAX * 86_400) {
-        return Err(Error::invalid_request(format_args!("`{call}` can last {DAYS_MAX} days; call it several times for more")));
+        return Err(Error::invalid_request(format_args!(
+            "`{call}` can last {DAYS_MAX} days; call it several times for more"
+        )));
     }
     Ok(milliseconds(duration) as i64)
 }
 
-async fn sleep_for(scope: Scope, name: &str, duration: Duration, at_ms: Option<i64>) -> Result<(), Error> {
+async fn sleep_for(
+    scope: Scope,
+    name: &str,
+    duration: Duration,
+    at_ms: Option<i64>,
+) -> Result<(), Error> {
     check_name(name, "sleep")?;
     let delay_ms = delay_ms(duration, "sleep")?;
     scope.check_wait("sleep")?;
     scope.run.waits.become_durable();
     let mut call = scope.call(SLEEP, name, b"");
-    call.began.hint = digest(scope.run.secret(), at_ms.unwrap_or(delay_ms).to_string().as_bytes());
+    call.began.hint = digest(
+        scope.run.secret(),
+        at_ms.unwrap_or(delay_ms).to_string().as_bytes(),
+    );
     let sleeping = scope.run.perform(call, None, move |call| async move {
         let due_ms = call.begin_sleep(delay_ms, at_ms).await?;
         call.sleep_until(due_ms).await?;
@@ -65,19 +77,41 @@ impl Execution {
             Some(row) => (row.due_ms, store.value(row).await?),
             None => {
                 self.begin_new_work().await?;
-                let value = json!(is_sealed.then(|| json!({"end_ms": unix_ms(SystemTime::now()) + delay_ms})));
-                let extras = Extras { delay_ms: at_ms.is_none().then_some(delay_ms), at_ms, ..Extras::default() };
-                (self.write(Row { value: value.clone(), ..self.row(SLEEP) }, extras).await?, value)
+                let value = json!(
+                    is_sealed.then(|| json!({"end_ms": unix_ms(SystemTime::now()) + delay_ms}))
+                );
+                let extras = Extras {
+                    delay_ms: at_ms.is_none().then_some(delay_ms),
+                    at_ms,
+                    ..Extras::default()
+                };
+                (
+                    self.write(
+                        Row {
+                            value: value.clone(),
+                            ..self.row(SLEEP)
+                        },
+                        extras,
+                    )
+                    .await?,
+                    value,
+                )
             }
         };
         // The broker must not be able to shorten a sealed sleep.
         let remaining_ms = integer(&value["end_ms"]) - unix_ms(SystemTime::now());
-        Ok(if is_sealed { due_ms.max(store.now_ms() + remaining_ms - CLOCK_ERROR_MS) } else { due_ms })
+        Ok(if is_sealed {
+            due_ms.max(store.now_ms() + remaining_ms - CLOCK_ERROR_MS)
+        } else {
+            due_ms
+        })
     }
 
     /// Return when the clock of the broker has reached this time.
     pub async fn sleep_until(&self, due_ms: i64) -> Result<(), Error> {
-        let Ok(remaining_ms @ 1..) = u64::try_from(due_ms - self.run.store.now_ms()) else { return Ok(()) };
+        let Ok(remaining_ms @ 1..) = u64::try_from(due_ms - self.run.store.now_ms()) else {
+            return Ok(());
+        };
         let remaining = Duration::from_millis(remaining_ms);
         self.begin_new_work().await?;
         self.stop_looking();
@@ -88,6 +122,14 @@ impl Execution {
         if remaining <= self.run.link.client().core.linger {
             return sleeping.await;
         }
-        self.wait(Wait { until_ms: due_ms, name: self.record.began.name.clone(), ..Wait::default() }, sleeping).await
+        self.wait(
+            Wait {
+                until_ms: due_ms,
+                name: self.record.began.name.clone(),
+                ..Wait::default()
+            },
+            sleeping,
+        )
+        .await
     }
 }

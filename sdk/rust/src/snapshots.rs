@@ -78,7 +78,11 @@ impl Snapshot {
     /// The next snapshot for the broker.
     pub fn next(&self, value: &Value, first: Option<&Message>, occasion: Occasion) -> Value {
         // An answer is not needed if the function has skipped its question.
-        let mut kept = Vec::from_iter(self.answers.iter().filter(|asked| asked.is_used || !asked.is_saved));
+        let mut kept = Vec::from_iter(
+            self.answers
+                .iter()
+                .filter(|asked| asked.is_used || !asked.is_saved),
+        );
         let (floor, is_saving) = match occasion {
             Occasion::Save { floor } => (floor, true),
             Occasion::Question(asked) => {
@@ -101,8 +105,9 @@ impl Snapshot {
         };
         let marks = Vec::from_iter((1..).zip(&kept).map(marks_of));
         let has_marks = marks.iter().any(|each| *each != json!({}));
-        let mut record =
-            without_empty(json!({"message": first.map(message_item), "marks": has_marks.then_some(marks), "steps": floor}));
+        let mut record = without_empty(
+            json!({"message": first.map(message_item), "marks": has_marks.then_some(marks), "steps": floor}),
+        );
         record["questions"] = kept.into_iter().map(entry).collect();
         record["snapshot"] = value.clone();
         json!({RECORD: record})
@@ -110,20 +115,30 @@ impl Snapshot {
 
     /// The broker has this row.
     pub fn on_stored(&mut self, row: &Row) {
-        self.answers.retain(|asked| row.kind != ANSWER || asked.row.reference != row.reference);
+        self.answers
+            .retain(|asked| row.kind != ANSWER || asked.row.reference != row.reference);
     }
 
     /// The broker has the result of `next` for this floor.
     pub fn on_saved(&mut self, value: Value, floor: i64) {
         (self.value, self.floor) = (value, floor);
-        self.answers.iter_mut().for_each(|asked| asked.is_saved |= asked.is_used);
+        self.answers
+            .iter_mut()
+            .for_each(|asked| asked.is_saved |= asked.is_used);
     }
 
     /// The answers that no journal knows, as records.
     pub fn new_answers(&self) -> Vec<Record> {
-        let record =
-            |asked: &Asked| Record { began: Began::of(ANSWER, &asked.row), is_saved: asked.is_saved, ..Record::default() };
-        self.answers.iter().filter(|asked| asked.call == 0).map(record).collect()
+        let record = |asked: &Asked| Record {
+            began: Began::of(ANSWER, &asked.row),
+            is_saved: asked.is_saved,
+            ..Record::default()
+        };
+        self.answers
+            .iter()
+            .filter(|asked| asked.call == 0)
+            .map(record)
+            .collect()
     }
 }
 
@@ -146,26 +161,47 @@ pub(crate) fn name_of_question(stored: &Value) -> Option<&str> {
 pub(crate) async fn load_snapshot(link: &Link) -> Result<Snapshot, Error> {
     let (current, mut reply) = (&link.current, Value::Null);
     if link.is_for_check {
-        reply = link.read("TASK.STEPS", &link.task, json!({"snapshot": true}), Duration::ZERO).await?;
+        reply = link
+            .read(
+                "TASK.STEPS",
+                &link.task,
+                json!({"snapshot": true}),
+                Duration::ZERO,
+            )
+            .await?;
     } else if !link.task.is_empty() && current.attempt != 1 {
-        reply = link.send(Update::task("TASK.GET", json!({"limit": 0, "objects": true}))).await?;
+        reply = link
+            .send(Update::task(
+                "TASK.GET",
+                json!({"limit": 0, "objects": true}),
+            ))
+            .await?;
     }
     let mut stored = reply["snapshot"].take();
     if reply["snapshot_object"] == true {
         stored = link.download_json(&stored).await?;
     }
-    let (is_continued, has_rows) =
-        (link.is_for_check || header(&current.headers, CONTINUED).is_some(), integer(&reply["steps"]) > 0);
+    let (is_continued, has_rows) = (
+        link.is_for_check || header(&current.headers, CONTINUED).is_some(),
+        integer(&reply["steps"]) > 0,
+    );
     let has_shared_keys = reply["shared_keys"] == true;
     let (stored, first_id) = open(link, stored, is_continued)?;
     if is_continued {
         let mut first = current.clone();
-        first.headers.retain(|name, _| !name.eq_ignore_ascii_case(CONTINUED));
+        first
+            .headers
+            .retain(|name, _| !name.eq_ignore_ascii_case(CONTINUED));
         link.set_first(first);
     }
     let record = &stored[RECORD];
     if !record.is_object() {
-        return Ok(Snapshot { value: stored, has_rows, has_shared_keys, ..Snapshot::default() });
+        return Ok(Snapshot {
+            value: stored,
+            has_rows,
+            has_shared_keys,
+            ..Snapshot::default()
+        });
     }
     let has_message = record.get("message").is_some() && !is_continued;
     if has_message {
@@ -180,29 +216,57 @@ pub(crate) async fn load_snapshot(link: &Link) -> Result<Snapshot, Error> {
             if link.head().is_none() && header(&current.headers, "mq9-default").is_some() {
                 last.row.value["default"] = true.into();
             }
-            questions.push(Asked { until_ms: 0, ..last });
+            questions.push(Asked {
+                until_ms: 0,
+                ..last
+            });
         }
     }
     let (value, floor) = (record["snapshot"].clone(), integer(&record["steps"]));
-    Ok(Snapshot { value, floor, answers: questions, interrupted, is_record: true, has_message, has_rows, has_shared_keys })
+    Ok(Snapshot {
+        value,
+        floor,
+        answers: questions,
+        interrupted,
+        is_record: true,
+        has_message,
+        has_rows,
+        has_shared_keys,
+    })
 }
 
 fn questions_in(record: &Value, secret: &str) -> Vec<Asked> {
     let asked = |(index, entry): (usize, &Value)| {
         let marks = &record["marks"][index];
         let mut row = match marks["name"].as_str() {
-            Some(name) => Row { key: text(&marks["key"]), place: integer(&marks["place"]), ..Row::new(ANSWER, name) },
+            Some(name) => Row {
+                key: text(&marks["key"]),
+                place: integer(&marks["place"]),
+                ..Row::new(ANSWER, name)
+            },
             None => Row::of_question(secret, &entry[0]),
         };
         row.reference = marks["ref"].as_i64().unwrap_or(index as i64 + 1);
         if let Some(answer) = entry.get(1) {
-            row.value = without_empty(json!({"bytes": entry[2] == BASE64, "default": entry[2] == DEFAULT}));
+            row.value =
+                without_empty(json!({"bytes": entry[2] == BASE64, "default": entry[2] == DEFAULT}));
             row.value["result"] = answer.clone();
         }
         let (until_ms, call) = (integer(&marks["until_ms"]), integer(&marks["call"]));
-        Asked { question: entry[0].clone(), row, until_ms, call, is_saved: marks["saved"] == true, ..Asked::default() }
+        Asked {
+            question: entry[0].clone(),
+            row,
+            until_ms,
+            call,
+            is_saved: marks["saved"] == true,
+            ..Asked::default()
+        }
     };
-    list(&record["questions"]).iter().enumerate().map(asked).collect()
+    list(&record["questions"])
+        .iter()
+        .enumerate()
+        .map(asked)
+        .collect()
 }
 
 fn first_message(link: &Link, item: &Value, first_id: &str) -> Result<Message, Error> {
@@ -225,14 +289,30 @@ fn open(link: &Link, stored: Value, is_continued: bool) -> Result<(Value, String
     if stored.is_null() && !is_answer {
         return Ok((stored, head.id.clone()));
     }
-    let id = if is_answer { String::new() } else { head.id.clone() };
-    let seal = TaskSeal { address: head.to.clone(), id, agent: link.sealer().own_key()?.name.clone() };
+    let id = if is_answer {
+        String::new()
+    } else {
+        head.id.clone()
+    };
+    let seal = TaskSeal {
+        address: head.to.clone(),
+        id,
+        agent: link.sealer().own_key()?.name.clone(),
+    };
     let (snapshot, saved) = link.sealer().open_value(&stored, "snapshot", &seal)?;
     let record = &snapshot[RECORD];
     let expects_answer = record.get("message").is_some() && !is_continued;
-    let is_waiting = expects_answer && list(&record["questions"]).iter().any(|entry| entry.get(1).is_none());
-    if saved.caller != link.caller() || expects_answer != is_answer || (is_waiting && head.re != saved.id) {
-        return Err(Error::not_sealed("the message and the snapshot do not belong together"));
+    let is_waiting = expects_answer
+        && list(&record["questions"])
+            .iter()
+            .any(|entry| entry.get(1).is_none());
+    if saved.caller != link.caller()
+        || expects_answer != is_answer
+        || (is_waiting && head.re != saved.id)
+    {
+        return Err(Error::not_sealed(
+            "the message and the snapshot do not belong together",
+        ));
     }
     Ok((snapshot, saved.re))
 }

@@ -40,7 +40,7 @@ pub(crate) struct StepStore {
     /// The number of the last row before the latest retry.
     pub retried_at: i64,
     link: Arc<Link>,
-    has_journal: OnceLock<bool>,          // the broker, from its first reply on
+    has_journal: OnceLock<bool>, // the broker, from its first reply on
     clock: Mutex<Option<(Instant, i64)>>, // when the latest reply has arrived, and its time
 }
 
@@ -74,17 +74,22 @@ impl StepStore {
         let (mut rows, mut after) = (Vec::new(), 0);
         loop {
             let fields = json!({"after": after, "values": true});
-            let mut reply = self.link.read("TASK.STEPS", &self.name, fields, Duration::ZERO).await?;
-            let page: Option<Vec<Row>> =
-                serde_json::from_value(reply["steps"].take()).map_err(|_| damaged("a step has an unknown form"))?;
+            let mut reply = self
+                .link
+                .read("TASK.STEPS", &self.name, fields, Duration::ZERO)
+                .await?;
+            let page: Option<Vec<Row>> = serde_json::from_value(reply["steps"].take())
+                .map_err(|_| damaged("a step has an unknown form"))?;
             for row in page.unwrap_or_default() {
                 rows.push(Arc::new(self.checked(row).await?));
             }
             after = integer(&reply["next"]);
             if after == 0 {
-                (self.round, self.retried_at) = (integer(&reply["round"]), integer(&reply["retried_at"]));
+                (self.round, self.retried_at) =
+                    (integer(&reply["round"]), integer(&reply["retried_at"]));
                 self.on_reply(&reply);
-                self.has_journal.get_or_init(|| integer(&reply["journal"]) >= FORMAT);
+                self.has_journal
+                    .get_or_init(|| integer(&reply["journal"]) >= FORMAT);
                 return Ok(rows);
             }
         }
@@ -93,10 +98,20 @@ impl StepStore {
     /// The value of a row. The error is NOT_SEALED if this agent has not sealed it for this row.
     pub async fn value(&self, row: &Row) -> Result<Value, Error> {
         let link = &self.link;
-        let value = if row.is_object { Box::pin(link.download_json(&row.value)).await? } else { row.value.clone() };
-        let Some(head) = link.head().filter(|_| !row.is_own) else { return Ok(value) };
+        let value = if row.is_object {
+            Box::pin(link.download_json(&row.value)).await?
+        } else {
+            row.value.clone()
+        };
+        let Some(head) = link.head().filter(|_| !row.is_own) else {
+            return Ok(value);
+        };
         let agent = link.sealer().own_key()?.name.clone();
-        let seal = TaskSeal { address: head.to.clone(), id: link.first().sealed_id.clone(), agent };
+        let seal = TaskSeal {
+            address: head.to.clone(),
+            id: link.first().sealed_id.clone(),
+            agent,
+        };
         let (content, sealed) = link.sealer().open_value(&value, "step", &seal)?;
         if sealed.caller != link.caller() || content["row"] != signed_fields(row) {
             return Err(Error::not_sealed("the value belongs to another step"));
@@ -113,7 +128,12 @@ impl StepStore {
         if Vec::deserialize(&value["order"]).ok().as_ref() != Some(&row.order) {
             return Err(Error::not_sealed("the order of a step has changed"));
         }
-        Ok(Row { value, is_own: true, is_object: false, ..row })
+        Ok(Row {
+            value,
+            is_own: true,
+            is_object: false,
+            ..row
+        })
     }
 
     pub fn has_journal(&self) -> bool {
@@ -130,30 +150,45 @@ impl StepStore {
         if is_new_kind && self.is_older() {
             return Ok(1);
         }
-        let (items, objects) = self.items(if self.has_journal() { rows } else { &rows[..1] }).await?;
+        let (items, objects) = self
+            .items(if self.has_journal() { rows } else { &rows[..1] })
+            .await?;
         let fields = json!({"steps": items, "sends": rows[0].extras.sends});
         let reply = match self.link.send(Update::Stored { fields, objects }).await {
-            Err(refusal) if is_new_kind && refusal.code() == "INVALID_REQUEST" && self.has_journal.set(false).is_ok() => {
+            Err(refusal)
+                if is_new_kind
+                    && refusal.code() == "INVALID_REQUEST"
+                    && self.has_journal.set(false).is_ok() =>
+            {
                 return Ok(1);
             }
             reply => reply?,
         };
         if reply.get("last_step").is_none() {
-            return Err(Error::task_failed("the broker cannot store steps: upgrade it, and then retry the task"));
+            return Err(Error::task_failed(
+                "the broker cannot store steps: upgrade it, and then retry the task",
+            ));
         }
         self.on_reply(&reply);
-        self.has_journal.get_or_init(|| integer(&reply["journal"]) >= FORMAT);
+        self.has_journal
+            .get_or_init(|| integer(&reply["journal"]) >= FORMAT);
         for (back, Queued { row, extras, .. }) in (0..).zip(rows[..items.len()].iter_mut().rev()) {
             row.number = integer(&reply["last_step"]) - back;
-            row.due_ms =
-                extras.delay_ms.map(|delay_ms| integer(&reply["now_ms"]) + delay_ms).or(extras.at_ms).unwrap_or_default();
+            row.due_ms = extras
+                .delay_ms
+                .map(|delay_ms| integer(&reply["now_ms"]) + delay_ms)
+                .or(extras.at_ms)
+                .unwrap_or_default();
         }
         Ok(items.len())
     }
 
     /// The rows for one request. Only its first row can have messages, and a row with an object is alone.
     async fn items(&self, rows: &[Queued]) -> Result<(Vec<Value>, Headers), Error> {
-        let (mut items, mut room) = (Vec::new(), INLINE_BYTES_MAX.min(self.link.client().core.connection.payload_max() / 2));
+        let (mut items, mut room) = (
+            Vec::new(),
+            INLINE_BYTES_MAX.min(self.link.client().core.connection.payload_max() / 2),
+        );
         for Queued { row, extras, .. } in rows.iter().take(ROWS_MAX) {
             let mut item = self.item(row)?;
             let times = [
@@ -182,12 +217,18 @@ impl StepStore {
     /// A row as an element of `steps`.
     pub fn item(&self, row: &Row) -> Result<Value, Error> {
         let (link, mut value) = (&self.link, row.value.clone());
-        let order = if self.is_older() { json!([]) } else { row.stored_order() };
+        let order = if self.is_older() {
+            json!([])
+        } else {
+            row.stored_order()
+        };
         if let Some(head) = link.head() {
             (value["row"], value["order"]) = (signed_fields(row), order.clone());
             let mut head = Head::new("step", &head.to, &new_id(), &link.first().sealed_id);
             head.caller = link.caller().into();
-            value = link.sealer().seal_value(&link.sealer().own_key()?.name, &head, &value)?;
+            value = link
+                .sealer()
+                .seal_value(&link.sealer().own_key()?.name, &head, &value)?;
         }
         Ok(without_empty(json!({
             "kind": row.kind, "name": row.name, "key": row.key, "place": row.place, "ref": row.reference, "error": row.error,
@@ -219,6 +260,12 @@ pub(crate) fn result_value(result: Decoded) -> Value {
 
 /// The inverse.
 pub(crate) fn result_in(mut value: Value) -> Decoded {
-    let bytes = value["result"].as_str().filter(|_| value["bytes"] == true).and_then(|text| BASE64.decode(text).ok());
-    bytes.map_or_else(|| Decoded::Json(value.get_mut("result").map(Value::take).unwrap_or_default()), Decoded::Bytes)
+    let bytes = value["result"]
+        .as_str()
+        .filter(|_| value["bytes"] == true)
+        .and_then(|text| BASE64.decode(text).ok());
+    bytes.map_or_else(
+        || Decoded::Json(value.get_mut("result").map(Value::take).unwrap_or_default()),
+        Decoded::Bytes,
+    )
 }

@@ -55,7 +55,11 @@ pub(crate) struct Plan<'a> {
 }
 
 impl<'a> Plan<'a> {
-    pub fn new<F, T, E>(name: &str, mut function: impl FnMut() -> F + Send + 'a, is_faithful: fn(&T, &Value) -> bool) -> Self
+    pub fn new<F, T, E>(
+        name: &str,
+        mut function: impl FnMut() -> F + Send + 'a,
+        is_faithful: fn(&T, &Value) -> bool,
+    ) -> Self
     where
         F: Future<Output = Result<T, E>> + Send + 'a,
         T: Serialize + 'a,
@@ -67,9 +71,15 @@ impl<'a> Plan<'a> {
             Box::pin(async move {
                 let result = future.await.map_err(Into::into)?;
                 // Another try would repeat the work, and return the same kind of value.
-                let unstorable =
-                    |failure: Error| format!("the step {name} has ended, but cannot be stored: {}", failure.text());
-                let stored = Json::named(&result, "its result").map_err(|failure| Error::task_failed(unstorable(failure)))?.0;
+                let unstorable = |failure: Error| {
+                    format!(
+                        "the step {name} has ended, but cannot be stored: {}",
+                        failure.text()
+                    )
+                };
+                let stored = Json::named(&result, "its result")
+                    .map_err(|failure| Error::task_failed(unstorable(failure)))?
+                    .0;
                 if !is_faithful(&result, &stored) {
                     let problem = "its result would come back as another variant, or without a field: give the enum a tag";
                     return Err(Error::task_failed(unstorable(Error::step_failed(problem))).into());
@@ -91,7 +101,11 @@ impl<'a> Plan<'a> {
 
     pub fn call(&self, scope: &Scope, kind: &str) -> Call {
         let mut call = scope.call(kind, &self.name, &self.input);
-        call.began.shape = self.fields.as_ref().map(|fields| digest(scope.run.secret(), fields.as_bytes())).unwrap_or_default();
+        call.began.shape = self
+            .fields
+            .as_ref()
+            .map(|fields| digest(scope.run.secret(), fields.as_bytes()))
+            .unwrap_or_default();
         call
     }
 
@@ -99,8 +113,12 @@ impl<'a> Plan<'a> {
     pub fn check(&self, call: &str) -> Result<(), Error> {
         check_name(&self.name, call)?;
         match (self.attempts, &self.delays) {
-            (Some(0), _) => Err(Error::invalid_request("`attempts` of a step must be at least 1")),
-            (None, Some(_)) => Err(Error::invalid_request("`retry_delay` of a step needs `attempts`")),
+            (Some(0), _) => Err(Error::invalid_request(
+                "`attempts` of a step must be at least 1",
+            )),
+            (None, Some(_)) => Err(Error::invalid_request(
+                "`retry_delay` of a step needs `attempts`",
+            )),
             _ => self.problem.clone().map_or(Ok(()), Err),
         }
     }
@@ -109,7 +127,11 @@ impl<'a> Plan<'a> {
     fn delay(&self, failures: usize) -> Duration {
         let usual = RETRY_DELAYS_S.map(Duration::from_secs);
         let delays = self.delays.as_deref().unwrap_or(&usual);
-        delays.get(failures - 1).or(delays.last()).copied().unwrap_or_default()
+        delays
+            .get(failures - 1)
+            .or(delays.last())
+            .copied()
+            .unwrap_or_default()
     }
 }
 
@@ -168,19 +190,33 @@ impl RunningTask {
     ///
     /// The result is anything that JSON can represent. An error that is not one of this client becomes [`Error::StepFailed`].
     /// Steps with the same name and [`input`](Step::input) get their results in the order of their calls.
-    pub fn step<'a, T, E, F>(&self, name: &str, function: impl FnMut() -> F + Send + 'a) -> Step<'a, T>
+    pub fn step<'a, T, E, F>(
+        &self,
+        name: &str,
+        function: impl FnMut() -> F + Send + 'a,
+    ) -> Step<'a, T>
     where
         F: Future<Output = Result<T, E>> + Send + 'a,
         T: Serialize + DeserializeOwned + 'a,
         E: Into<Failure>,
     {
-        Step { scope: self.scope(), plan: Plan::new(name, function, keeps_variant), begin: begin_typed }
+        Step {
+            scope: self.scope(),
+            plan: Plan::new(name, function, keeps_variant),
+            begin: begin_typed,
+        }
     }
 
     /// Names the running step for other systems, as their idempotency key: the same text in each try and each run.
     pub fn step_key(&self) -> Result<String, Error> {
-        let outside = || Error::invalid_request("only the function of a step of a task has a `step_key`");
-        self.link().own_call(self.scope().keys.map(|keys| keys.own.clone()).ok_or_else(outside))
+        let outside =
+            || Error::invalid_request("only the function of a step of a task has a `step_key`");
+        self.link().own_call(
+            self.scope()
+                .keys
+                .map(|keys| keys.own.clone())
+                .ok_or_else(outside),
+        )
     }
 }
 
@@ -188,14 +224,21 @@ fn begin_typed<'a, T: DeserializeOwned + 'a>(scope: Scope, plan: Plan<'a>) -> Pe
     let (name, run) = (plan.name.clone(), scope.run.clone());
     let outcome = begin_step(scope, plan);
     Box::pin(async move {
-        run.decode(outcome.await?, &format!("the result of the step {name} does not have its declared type")).await
+        run.decode(
+            outcome.await?,
+            &format!("the result of the step {name} does not have its declared type"),
+        )
+        .await
     })
 }
 
 /// Whether a result comes back from its JSON as the same variant. serde takes the first one of an untagged enum that fits.
 fn keeps_variant<T: Serialize + DeserializeOwned>(result: &T, stored: &Value) -> bool {
-    let Ok(decoded) = T::deserialize(stored) else { return true }; // `begin_typed` has the better error
-    let keeps_fields = serde_json::to_value(&decoded).is_ok_and(|again| field_names(&again).is_superset(&field_names(stored)));
+    let Ok(decoded) = T::deserialize(stored) else {
+        return true;
+    }; // `begin_typed` has the better error
+    let keeps_fields = serde_json::to_value(&decoded)
+        .is_ok_and(|again| field_names(&again).is_superset(&field_names(stored)));
     stored.is_null() || (discriminant(result) == discriminant(&decoded) && keeps_fields)
 }
 
@@ -206,14 +249,31 @@ pub(crate) fn begin_step(scope: Scope, plan: Plan<'_>) -> Pending<'_, Outcome> {
         return Box::pin(async { Err(failure) });
     }
     if run.id.is_empty() || scope.step.is_some() {
-        let keys = scope.keys.as_ref().map(|outer| outer.nested(&plan.name, &plan.input));
-        return Box::pin(Tries { run, plan, shares_key: false }.without_rows(Scope { keys, ..scope }));
+        let keys = scope
+            .keys
+            .as_ref()
+            .map(|outer| outer.nested(&plan.name, &plan.input));
+        return Box::pin(
+            Tries {
+                run,
+                plan,
+                shares_key: false,
+            }
+            .without_rows(Scope { keys, ..scope }),
+        );
     }
     run.waits.become_durable();
     let (wake, start) = oneshot::channel();
     let call = run.open(plan.call(&scope, STEP), Start::Wake(wake), None);
     let shares_key = run.state().snapshot.has_shared_keys;
-    Box::pin(Tries { run, plan, shares_key }.result(call, start))
+    Box::pin(
+        Tries {
+            run,
+            plan,
+            shares_key,
+        }
+        .result(call, start),
+    )
 }
 
 /// The tries of one step in one run.
@@ -233,14 +293,20 @@ impl Drop for Withdrawing<'_> {
 }
 
 impl Tries<'_> {
-    async fn result(mut self, call: OpenCall, start: oneshot::Receiver<Arc<Execution>>) -> Result<Outcome, Error> {
+    async fn result(
+        mut self,
+        call: OpenCall,
+        start: oneshot::Receiver<Arc<Execution>>,
+    ) -> Result<Outcome, Error> {
         if let Some(execution) = call.receive(start).await {
             execution.set_working(true);
             execution.on_worked(self.until_ended(&execution).await);
         }
         let outcome = call.outcome().await?;
         if outcome.replayed.is_some() && !self.run.is_dry {
-            list(&outcome.value["parts"]).iter().try_for_each(|part| self.run.link.emit(part.clone(), []))?;
+            list(&outcome.value["parts"])
+                .iter()
+                .try_for_each(|part| self.run.link.emit(part.clone(), []))?;
         }
         Ok(outcome)
     }
@@ -249,9 +315,16 @@ impl Tries<'_> {
         if let Some(first) = call.record.row_of(FAILURE) {
             self.shares_key = call.run.store.value(first).await?[NESTED_KEYS] != true;
         }
-        let failures =
-            Vec::from_iter(call.record.rows.iter().filter(|row| row.kind == FAILURE && row.number > call.run.store.retried_at));
-        let (mut count, mut next_try) = (failures.len(), Some(failures.last().map_or(0, |last| last.due_ms)));
+        let failures = Vec::from_iter(
+            call.record
+                .rows
+                .iter()
+                .filter(|row| row.kind == FAILURE && row.number > call.run.store.retried_at),
+        );
+        let (mut count, mut next_try) = (
+            failures.len(),
+            Some(failures.last().map_or(0, |last| last.due_ms)),
+        );
         while let Some(due_ms) = next_try {
             if due_ms != 0 {
                 back_off(call.clone(), due_ms).await?;
@@ -267,26 +340,47 @@ impl Tries<'_> {
     /// Call the function once, and store its row. Returns the time of the next try, if there is one.
     async fn try_once(&mut self, call: &Execution, number: usize) -> Result<Option<i64>, Error> {
         let (run, started) = (self.run.clone(), Instant::now());
-        let step = Arc::new(StepScope { key: run.stable_key(&call.record.began), ..StepScope::default() });
+        let step = Arc::new(StepScope {
+            key: run.stable_key(&call.record.began),
+            ..StepScope::default()
+        });
         let keys = Some(StepKeys::new(step.key.clone(), self.shares_key));
-        run.state().writer.running.push((call.record.began.name.clone(), Arc::downgrade(&step)));
+        run.state()
+            .writer
+            .running
+            .push((call.record.began.name.clone(), Arc::downgrade(&step)));
         let outcome = {
             let _withdrawing = Withdrawing(&run, &step);
-            let mut calling = pin!(self.call_function(Scope { step: Some(step.clone()), keys, ..Scope::of(&run) }));
+            let mut calling = pin!(self.call_function(Scope {
+                step: Some(step.clone()),
+                keys,
+                ..Scope::of(&run)
+            }));
             let result = match either(&mut calling, run.clone().show_running()).await {
                 Some(result) => result,
                 None => calling.await,
             };
             result.map(|result| (result, step.output.take_parts()))
         };
-        run.state().writer.running.retain(|(_, each)| each.strong_count() > 0 && each.as_ptr() != Arc::as_ptr(&step));
-        let extras = Extras { duration_ms: Some(milliseconds(started.elapsed())), ..Extras::default() };
+        run.state()
+            .writer
+            .running
+            .retain(|(_, each)| each.strong_count() > 0 && each.as_ptr() != Arc::as_ptr(&step));
+        let extras = Extras {
+            duration_ms: Some(milliseconds(started.elapsed())),
+            ..Extras::default()
+        };
         let (result, parts) = match outcome {
             Ok(outcome) => outcome,
-            Err(failure) if matches!(failure, Error::RetryLater(_)) || run.link.is_stopped() => return Err(failure),
+            Err(failure) if matches!(failure, Error::RetryLater(_)) || run.link.is_stopped() => {
+                return Err(failure);
+            }
             Err(failure) => return self.on_failure(call, number, failure, extras).await,
         };
-        let mut row = Row { value: result_value(Decoded::Json(result)), ..call.row(STEP) };
+        let mut row = Row {
+            value: result_value(Decoded::Json(result)),
+            ..call.row(STEP)
+        };
         if !parts.is_empty() {
             row.value["parts"] = parts.into();
         }
@@ -296,10 +390,19 @@ impl Tries<'_> {
     }
 
     async fn on_failure(
-        &mut self, call: &Execution, number: usize, failure: Error, extras: Extras,
+        &mut self,
+        call: &Execution,
+        number: usize,
+        failure: Error,
+        extras: Extras,
     ) -> Result<Option<i64>, Error> {
         let mut row = call.row(FAILURE);
-        row.error = if self.run.link.head().is_some() { failure.code() } else { short_reason(failure.text()) }.into();
+        row.error = if self.run.link.head().is_some() {
+            failure.code()
+        } else {
+            short_reason(failure.text())
+        }
+        .into();
         row.value = json!({NESTED_KEYS: !self.shares_key});
         let failure = self.after_try(failure, number);
         if let Error::TaskFailed { reason, state } = &failure {
@@ -307,9 +410,15 @@ impl Tries<'_> {
             row.value["reason"] = json!(short_reason(reason));
             row.value["state"] = json!(state);
         } else if self.plan.attempts.is_some() {
-            warn!("try {number} of the step {} has failed: {}", row.name, row.error);
+            warn!(
+                "try {number} of the step {} has failed: {}",
+                row.name, row.error
+            );
             let delay_ms = Some(milliseconds(self.plan.delay(number)) as i64);
-            return call.write(row, Extras { delay_ms, ..extras }).await.map(Some);
+            return call
+                .write(row, Extras { delay_ms, ..extras })
+                .await
+                .map(Some);
         }
         call.end_with_error(failure, row, extras);
         Ok(None)
@@ -317,11 +426,18 @@ impl Tries<'_> {
 
     /// The failure of the last try becomes `TaskFailed`.
     fn after_try(&self, failure: Error, number: usize) -> Error {
-        let is_last = self.plan.attempts.is_some_and(|attempts| number >= attempts);
+        let is_last = self
+            .plan
+            .attempts
+            .is_some_and(|attempts| number >= attempts);
         if !is_last || matches!(failure, Error::TaskFailed { .. } | Error::RetryLater(_)) {
             return failure;
         }
-        Error::task_failed(format!("the step {} has failed in try {number}: {}", self.plan.name, failure.text()))
+        Error::task_failed(format!(
+            "the step {} has failed in try {number}: {}",
+            self.plan.name,
+            failure.text()
+        ))
     }
 
     /// The step is inside another one, or there is no task.
@@ -330,11 +446,24 @@ impl Tries<'_> {
         loop {
             number += 1;
             let keys = scope.keys.as_deref().map(StepKeys::for_next_try);
-            let failure = match self.call_function(Scope { keys, ..scope.clone() }).await {
-                Ok(result) => return Ok(Outcome { value: result_value(Decoded::Json(result)), replayed: None }),
+            let failure = match self
+                .call_function(Scope {
+                    keys,
+                    ..scope.clone()
+                })
+                .await
+            {
+                Ok(result) => {
+                    return Ok(Outcome {
+                        value: result_value(Decoded::Json(result)),
+                        replayed: None,
+                    });
+                }
                 Err(failure) => self.after_try(failure, number),
             };
-            if self.plan.attempts.is_none() || matches!(failure, Error::TaskFailed { .. } | Error::RetryLater(_)) {
+            if self.plan.attempts.is_none()
+                || matches!(failure, Error::TaskFailed { .. } | Error::RetryLater(_))
+            {
                 return Err(failure);
             }
             sleep(self.plan.delay(number)).await;
@@ -342,10 +471,22 @@ impl Tries<'_> {
     }
 
     async fn call_function(&mut self, scope: Scope) -> Result<Value, Error> {
-        let (is_sealed, Plan { name, function, timeout: limit, .. }) = (self.run.link.head().is_some(), &mut self.plan);
+        let (
+            is_sealed,
+            Plan {
+                name,
+                function,
+                timeout: limit,
+                ..
+            },
+        ) = (self.run.link.head().is_some(), &mut self.plan);
         let calling = scope.around(without_panic(async { function().await }, is_sealed));
-        let too_long =
-            |limit: Duration| Error::step_failed(format!("the step {name} took longer than {} s", limit.as_secs_f64()));
+        let too_long = |limit: Duration| {
+            Error::step_failed(format!(
+                "the step {name} took longer than {} s",
+                limit.as_secs_f64()
+            ))
+        };
         let result = match *limit {
             Some(limit) => timeout(limit, calling).await.map_err(|_| too_long(limit))?,
             None => calling.await,
@@ -357,7 +498,11 @@ impl Tries<'_> {
 /// This is spawned like all other waits, so that it counts as one future of the function.
 async fn back_off(call: Arc<Execution>, due_ms: i64) -> Result<(), Error> {
     let mut sleeping = JoinSet::from_iter([async move { call.sleep_until(due_ms).await }]);
-    sleeping.join_next().await.and_then(Result::ok).unwrap_or_else(|| Err(run_has_ended()))
+    sleeping
+        .join_next()
+        .await
+        .and_then(Result::ok)
+        .unwrap_or_else(|| Err(run_has_ended()))
 }
 
 /// What the caller of a step gets for the error of its function.
@@ -366,7 +511,11 @@ fn step_error(failure: &Failure, is_sealed: bool) -> Error {
         return own.clone();
     }
     if let Some(Panic(place)) = failure.downcast_ref() {
-        return Error::step_failed(if place.is_empty() { "the step panicked" } else { place });
+        return Error::step_failed(if place.is_empty() {
+            "the step panicked"
+        } else {
+            place
+        });
     }
     match caught(is_sealed, || verdict(&**failure)) {
         Ok((verdict, text)) => verdict.unwrap_or_else(|| Error::step_failed(text)),

@@ -33,8 +33,16 @@ pub struct Items<T> {
 }
 
 impl<T> Items<T> {
-    pub(crate) fn new(request: impl FnMut() -> Waiting<T> + Send + 'static, consumer: Option<Running>) -> Self {
-        Self { request: Box::new(request), waiting: None, has_ended: false, consumer }
+    pub(crate) fn new(
+        request: impl FnMut() -> Waiting<T> + Send + 'static,
+        consumer: Option<Running>,
+    ) -> Self {
+        Self {
+            request: Box::new(request),
+            waiting: None,
+            has_ended: false,
+            consumer,
+        }
     }
 
     pub(crate) fn of(cursor: impl Cursor<Item = T>) -> Self {

@@ -53,24 +53,42 @@ impl RunningTask {
     ///
     /// In a later run, a call with the same address and payload finds the same child. If the payload differs between runs, or is
     /// sealed, the call needs a [`name`](SendMessage::name). With a name, or after a step, [`Task::result`] waits without a worker.
-    pub fn submit(&self, mail_address: &str, payload: impl Into<Payload>) -> SendMessage<Reply<Task>> {
+    pub fn submit(
+        &self,
+        mail_address: &str,
+        payload: impl Into<Payload>,
+    ) -> SendMessage<Reply<Task>> {
         let (scope, to, payload) = (self.scope(), mail_address.to_owned(), payload.into());
-        SendMessage::call(move |options| async move { scope.run.link.own_call(submit(&scope, &to, payload, options).await) })
+        SendMessage::call(move |options| async move {
+            scope
+                .run
+                .link
+                .own_call(submit(&scope, &to, payload, options).await)
+        })
     }
 
     /// [`submit`](Self::submit) a child, and wait for its result. If it has none, the error is `TaskFailed`.
     pub fn call<T: DeserializeOwned + Send + 'static>(
-        &self, mail_address: &str, payload: impl Into<Payload>,
+        &self,
+        mail_address: &str,
+        payload: impl Into<Payload>,
     ) -> SendMessage<Reply<T>> {
         let (mut submitting, to) = (self.submit(mail_address, payload), mail_address.to_owned());
         SendMessage::call(move |options| async move {
             submitting.options = options;
-            submitting.await?.result().await.map_err(|failure| failure_of_child(&to, failure))
+            submitting
+                .await?
+                .result()
+                .await
+                .map_err(|failure| failure_of_child(&to, failure))
         })
     }
 
     /// Pass on the live output of a subtask, and return its result as [`call`](Self::call) does. Failed attempts are withdrawn.
-    pub async fn relay<T: DeserializeOwned + Send + 'static>(&self, child: &Task) -> Result<T, Error> {
+    pub async fn relay<T: DeserializeOwned + Send + 'static>(
+        &self,
+        child: &Task,
+    ) -> Result<T, Error> {
         let (source, mut parts) = (Source::default(), child.stream_without_result());
         while let Some(part) = parts.next().await.transpose()? {
             if part.kind == "restart" {
@@ -79,16 +97,20 @@ impl RunningTask {
                 self.emit_from(&part.value, Some(&source))?;
             }
         }
-        let result = child.result().await.inspect_err(|_| self.link().withdraw(&source));
+        let result = child
+            .result()
+            .await
+            .inspect_err(|_| self.link().withdraw(&source));
         result.map_err(|failure| failure_of_child(child.parts().0, failure))
     }
 }
 
 fn failure_of_child(address: &str, failure: Error) -> Error {
     match failure {
-        Error::TaskFailed { reason, state } => {
-            Error::task_failed(format!("subtask of {} is {state}: {reason}", recipient_name(address)))
-        }
+        Error::TaskFailed { reason, state } => Error::task_failed(format!(
+            "subtask of {} is {state}: {reason}",
+            recipient_name(address)
+        )),
         failure => failure,
     }
 }
@@ -122,7 +144,9 @@ struct Reserved<'a> {
 
 impl Drop for Reserved<'_> {
     fn drop(&mut self) {
-        with_used_keys(self.scope, |used| used.remove(&(self.mailbox.into(), self.key.into())));
+        with_used_keys(self.scope, |used| {
+            used.remove(&(self.mailbox.into(), self.key.into()))
+        });
     }
 }
 
@@ -138,32 +162,74 @@ struct Submission {
 }
 
 /// Start a child, or find it.
-async fn submit(scope: &Scope, to: &str, mut payload: Payload, mut options: SendOptions) -> Result<Task, Error> {
+async fn submit(
+    scope: &Scope,
+    to: &str,
+    mut payload: Payload,
+    mut options: SendOptions,
+) -> Result<Task, Error> {
     let (run, client) = (&scope.run, scope.run.link.client());
     options.msg_id.take_if(|msg_id| msg_id.is_empty());
     check(run, to, &options)?;
     let (name, selection) = (options.name.take(), selection_of(to));
-    let mut call = Call { exact: name.is_none(), placed: name.is_some(), ..scope.call(SUBTASK, "", b"") };
+    let mut call = Call {
+        exact: name.is_none(),
+        placed: name.is_some(),
+        ..scope.call(SUBTASK, "", b"")
+    };
     if let Some(name) = &name {
         // A hash would let the broker guess a sealed payload.
-        let outline = if options.seal_for.is_some() { Value::Null } else { outline(&payload)? };
-        let input = [input_json(&(recipient_name(to) + &selection).into()), input_json(&outline)].join(&b',');
-        call = Call { blind: options.seal_for.is_some(), ..scope.renamed(call, name, &input) };
+        let outline = if options.seal_for.is_some() {
+            Value::Null
+        } else {
+            outline(&payload)?
+        };
+        let input = [
+            input_json(&(recipient_name(to) + &selection).into()),
+            input_json(&outline),
+        ]
+        .join(&b',');
+        call = Call {
+            blind: options.seal_for.is_some(),
+            ..scope.renamed(call, name, &input)
+        };
         run.waits.become_durable();
     }
     let work = run.waits.enter().await?;
     let mailbox = recipient_name(&client.look_up(to).await?); // a name can stand for the own mailbox
     client.resolve_option(&mut options.session).await?;
-    let holder = if is_capability(to) { public_address(run.link.consumer.mail_address()) } else { to };
-    client.attach_files(holder, &mut payload, &mut options, Some(if run.is_dry { DRY_RUN } else { &run.link.task })).await?;
+    let holder = if is_capability(to) {
+        public_address(run.link.consumer.mail_address())
+    } else {
+        to
+    };
+    client
+        .attach_files(
+            holder,
+            &mut payload,
+            &mut options,
+            Some(if run.is_dry { DRY_RUN } else { &run.link.task }),
+        )
+        .await?;
     let data = stable_bytes(payload.bytes()?);
     if name.is_none() {
         // The call has the hash of all clients. The key of the child lacks the type, because open tasks have such children.
-        let input = options.msg_id.clone().unwrap_or_else(|| hex_digest(&[payload.kind.as_bytes(), b"\n", &data].concat(), 32));
+        let input = options
+            .msg_id
+            .clone()
+            .unwrap_or_else(|| hex_digest(&[payload.kind.as_bytes(), b"\n", &data].concat(), 32));
         call = scope.renamed(call, &mailbox, (input + &selection).as_bytes());
     }
     let stem = name.unwrap_or_else(|| hex_digest(&data, 32)) + &selection;
-    let submission = Submission { scope: scope.clone(), to: to.into(), mailbox, payload, options, stem, task: OnceLock::new() };
+    let submission = Submission {
+        scope: scope.clone(),
+        to: to.into(),
+        mailbox,
+        payload,
+        options,
+        stem,
+        task: OnceLock::new(),
+    };
     if scope.step.is_some() {
         return submission.find_or_start(None).await;
     }
@@ -175,10 +241,20 @@ impl Submission {
     async fn perform(self: Arc<Self>, call: Call) -> Result<Task, Error> {
         let (run, input) = (&self.scope.run, call.input.clone());
         let (finding, starting) = (self.clone(), self.clone());
-        let prepare: Prepare =
-            Box::new(|record, value| Box::pin(async move { finding.find_or_start(Some(&record)).await.map(|_| value) }));
-        if let Err(failure) = run.perform(call, Some(prepare), |call| async move { starting.execute(&call).await }).await {
-            *run.state().children.refusals.entry((self.mailbox.clone(), input)).or_default() += 1;
+        let prepare: Prepare = Box::new(|record, value| {
+            Box::pin(async move { finding.find_or_start(Some(&record)).await.map(|_| value) })
+        });
+        if let Err(failure) = run
+            .perform(call, Some(prepare), |call| async move {
+                starting.execute(&call).await
+            })
+            .await
+        {
+            *run.state()
+                .children
+                .refusals
+                .entry((self.mailbox.clone(), input))
+                .or_default() += 1;
             return Err(failure);
         }
         self.task.get().cloned().ok_or_else(run_has_ended)
@@ -189,7 +265,10 @@ impl Submission {
         let mut record = call.record.clone();
         if record.began.place != 0 && record.row_of(SUBTASK).is_none() {
             call.begin_new_work().await?;
-            let row = Row { reference: next_number(call), ..call.row(SUBTASK) };
+            let row = Row {
+                reference: next_number(call),
+                ..call.row(SUBTASK)
+            };
             record.rows.push(Arc::new(row.clone()));
             call.write(row, Extras::default()).await?;
         }
@@ -198,7 +277,11 @@ impl Submission {
             Err(failure) if failure.code() == NO_AGENT => {
                 let value = json!({"id": "", "state": "failed", "reason": failure.text(), "candidates": failure.candidates()});
                 call.run.link.mark_final(&failure);
-                let row = Row { value, error: NO_AGENT.into(), ..result_call(&record).row(RESULT) };
+                let row = Row {
+                    value,
+                    error: NO_AGENT.into(),
+                    ..result_call(&record).row(RESULT)
+                };
                 call.end_with_error(failure, row, Extras::default());
             }
             Err(failure) => return Err(failure),
@@ -211,11 +294,28 @@ impl Submission {
         if let Some(task) = self.task.get() {
             return Ok(task.clone());
         }
-        let Self { scope, to, mailbox, payload, options, .. } = self;
-        let (run, client, named) = (&scope.run, scope.run.link.client(), record.and_then(|record| record.row_of(SUBTASK)));
-        let key = named.map(|row| format!("{}.{}", row.name, row.reference)).or(options.msg_id.clone());
+        let Self {
+            scope,
+            to,
+            mailbox,
+            payload,
+            options,
+            ..
+        } = self;
+        let (run, client, named) = (
+            &scope.run,
+            scope.run.link.client(),
+            record.and_then(|record| record.row_of(SUBTASK)),
+        );
+        let key = named
+            .map(|row| format!("{}.{}", row.name, row.reference))
+            .or(options.msg_id.clone());
         let key = key.unwrap_or_else(|| self.next_key(record));
-        let reserved = Reserved { scope, mailbox, key: &key };
+        let reserved = Reserved {
+            scope,
+            mailbox,
+            key: &key,
+        };
         let mut child = Child {
             scope: scope.clone(),
             call: record.map(result_call),
@@ -225,20 +325,33 @@ impl Submission {
         };
         let task = if let Some(row) = record.and_then(|record| result_row(run, record)) {
             let outcome = run.store.value(&row).await?;
-            if let Some(refusal) = Error::restored(&outcome).filter(|failure| failure.code() == NO_AGENT) {
+            if let Some(refusal) =
+                Error::restored(&outcome).filter(|failure| failure.code() == NO_AGENT)
+            {
                 run.link.mark_final(&refusal); // format 1 has it as the result
                 return Err(refusal);
             }
             client.task(&text(&outcome["id"]))?
         } else if run.is_dry {
-            let mailbox = if is_capability(to) { run.link.address() } else { mailbox };
+            let mailbox = if is_capability(to) {
+                run.link.address()
+            } else {
+                mailbox
+            };
             client.task(&format!("{mailbox}/unknown"))? // the function may need nothing but the handle
         } else {
             // After a retry from a step, a child is new unless the task has kept the row of its submission.
             let round = named.and_then(|row| row.round).unwrap_or(run.store.round);
-            let key = if round == 0 { key.clone() } else { format!("{key}.r{round}") };
-            let (task, reply) =
-                client.at_address(to, |address| start(run, address, key.clone(), payload, options.clone())).await?;
+            let key = if round == 0 {
+                key.clone()
+            } else {
+                format!("{key}.r{round}")
+            };
+            let (task, reply) = client
+                .at_address(to, |address| {
+                    start(run, address, key.clone(), payload, options.clone())
+                })
+                .await?;
             (child.node, child.is_known) = (text(&reply["node"]), reply["duplicate"] == true);
             task
         };
@@ -249,7 +362,12 @@ impl Submission {
     /// Equal calls of one run are different children. Neither a step that is skipped, a snapshot, a refusal nor the order of
     /// branches may change their counts.
     fn next_key(&self, record: Option<&Record>) -> String {
-        let Self { scope, mailbox, stem, .. } = self;
+        let Self {
+            scope,
+            mailbox,
+            stem,
+            ..
+        } = self;
         let mut stem = match (&scope.step, scope.run.state().saves.key_floor) {
             (Some(step), _) => format!("{}.{stem}", step.key),
             (None, 0) => stem.into(),
@@ -257,44 +375,74 @@ impl Submission {
         };
         let mut first = 1;
         if let Some((input, count)) = record.and_then(|record| record.began.key.split_once('.')) {
-            let refusals = scope.run.state().children.refusals.get(&(mailbox.clone(), input.into())).copied();
-            first = count.parse().unwrap_or(1_usize).saturating_sub(refusals.unwrap_or_default()).max(1);
+            let refusals = scope
+                .run
+                .state()
+                .children
+                .refusals
+                .get(&(mailbox.clone(), input.into()))
+                .copied();
+            first = count
+                .parse()
+                .unwrap_or(1_usize)
+                .saturating_sub(refusals.unwrap_or_default())
+                .max(1);
             if !scope.path.is_empty() {
                 stem = format!("{stem}.{input}");
             }
         }
         with_used_keys(scope, |used| {
             let mut keys = (first..=first + used.len()).map(|number| format!("{stem}.{number}"));
-            keys.find(|key| used.insert((mailbox.into(), key.clone()))).unwrap_or_default()
+            keys.find(|key| used.insert((mailbox.into(), key.clone())))
+                .unwrap_or_default()
         })
     }
 }
 
 /// Names the call for the result of a submission.
 fn result_call(submission: &Record) -> Began {
-    let key = submission.row_of(SUBTASK).map_or_else(|| submission.began.key.clone(), |row| row.reference.to_string());
-    Began { kind: RESULT.into(), name: submission.began.name.clone(), key, ..Began::default() }
+    let key = submission.row_of(SUBTASK).map_or_else(
+        || submission.began.key.clone(),
+        |row| row.reference.to_string(),
+    );
+    Began {
+        kind: RESULT.into(),
+        name: submission.began.name.clone(),
+        key,
+        ..Began::default()
+    }
 }
 
 /// If an earlier run has seen the end of the child.
 fn result_row(run: &Run, submission: &Record) -> Option<Arc<Row>> {
     let (call, state) = (result_call(submission), run.state());
-    let records = state.machine.matcher.all(if submission.is_saved { call.by_saved(None) } else { call.by_key() });
+    let records = state.machine.matcher.all(if submission.is_saved {
+        call.by_saved(None)
+    } else {
+        call.by_key()
+    });
     let received = records.filter(|record| record.ended.is_some() && record.dropped.is_none());
-    received.filter_map(|record| record.rows.last()).find(|row| row.kind == RESULT).cloned()
+    received
+        .filter_map(|record| record.rows.last())
+        .find(|row| row.kind == RESULT)
+        .cloned()
 }
 
 fn check(run: &Run, to: &str, options: &SendOptions) -> Result<(), Error> {
     if run.id.is_empty() {
-        return Err(Error::task_failed("there can be no subtask, because the message was not sent with `submit`"));
+        return Err(Error::task_failed(
+            "there can be no subtask, because the message was not sent with `submit`",
+        ));
     }
     check_unsealed(to, options)?;
     match (&options.name, &options.msg_id) {
-        (Some(_), Some(_)) => Err(Error::invalid_request("a subtask has either a `name` or a `msg_id`")),
+        (Some(_), Some(_)) => Err(Error::invalid_request(
+            "a subtask has either a `name` or a `msg_id`",
+        )),
         (Some(name), None) => check_name(name, "submit"),
-        (None, None) if options.seal_for.is_some() => {
-            Err(Error::invalid_request("a sealed subtask needs a `name` or a `msg_id`, by which the next run finds it"))
-        }
+        (None, None) if options.seal_for.is_some() => Err(Error::invalid_request(
+            "a sealed subtask needs a `name` or a `msg_id`, by which the next run finds it",
+        )),
         (None, _) => Ok(()),
     }
 }
@@ -302,18 +450,42 @@ fn check(run: &Run, to: &str, options: &SendOptions) -> Result<(), Error> {
 /// What counts of a payload for the row of a child with a name.
 fn outline(payload: &Payload) -> Result<Value, Error> {
     let data = payload.data.as_ref().map_err(Error::clone)?;
-    let mut value = result_value(Decoded::new(data, &[(TYPE.into(), payload.kind.into())].into()))["result"].take();
-    let of_file = |file: &File| json!([file.name(), file.reference().map_or("", |stored| &stored.sha256)]);
-    replace_parts(&mut value, &|part| payload.files.iter().find(|file| *part == file.mark).map(of_file));
+    let mut value = result_value(Decoded::new(
+        data,
+        &[(TYPE.into(), payload.kind.into())].into(),
+    ))["result"]
+        .take();
+    let of_file = |file: &File| {
+        json!([
+            file.name(),
+            file.reference().map_or("", |stored| &stored.sha256)
+        ])
+    };
+    replace_parts(&mut value, &|part| {
+        payload
+            .files
+            .iter()
+            .find(|file| *part == file.mark)
+            .map(of_file)
+    });
     Ok(value)
 }
 
 /// The number for a child with a name.
 fn next_number(call: &Execution) -> i64 {
     let State { children, rows, .. } = &mut *call.run.state();
-    let earlier = rows.iter().filter(|row| row.kind == SUBTASK).map(|row| row.reference);
-    let number = children.last_number.or_else(|| earlier.max()).unwrap_or_default() + 1;
-    *children.last_number.insert(number.max(call.record.began.id))
+    let earlier = rows
+        .iter()
+        .filter(|row| row.kind == SUBTASK)
+        .map(|row| row.reference);
+    let number = children
+        .last_number
+        .or_else(|| earlier.max())
+        .unwrap_or_default()
+        + 1;
+    *children
+        .last_number
+        .insert(number.max(call.record.began.id))
 }
 
 fn with_used_keys<T>(scope: &Scope, change: impl FnOnce(&mut HashSet<(String, String)>) -> T) -> T {
@@ -325,14 +497,22 @@ fn with_used_keys<T>(scope: &Scope, change: impl FnOnce(&mut HashSet<(String, St
 
 /// They depend neither on the order of a `HashMap` nor on the ids of uploads, which are random.
 fn stable_bytes(payload: &[u8]) -> Vec<u8> {
-    let Ok(mut value) = serde_json::from_slice::<Value>(payload) else { return payload.into() };
-    replace_parts(&mut value, &|part| Reference::of_file(part).map(|file| json!([file.sha256, file.name])));
+    let Ok(mut value) = serde_json::from_slice::<Value>(payload) else {
+        return payload.into();
+    };
+    replace_parts(&mut value, &|part| {
+        Reference::of_file(part).map(|file| json!([file.sha256, file.name]))
+    });
     input_json(&value)
 }
 
 /// The child, and the reply of the broker.
 async fn start(
-    run: &Arc<Run>, address: String, mut key: String, payload: &Payload, mut options: SendOptions,
+    run: &Arc<Run>,
+    address: String,
+    mut key: String,
+    payload: &Payload,
+    mut options: SendOptions,
 ) -> Result<(Task, Value), Error> {
     let link = &run.link;
     if options.msg_id.take().is_none_or(|msg_id| msg_id != key) && key.len() > NAME_BYTES_MAX {
@@ -343,12 +523,25 @@ async fn start(
         options.priority.get_or_insert(Priority::Urgent); // otherwise all other parents would start first
     }
     let msg_id = Some(format!("{}/{key}", link.current.task));
-    let seal = MessageSeal::of(&address, &SendOptions { msg_id, ..options.clone() });
+    let seal = MessageSeal::of(
+        &address,
+        &SendOptions {
+            msg_id,
+            ..options.clone()
+        },
+    );
     let item = SendItem::with_options(&address, payload, options, seal.clone(), link.sealer())?;
-    let reply = link.send(Update::task("TASK.SUBMIT", json!({"key": key, "sends": [item.0]}))).await?;
+    let reply = link
+        .send(Update::task(
+            "TASK.SUBMIT",
+            json!({"key": key, "sends": [item.0]}),
+        ))
+        .await?;
     if is_own || reply["mail_address"] == public_address(link.consumer.mail_address()) {
         link.consumer.replace_worker(link);
-    } else if link.consumer.options.concurrency.is_none() && !replace(&mut run.state().children.is_watched, true) {
+    } else if link.consumer.options.concurrency.is_none()
+        && !replace(&mut run.state().children.is_watched, true)
+    {
         let run = run.clone();
         tokio::spawn(async move { either(make_room_when_blocked(&run), run.waits.closed()).await });
     }
@@ -373,9 +566,9 @@ async fn make_room_when_blocked(run: &Run) -> Result<(), Error> {
 /// What the handle of a child knows of its parent, whose run can end while it waits.
 pub(crate) struct Child {
     scope: Scope,
-    call: Option<Began>,                          // of its result; none inside a step
-    node: String,                                 // empty: this run has not submitted it
-    is_known: bool,                               // an earlier run has started it
+    call: Option<Began>, // of its result; none inside a step
+    node: String,        // empty: this run has not submitted it
+    is_known: bool,      // an earlier run has started it
     outcome: OnceLock<Result<TaskStatus, Error>>, // as the function has received it
 }
 
@@ -396,13 +589,25 @@ impl Child {
     }
 
     /// `Task::wait_for_result` for the parent.
-    pub async fn wait_for_result(self: &Arc<Self>, task: &Task, timeout: Option<Duration>) -> Result<TaskStatus, Error> {
+    pub async fn wait_for_result(
+        self: &Arc<Self>,
+        task: &Task,
+        timeout: Option<Duration>,
+    ) -> Result<TaskStatus, Error> {
         if let Some(known) = self.outcome.get() {
             return known.clone();
         }
-        let is_recorded = !self.scope.run.waits.is_closed() && self.scope.of_caller().step.is_none();
-        let Some(named) = self.call.as_ref().filter(|_| is_recorded) else { return task.follow_to_result(timeout).await };
-        let mut call = Call { input: named.key.clone(), keyed: true, blind: false, ..self.scope.call(RESULT, "", b"") };
+        let is_recorded =
+            !self.scope.run.waits.is_closed() && self.scope.of_caller().step.is_none();
+        let Some(named) = self.call.as_ref().filter(|_| is_recorded) else {
+            return task.follow_to_result(timeout).await;
+        };
+        let mut call = Call {
+            input: named.key.clone(),
+            keyed: true,
+            blind: false,
+            ..self.scope.call(RESULT, "", b"")
+        };
         call.began.name.clone_from(&named.name);
         let status = Arc::new(OnceLock::new());
         let (found, of_task) = (status.clone(), task.clone());
@@ -413,18 +618,35 @@ impl Child {
             })
         });
         let (child, task) = (self.clone(), task.clone());
-        let waiting =
-            self.scope.run.perform(call, Some(prepare), move |call| async move { child.record(&call, &task, timeout).await });
-        match waiting.await.and_then(|_| status.get().cloned().ok_or_else(run_has_ended)) {
-            ended @ (Ok(_) | Err(Error::TaskFailed { .. })) => self.outcome.get_or_init(|| ended).clone(),
+        let waiting = self
+            .scope
+            .run
+            .perform(call, Some(prepare), move |call| async move {
+                child.record(&call, &task, timeout).await
+            });
+        match waiting
+            .await
+            .and_then(|_| status.get().cloned().ok_or_else(run_has_ended))
+        {
+            ended @ (Ok(_) | Err(Error::TaskFailed { .. })) => {
+                self.outcome.get_or_init(|| ended).clone()
+            }
             failure => failure,
         }
     }
 
-    async fn record(&self, call: &Execution, task: &Task, timeout: Option<Duration>) -> Result<(), Error> {
+    async fn record(
+        &self,
+        call: &Execution,
+        task: &Task,
+        timeout: Option<Duration>,
+    ) -> Result<(), Error> {
         let status = self.wait_for_end(call, task, timeout).await?;
         call.in_turn(unix_ms(status.updated)).await?;
-        let mut row = Row { value: json!({"id": task.id(), "node": self.node}), ..call.row(RESULT) };
+        let mut row = Row {
+            value: json!({"id": task.id(), "node": self.node}),
+            ..call.row(RESULT)
+        };
         let may_store = !task.is_sealed() || call.run.link.head().is_some(); // all rows of a plain parent are plain
         if status.state != "completed" {
             (row.error, row.value["state"]) = (status.state.clone(), json!(status.state));
@@ -438,7 +660,12 @@ impl Child {
         Ok(())
     }
 
-    async fn wait_for_end(&self, call: &Execution, task: &Task, timeout: Option<Duration>) -> Result<TaskStatus, Error> {
+    async fn wait_for_end(
+        &self,
+        call: &Execution,
+        task: &Task,
+        timeout: Option<Duration>,
+    ) -> Result<TaskStatus, Error> {
         if call.run.is_dry {
             call.begin_new_work().await?;
         }
@@ -450,13 +677,22 @@ impl Child {
         if timeout.is_some() || self.node.is_empty() {
             return task.follow_to_end(timeout).await;
         }
-        call.wait(Wait { child: self.node.clone(), ..Wait::default() }, task.follow_to_end(None)).await
+        call.wait(
+            Wait {
+                child: self.node.clone(),
+                ..Wait::default()
+            },
+            task.follow_to_end(None),
+        )
+        .await
     }
 }
 
 /// The status for the value of a row. Files and sealed values stay with the child.
 async fn status_in(mut value: Value, task: &Task) -> Result<TaskStatus, Error> {
-    let Some(result) = value.get_mut("result") else { return task.follow_to_result(None).await };
+    let Some(result) = value.get_mut("result") else {
+        return task.follow_to_result(None).await;
+    };
     let mut status = TaskStatus::from_reply(task.id().into(), &json!({"state": "completed"}));
     status.result = Json::of_task(result.take(), task.is_sealed());
     Ok(status)

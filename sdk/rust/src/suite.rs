@@ -12,7 +12,9 @@ mod inner {
     use hpke::aead::AesGcm128;
     use hpke::kdf::HkdfSha256;
     use hpke::kem::DhP256HkdfSha256 as P256;
-    use hpke::{Deserializable, Kem, OpModeR, OpModeS, Serializable, single_shot_open, single_shot_seal};
+    use hpke::{
+        Deserializable, Kem, OpModeR, OpModeS, Serializable, single_shot_open, single_shot_seal,
+    };
 
     const ENC_BYTES: usize = 65;
 
@@ -23,22 +25,43 @@ mod inner {
 
     /// The public point that belongs to a secret.
     pub fn point_of(secret: &[u8]) -> Option<Vec<u8>> {
-        Some(P256::sk_to_pk(&Deserializable::from_bytes(secret).ok()?).to_bytes().to_vec())
+        Some(
+            P256::sk_to_pk(&Deserializable::from_bytes(secret).ok()?)
+                .to_bytes()
+                .to_vec(),
+        )
     }
 
     /// `enc` and the ciphertext, with a new random key for each call.
     pub fn encrypt(point: &[u8], info: &[u8], content: &[u8]) -> Option<Vec<u8>> {
         let key = Deserializable::from_bytes(point).ok()?;
-        let (enc, ciphertext) =
-            single_shot_seal::<AesGcm128, HkdfSha256, P256>(&OpModeS::Base, &key, info, content, b"").ok()?;
+        let (enc, ciphertext) = single_shot_seal::<AesGcm128, HkdfSha256, P256>(
+            &OpModeS::Base,
+            &key,
+            info,
+            content,
+            b"",
+        )
+        .ok()?;
         Some([&enc.to_bytes()[..], &ciphertext].concat())
     }
 
     /// The content, or `None` if the envelope is altered or for another key.
     pub fn decrypt(secret: &[u8], info: &[u8], envelope: &[u8]) -> Option<Vec<u8>> {
         let (enc, ciphertext) = envelope.split_at_checked(ENC_BYTES)?;
-        let (key, enc) = (Deserializable::from_bytes(secret).ok()?, Deserializable::from_bytes(enc).ok()?);
-        single_shot_open::<AesGcm128, HkdfSha256, P256>(&OpModeR::Base, &key, &enc, info, ciphertext, b"").ok()
+        let (key, enc) = (
+            Deserializable::from_bytes(secret).ok()?,
+            Deserializable::from_bytes(enc).ok()?,
+        );
+        single_shot_open::<AesGcm128, HkdfSha256, P256>(
+            &OpModeR::Base,
+            &key,
+            &enc,
+            info,
+            ciphertext,
+            b"",
+        )
+        .ok()
     }
 }
 

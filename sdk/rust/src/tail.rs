@@ -24,7 +24,13 @@ impl Client {
     pub fn watch(&self, mail_address: &str) -> Watch<Items<Message>> {
         let (client, mail_address) = (self.clone(), mail_address.to_owned());
         Watch::new(move |options| {
-            let tail = Tail { client, mail_address, options, since: None, messages: Vec::new() };
+            let tail = Tail {
+                client,
+                mail_address,
+                options,
+                since: None,
+                messages: Vec::new(),
+            };
             let tail = Arc::new(tokio::sync::Mutex::new(tail));
             let request = move || {
                 let tail = tail.clone();
@@ -57,7 +63,10 @@ impl Tail {
             }
             match self.read().await {
                 Err(failure) if failure.is_unavailable() => {
-                    warn!("cannot read {}: {failure}; retrying", public_address(&self.mail_address));
+                    warn!(
+                        "cannot read {}: {failure}; retrying",
+                        public_address(&self.mail_address)
+                    );
                     pauses.pause().await;
                 }
                 result => result?,
@@ -71,7 +80,8 @@ impl Tail {
         if self.options.deliver.as_deref() == Some("latest") {
             // An id, so that the tail misses no message between the first two reads.
             let latest = client.mailbox_info(address).await?.last_msg_id;
-            (self.options.deliver, self.options.from_id) = (Some("from_id".into()), Some(latest + 1));
+            (self.options.deliver, self.options.from_id) =
+                (Some("from_id".into()), Some(latest + 1));
         }
         let options = FetchOptions {
             deliver: self.options.deliver.clone(),
@@ -82,13 +92,21 @@ impl Tail {
             max_wait: Some(WAIT),
             ..Default::default()
         };
-        let Batch { mut messages, size_bytes, .. } = client.fetch_leased(address, options).await?;
+        let Batch {
+            mut messages,
+            size_bytes,
+            ..
+        } = client.fetch_leased(address, options).await?;
         if messages.len() >= FETCH_MESSAGES_MAX || size_bytes >= COMPLETE_BELOW {
             let mut query = client.query(address).limit(FETCH_MESSAGES_MAX);
             query.options.since = self.since.or(self.options.from_time);
             query.options.tags = self.options.tags.clone();
             let mut page = query.await?;
-            page.retain(|message| self.options.from_id.is_none_or(|first| message.msg_id >= first));
+            page.retain(|message| {
+                self.options
+                    .from_id
+                    .is_none_or(|first| message.msg_id >= first)
+            });
             if !page.is_empty() {
                 messages = page;
             }
@@ -96,7 +114,8 @@ impl Tail {
         messages.sort_by_key(|message| -message.msg_id);
         if let Some(last) = messages.first() {
             self.since = Some(last.create_time);
-            (self.options.deliver, self.options.from_id) = (Some("from_id".into()), Some(last.msg_id + 1));
+            (self.options.deliver, self.options.from_id) =
+                (Some("from_id".into()), Some(last.msg_id + 1));
             self.options.from_time = None;
         }
         self.messages = messages;

@@ -19,13 +19,17 @@ use crate::message::{Json, Payload, public_address};
 use crate::options::{Move, Reply, SendOptions, TaskResult};
 use crate::reference::{BYTES, OBJECT, Reference, damaged};
 use crate::routing::Routing;
-use crate::sealing::{Head, MessageSeal, SEALED, TaskSeal, is_sealed_value, new_id, without_content};
+use crate::sealing::{
+    Head, MessageSeal, SEALED, TaskSeal, is_sealed_value, new_id, without_content,
+};
 use crate::stream::{Cursor, Items};
 use crate::subtasks::Child;
 use crate::task_steps::UnreadSignal;
 use crate::times::optional_time_ms;
 use crate::values::{Decoded, TEXT, TYPE};
-use crate::wire::{WireMessage, header, integer, list, milliseconds, optional_text, short_reason, text, time_ms};
+use crate::wire::{
+    WireMessage, header, integer, list, milliseconds, optional_text, short_reason, text, time_ms,
+};
 
 pub(crate) const TASK_WAIT: Duration = Duration::from_secs(30); // one TASK.GET waits this long
 // No task has so many events: a TASK.GET for later ones waits for the end of the task.
@@ -123,25 +127,38 @@ impl TaskStatus {
             result_object: fields["result_object"] == true && !is_sealed_value(&fields["result"]),
             waiting: text(&fields["waiting"]["text"]),
             waiting_code: text(&fields["waiting"]["code"]),
-            routing: fields.get("routing").and_then(|routing| Routing::deserialize(routing).ok()),
+            routing: fields
+                .get("routing")
+                .and_then(|routing| Routing::deserialize(routing).ok()),
             msg_id: text(&fields["msg_id"]),
             tags: list(&fields["tags"]).iter().map(text).collect(),
             running: list(&fields["running"]).iter().map(text).collect(),
             input_preview: text(&fields["input_preview"]),
             failed_attempts: integer(&fields["failed_attempts"]),
-            unread_signals: list(&fields["unread_signals"]).iter().map(UnreadSignal::from_reply).collect(),
+            unread_signals: list(&fields["unread_signals"])
+                .iter()
+                .map(UnreadSignal::from_reply)
+                .collect(),
             has_files: fields["result_files"] == true,
         }
     }
 
     /// The error is `TaskFailed` for another end.
     pub(crate) fn completed(self) -> Result<Self, Error> {
-        if self.state == "completed" { Ok(self) } else { Err(Error::TaskFailed { reason: self.reason, state: self.state }) }
+        if self.state == "completed" {
+            Ok(self)
+        } else {
+            Err(Error::TaskFailed {
+                reason: self.reason,
+                state: self.state,
+            })
+        }
     }
 
     /// The reference, if the whole result is a file.
     pub(crate) fn file(&self) -> Option<Reference> {
-        let reference = (self.result_object || self.has_files).then(|| Reference::of_file(&self.result.0))??;
+        let reference = (self.result_object || self.has_files)
+            .then(|| Reference::of_file(&self.result.0))??;
         (!self.result_object || reference.kind == BYTES).then_some(reference)
     }
 }
@@ -194,27 +211,48 @@ impl IdParts {
     pub fn of(id: &str, form: &str) -> Result<Self, Error> {
         let invalid = || Error::invalid_request(format_args!("{id:?} is not the id of {form}"));
         let (address, rest) = id.rsplit_once('/').ok_or_else(invalid)?;
-        let is_hex =
-            |text: &str, size| text.len() == size && text.bytes().all(|each| matches!(each, b'0'..=b'9' | b'a'..=b'f'));
+        let is_hex = |text: &str, size| {
+            text.len() == size
+                && text
+                    .bytes()
+                    .all(|each| matches!(each, b'0'..=b'9' | b'a'..=b'f'))
+        };
         let (name, sealed) = match rest.split('.').collect::<Vec<_>>()[..] {
             [name, ..] if address.is_empty() || name.is_empty() => return Err(invalid()),
             [name] => (name, None),
-            [name, key_id, id] if is_hex(key_id, 16) && is_hex(id, 32) => (name, Some((key_id.into(), id.into()))),
+            [name, key_id, id] if is_hex(key_id, 16) && is_hex(id, 32) => {
+                (name, Some((key_id.into(), id.into())))
+            }
             _ => return Err(invalid()),
         };
-        Ok(Self { address: address.into(), name: name.into(), sealed })
+        Ok(Self {
+            address: address.into(),
+            name: name.into(),
+            sealed,
+        })
     }
 }
 
 impl Task {
     pub(crate) fn new(client: Client, id: &str) -> Result<Self, Error> {
-        let IdParts { address, sealed, .. } = IdParts::of(id, "a task: ADDRESS/TASK")?;
+        let IdParts {
+            address, sealed, ..
+        } = IdParts::of(id, "a task: ADDRESS/TASK")?;
         let mut seal = None;
         if let Some((key_id, id)) = sealed {
             let agent = client.core.sealer.name_of(&key_id)?.into();
-            seal = Some(TaskSeal { address: public_address(&address).into(), id, agent });
+            seal = Some(TaskSeal {
+                address: public_address(&address).into(),
+                id,
+                agent,
+            });
         }
-        let state = State { address, last_event: 0, question: Value::Null, knows_own_question: false };
+        let state = State {
+            address,
+            last_event: 0,
+            question: Value::Null,
+            knows_own_question: false,
+        };
         Ok(Self {
             client,
             id: id.into(),
@@ -229,15 +267,24 @@ impl Task {
     }
 
     pub(crate) fn with_index(self, index: usize) -> Self {
-        Self { index: Some(index), ..self }
+        Self {
+            index: Some(index),
+            ..self
+        }
     }
 
     pub(crate) fn with_given_address(self, address: &str) -> Self {
-        Self { given_address: address.into(), ..self }
+        Self {
+            given_address: address.into(),
+            ..self
+        }
     }
 
     pub(crate) fn with_child(self, child: Child) -> Self {
-        Self { child: Some(Arc::new(child)), ..self }
+        Self {
+            child: Some(Arc::new(child)),
+            ..self
+        }
     }
 
     /// The position of its payload, if a [`TaskGroup`](crate::TaskGroup) has returned the task.
@@ -272,7 +319,11 @@ impl Task {
     /// The task with the question of a subtask, or None if only the parent of that subtask can answer it.
     pub(crate) fn with_question_of_subtask(self, fields: &Value) -> Result<Option<Self>, Error> {
         let question = self.question_from(fields)?;
-        Ok(question.map(|question| Self { question: Some(question.value), question_id: Some(question.id), ..self }))
+        Ok(question.map(|question| Self {
+            question: Some(question.value),
+            question_id: Some(question.id),
+            ..self
+        }))
     }
 
     /// The program has got this question from the live output.
@@ -301,7 +352,8 @@ impl Task {
     }
 
     async fn explained(&self, client: &Client) -> Result<Value, Error> {
-        self.get(client, Duration::ZERO, &json!({"limit": 0, "why": true})).await
+        self.get(client, Duration::ZERO, &json!({"limit": 0, "why": true}))
+            .await
     }
 
     /// Of a sealed task, `result` contains the result, or the reason for a failure.
@@ -328,9 +380,15 @@ impl Task {
                 let message = WireMessage::from(message)?;
                 let is_sealed = self.seal.is_some() || header(&message.headers, SEALED).is_some();
                 let is_file = header(&message.headers, OBJECT).is_some();
-                if is_sealed || is_file { Decoded::Json(Value::Null) } else { message.value()? }
+                if is_sealed || is_file {
+                    Decoded::Json(Value::Null)
+                } else {
+                    message.value()?
+                }
             }
-            Some(seal) if !event.is_null() => Decoded::Json(self.client.core.sealer.open_value(event, "event", seal)?.0),
+            Some(seal) if !event.is_null() => {
+                Decoded::Json(self.client.core.sealer.open_value(event, "event", seal)?.0)
+            }
             _ => Decoded::Json(event.clone()),
         };
         Ok(TaskEvent {
@@ -360,7 +418,8 @@ impl Task {
                 Decoded::Json(value) => task.value(value, has_files).decode(),
                 bytes => without_content(bytes.decode(), task.seal.is_some()),
             };
-            result.inspect_err(|failure| task.child.iter().for_each(|child| child.on_misfit(failure)))
+            result
+                .inspect_err(|failure| task.child.iter().for_each(|child| child.on_misfit(failure)))
         })
     }
 
@@ -399,16 +458,24 @@ impl Task {
         }
         let _work = self.child.as_deref().map(Child::work);
         let reference = Reference::from_value(&status.result.0)?;
-        let content = Box::pin(Content::stored(&self.client, reference.clone()).load("`open_result` or `save_result`")).await?;
+        let content = Box::pin(
+            Content::stored(&self.client, reference.clone()).load("`open_result` or `save_result`"),
+        )
+        .await?;
         let value = match reference.kind.as_str() {
             _ if is_file => return Ok(Decoded::Bytes(content)),
             TEXT => String::from_utf8(content).ok().map(Value::from),
             _ => serde_json::from_slice(&content).ok(),
         };
-        value.map(Decoded::Json).ok_or_else(|| damaged("the result does not have the type of its reference"))
+        value
+            .map(Decoded::Json)
+            .ok_or_else(|| damaged("the result does not have the type of its reference"))
     }
 
-    pub(crate) async fn wait_for_result(&self, timeout: Option<Duration>) -> Result<TaskStatus, Error> {
+    pub(crate) async fn wait_for_result(
+        &self,
+        timeout: Option<Duration>,
+    ) -> Result<TaskStatus, Error> {
         match &self.child {
             Some(child) => Box::pin(child.wait_for_result(self, timeout)).await,
             None => self.follow_to_result(timeout).await,
@@ -416,25 +483,40 @@ impl Task {
     }
 
     pub(crate) async fn has_ended(&self) -> Result<bool, Error> {
-        follow(|| self.current(), None).await.map(|reply| has_ended(&text(&reply["state"])))
+        follow(|| self.current(), None)
+            .await
+            .map(|reply| has_ended(&text(&reply["state"])))
     }
 
     /// Wait with requests to the broker.
-    pub(crate) async fn follow_to_result(&self, timeout: Option<Duration>) -> Result<TaskStatus, Error> {
+    pub(crate) async fn follow_to_result(
+        &self,
+        timeout: Option<Duration>,
+    ) -> Result<TaskStatus, Error> {
         self.follow_to_end(timeout).await?.completed()
     }
 
     /// The same, but a task without a result is no error.
-    pub(crate) async fn follow_to_end(&self, timeout: Option<Duration>) -> Result<TaskStatus, Error> {
+    pub(crate) async fn follow_to_end(
+        &self,
+        timeout: Option<Duration>,
+    ) -> Result<TaskStatus, Error> {
         let (start, mut is_question_logged) = (Instant::now(), false);
         loop {
-            let remaining = timeout.map_or(Duration::MAX, |timeout| timeout.saturating_sub(start.elapsed()));
+            let remaining = timeout.map_or(Duration::MAX, |timeout| {
+                timeout.saturating_sub(start.elapsed())
+            });
             let wait = TASK_WAIT.min(remaining / 10 * 9); // the reply must arrive before the deadline
-            let client = self.client.with_timeout(self.client.timeout.min(remaining - wait));
+            let client = self
+                .client
+                .with_timeout(self.client.timeout.min(remaining - wait));
             let end = timeout.and_then(|timeout| start.checked_add(timeout));
-            let fields = json!({"limit": 0, "after": GENERATION_MAX, "max_wait_ms": milliseconds(wait)});
+            let fields =
+                json!({"limit": 0, "after": GENERATION_MAX, "max_wait_ms": milliseconds(wait)});
             let status = match follow(|| self.get(&client, wait, &fields), end).await {
-                Err(late @ Error::Timeout(_)) => return Err(late.with_note(&self.why().await.unwrap_or_default())),
+                Err(late @ Error::Timeout(_)) => {
+                    return Err(late.with_note(&self.why().await.unwrap_or_default()));
+                }
                 reply => self.status_from(&reply?)?,
             };
             if status.has_ended {
@@ -442,12 +524,17 @@ impl Task {
             }
             if wait < TASK_WAIT {
                 let why = self.why().await.unwrap_or(format!(" {}", status.reason));
-                let text = format!("no result before the deadline: the task is {}{why}", status.state);
+                let text = format!(
+                    "no result before the deadline: the task is {}{why}",
+                    status.state
+                );
                 return Err(Error::new("TIMEOUT", text.trim_end()));
             }
             if status.state == "input-required" && !is_question_logged {
                 let address = public_address(self.parts().0);
-                warn!("a task of {address} waits for an answer: use `events` and `answer`, or `mq9 task answer`");
+                warn!(
+                    "a task of {address} waits for an answer: use `events` and `answer`, or `mq9 task answer`"
+                );
                 is_question_logged = true;
             }
         }
@@ -455,7 +542,10 @@ impl Task {
 
     /// Why the task waits, as the end of an error text.
     async fn why(&self) -> Option<String> {
-        let reply = self.explained(&self.client.with_timeout(WHY_TIMEOUT)).await.ok()?;
+        let reply = self
+            .explained(&self.client.with_timeout(WHY_TIMEOUT))
+            .await
+            .ok()?;
         optional_text(&reply["waiting"]["text"]).map(|why| format!("; {why}"))
     }
 
@@ -471,8 +561,14 @@ impl Task {
     }
 
     fn read_events(&self, after: i64, follows: bool) -> Items<TaskEvent> {
-        let events =
-            Events { task: self.clone(), address: self.parts().0.into(), after, follows, page: Vec::new(), has_ended: false };
+        let events = Events {
+            task: self.clone(),
+            address: self.parts().0.into(),
+            after,
+            follows,
+            page: Vec::new(),
+            has_ended: false,
+        };
         Items::of(events)
     }
 
@@ -487,77 +583,149 @@ impl Task {
         }
         let (last_event, question, knows_own_question) = {
             let state = self.state.lock().unwrap();
-            (state.last_event, state.question.clone(), state.knows_own_question)
+            (
+                state.last_event,
+                state.question.clone(),
+                state.knows_own_question,
+            )
         };
         let reply = self.current().await?;
-        if reply["state"] == "working" && reply.get("question_id").is_none() && !knows_own_question {
-            let Some(id) = self.only_question_of_subtask().await? else { return Ok(false) };
+        if reply["state"] == "working" && reply.get("question_id").is_none() && !knows_own_question
+        {
+            let Some(id) = self.only_question_of_subtask().await? else {
+                return Ok(false);
+            };
             return self.answer_question(&id, payload).await;
         }
-        self.answer_own(&reply, &payload, (last_event != 0).then_some(last_event), (last_event != 0).then_some(question)).await
+        self.answer_own(
+            &reply,
+            &payload,
+            (last_event != 0).then_some(last_event),
+            (last_event != 0).then_some(question),
+        )
+        .await
     }
 
     async fn only_question_of_subtask(&self) -> Result<Option<String>, Error> {
         let nodes = match self.tree().await {
-            Err(failure) if ["UNKNOWN_COMMAND", "INVALID_REQUEST"].contains(&failure.code()) => return Ok(None), // an older broker
+            Err(failure) if ["UNKNOWN_COMMAND", "INVALID_REQUEST"].contains(&failure.code()) => {
+                return Ok(None);
+            } // an older broker
             nodes => nodes?,
         };
-        let mut ids = Vec::from_iter(nodes.into_iter().skip(1).filter_map(|node| Some(node.question?.id)));
+        let mut ids = Vec::from_iter(
+            nodes
+                .into_iter()
+                .skip(1)
+                .filter_map(|node| Some(node.question?.id)),
+        );
         if ids.len() > 1 {
             let advice = "use `answer_question` with an id from `stream_with` or `tree`";
-            return Err(Error::invalid_request(format_args!("{} subtasks ask: {advice}", ids.len())));
+            return Err(Error::invalid_request(format_args!(
+                "{} subtasks ask: {advice}",
+                ids.len()
+            )));
         }
         Ok(ids.pop())
     }
 
     /// Like [`answer`](Self::answer), for the [`Question`](crate::Question) with this id. That of a subtask needs no more grants.
-    pub async fn answer_question(&self, id: &str, payload: impl Into<Payload>) -> Result<bool, Error> {
+    pub async fn answer_question(
+        &self,
+        id: &str,
+        payload: impl Into<Payload>,
+    ) -> Result<bool, Error> {
         let payload = payload.into();
         if let Some(generation) = id.strip_prefix('.').and_then(|number| number.parse().ok()) {
-            return self.answer_own(&self.current().await?, &payload, Some(generation), None).await;
+            return self
+                .answer_own(&self.current().await?, &payload, Some(generation), None)
+                .await;
         }
-        match Decoded::new(payload.bytes()?, &[(TYPE.into(), payload.kind.into())].into()) {
-            _ if self.is_sealed() => Err(Error::invalid_request("a sealed task takes answers only to its own questions")),
-            Decoded::Bytes(_) => Err(Error::invalid_request("the answer for a subtask is text or JSON, not bytes")),
-            Decoded::Json(answer) => is_accepted(self.change("TASK.ANSWER", &json!({"id": id, "answer": answer}), None).await),
+        match Decoded::new(
+            payload.bytes()?,
+            &[(TYPE.into(), payload.kind.into())].into(),
+        ) {
+            _ if self.is_sealed() => Err(Error::invalid_request(
+                "a sealed task takes answers only to its own questions",
+            )),
+            Decoded::Bytes(_) => Err(Error::invalid_request(
+                "the answer for a subtask is text or JSON, not bytes",
+            )),
+            Decoded::Json(answer) => is_accepted(
+                self.change("TASK.ANSWER", &json!({"id": id, "answer": answer}), None)
+                    .await,
+            ),
         }
     }
 
     async fn answer_own(
-        &self, current: &Value, payload: &Payload, generation: Option<i64>, question: Option<Value>,
+        &self,
+        current: &Value,
+        payload: &Payload,
+        generation: Option<i64>,
+        question: Option<Value>,
     ) -> Result<bool, Error> {
         let mut status = TaskStatus::from_reply(String::new(), current);
         let address = self.address();
-        if let Some(first_asked) = current["question_id"].as_i64().filter(|id| generation.is_none_or(|seen| seen >= *id)) {
+        if let Some(first_asked) = current["question_id"]
+            .as_i64()
+            .filter(|id| generation.is_none_or(|seen| seen >= *id))
+        {
             status.generation = first_asked; // the question stays open while other branches run
-        } else if !is_asking(&status.state) || generation.is_some_and(|generation| generation != status.generation) {
+        } else if !is_asking(&status.state)
+            || generation.is_some_and(|generation| generation != status.generation)
+        {
             return Ok(false);
         }
         let latest = json!({"after": status.generation - 1, "limit": 1});
         let question = match question {
             Some(question) => question,
-            None => self.get(&self.client, Duration::ZERO, &latest).await?["events"][0]["event"].clone(),
+            None => {
+                self.get(&self.client, Duration::ZERO, &latest).await?["events"][0]["event"].clone()
+            }
         };
         let (seal, generation) = (self.answer_seal(&question)?, status.generation.to_string());
-        let headers = [("mq9-task", self.parts().1), ("mq9-if-generation", &generation)];
-        is_accepted(self.client.post(&address, payload, SendOptions::default(), &headers, seal).await)
+        let headers = [
+            ("mq9-task", self.parts().1),
+            ("mq9-if-generation", &generation),
+        ];
+        is_accepted(
+            self.client
+                .post(&address, payload, SendOptions::default(), &headers, seal)
+                .await,
+        )
     }
 
     /// A sealed answer names its question, so the broker cannot use it for another one.
     fn answer_seal(&self, question: &Value) -> Result<Option<MessageSeal>, Error> {
         let Some(seal) = &self.seal else {
-            let reason = "the task is sealed: an answer needs the complete id that `submit` has returned";
-            return if is_sealed_value(question) { Err(Error::no_key(reason)) } else { Ok(None) };
+            let reason =
+                "the task is sealed: an answer needs the complete id that `submit` has returned";
+            return if is_sealed_value(question) {
+                Err(Error::no_key(reason))
+            } else {
+                Ok(None)
+            };
         };
-        let (_, asked) = self.client.core.sealer.open_value(question, "event", seal)?;
-        Ok(Some(MessageSeal { recipient: seal.agent.clone(), head: Head::new("answer", &seal.address, &new_id(), &asked.id) }))
+        let (_, asked) = self
+            .client
+            .core
+            .sealer
+            .open_value(question, "event", seal)?;
+        Ok(Some(MessageSeal {
+            recipient: seal.agent.clone(),
+            head: Head::new("answer", &seal.address, &new_id(), &asked.id),
+        }))
     }
 
     /// Cancel the task. Its worker stops within a second. The error is `TaskEnded` if the task has ended otherwise.
     pub async fn cancel(&self, reason: &str) -> Result<(), Error> {
         let address = self.current_address().await?;
         let fields = json!({"reason": optional_text(&short_reason(reason).into())});
-        self.client.call("TASK.CANCEL", &[&address, self.parts().1], fields).await.map(drop)
+        self.client
+            .call("TASK.CANCEL", &[&address, self.parts().1], fields)
+            .await
+            .map(drop)
     }
 
     /// Run a failed, rejected or canceled task again, under its id. The error is `TaskChanged` if it is open, and `TaskEnded` if it
@@ -575,35 +743,74 @@ impl Task {
     /// Delete a task that has ended, with its subtasks, steps, files, dead letters and copies in its session.
     pub async fn delete(&self) -> Result<(), Error> {
         let current = self.current_address().await?;
-        let address = if public_address(&self.given_address) == current { &self.given_address } else { &current };
+        let address = if public_address(&self.given_address) == current {
+            &self.given_address
+        } else {
+            &current
+        };
         self.client.try_key(address).await; // only the owner may delete
-        self.change_at(address, "TASK.DELETE", &json!({}), None).await.map(drop)
+        self.change_at(address, "TASK.DELETE", &json!({}), None)
+            .await
+            .map(drop)
     }
 
     /// A text with which a web page can read this task on the HTTP port, and with `may_answer` also answer its questions. Unlike
     /// the id, it permits nothing else, and it expires after `ttl`.
     pub async fn token(&self, ttl: Duration, may_answer: bool) -> Result<String, Error> {
         if self.is_sealed() {
-            return Err(Error::invalid_request("a sealed task has no token, because a page could not decrypt it"));
+            return Err(Error::invalid_request(
+                "a sealed task has no token, because a page could not decrypt it",
+            ));
         }
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        let reply = self.change("TASK.TOKEN", &json!({"ttl_ms": ttl_ms, "may_answer": may_answer}), None).await?;
+        let reply = self
+            .change(
+                "TASK.TOKEN",
+                &json!({"ttl_ms": ttl_ms, "may_answer": may_answer}),
+                None,
+            )
+            .await?;
         Ok(reply["token"].as_str().unwrap_or_default().into())
     }
 
     /// Send a command that must take effect only once.
-    pub(crate) async fn change(&self, command: &str, fields: &Value, msg_id: Option<String>) -> Result<Value, Error> {
-        self.change_at(&self.current_address().await?, command, fields, msg_id).await
+    pub(crate) async fn change(
+        &self,
+        command: &str,
+        fields: &Value,
+        msg_id: Option<String>,
+    ) -> Result<Value, Error> {
+        self.change_at(&self.current_address().await?, command, fields, msg_id)
+            .await
     }
 
-    async fn change_at(&self, address: &str, command: &str, fields: &Value, msg_id: Option<String>) -> Result<Value, Error> {
+    async fn change_at(
+        &self,
+        address: &str,
+        command: &str,
+        fields: &Value,
+        msg_id: Option<String>,
+    ) -> Result<Value, Error> {
         let subject = self.client.target(command, address, &[self.parts().1])?;
-        let headers = [("mq9-msg-id".into(), msg_id.unwrap_or_else(|| self.client.core.ids.next()))].into();
-        self.client.send_command(Request { headers, ..Request::new(subject) }, fields).await
+        let headers = [(
+            "mq9-msg-id".into(),
+            msg_id.unwrap_or_else(|| self.client.core.ids.next()),
+        )]
+        .into();
+        self.client
+            .send_command(
+                Request {
+                    headers,
+                    ..Request::new(subject)
+                },
+                fields,
+            )
+            .await
     }
 
     pub(crate) fn address(&self) -> String {
-        self.client.known_address(&self.state.lock().unwrap().address)
+        self.client
+            .known_address(&self.state.lock().unwrap().address)
     }
 
     /// Another agent has the task.
@@ -621,27 +828,45 @@ impl Task {
         let task = self.clone();
         Move::call(move |options| async move {
             let address = task.state.lock().unwrap().address.clone();
-            task.client.move_due("TASK.MOVE", &[&address, task.parts().1], options).await
+            task.client
+                .move_due("TASK.MOVE", &[&address, task.parts().1], options)
+                .await
         })
     }
 
     /// The state of the task now, as the broker has it.
     async fn current(&self) -> Result<Value, Error> {
-        self.get(&self.client, Duration::ZERO, &json!({"limit": 0})).await
+        self.get(&self.client, Duration::ZERO, &json!({"limit": 0}))
+            .await
     }
 
     /// Send a TASK.GET to the current address of the task.
-    pub(crate) async fn get(&self, client: &Client, wait: Duration, fields: &Value) -> Result<Value, Error> {
+    pub(crate) async fn get(
+        &self,
+        client: &Client,
+        wait: Duration,
+        fields: &Value,
+    ) -> Result<Value, Error> {
         loop {
             let address = self.state.lock().unwrap().address.clone();
             let reply = self.get_at(client, &address, wait, fields).await?;
-            let Some(moved_to) = optional_text(&reply["moved_to"]) else { return Ok(reply) };
+            let Some(moved_to) = optional_text(&reply["moved_to"]) else {
+                return Ok(reply);
+            };
             self.state.lock().unwrap().address = moved_to;
         }
     }
 
-    async fn get_at(&self, client: &Client, address: &str, wait: Duration, fields: &Value) -> Result<Value, Error> {
-        client.read("TASK.GET", address, self.parts().1, wait, fields).await
+    async fn get_at(
+        &self,
+        client: &Client,
+        address: &str,
+        wait: Duration,
+        fields: &Value,
+    ) -> Result<Value, Error> {
+        client
+            .read("TASK.GET", address, self.parts().1, wait, fields)
+            .await
     }
 }
 
@@ -654,11 +879,14 @@ fn is_accepted(reply: Result<Value, Error>) -> Result<bool, Error> {
 
 /// Repeat a request until the deadline while no broker is available, for example because it restarts.
 pub(crate) async fn follow<F: Future<Output = Result<Value, Error>>>(
-    get: impl Fn() -> F, end: Option<Instant>,
+    get: impl Fn() -> F,
+    end: Option<Instant>,
 ) -> Result<Value, Error> {
     loop {
         match get().await {
-            Err(failure) if failure.is_unavailable() && end.is_none_or(|end| Instant::now() < end) => {
+            Err(failure)
+                if failure.is_unavailable() && end.is_none_or(|end| Instant::now() < end) =>
+            {
                 warn!("cannot follow a task: {failure}; retrying");
             }
             result => return result,
@@ -683,7 +911,9 @@ impl Cursor for Events {
         while self.page.is_empty() && !self.has_ended {
             self.read().await?;
         }
-        let Some(item) = self.page.pop() else { return Ok(None) };
+        let Some(item) = self.page.pop() else {
+            return Ok(None);
+        };
         let event = self.task.event_from(&item);
         let mut state = self.task.state.lock().unwrap();
         (state.last_event, state.question) = (integer(&item["generation"]), item["event"].clone());
@@ -694,11 +924,22 @@ impl Cursor for Events {
 
 impl Events {
     async fn read(&mut self) -> Result<(), Error> {
-        let (wait, end) = if self.follows { (TASK_WAIT, None) } else { (Duration::ZERO, Some(Instant::now())) };
-        let fields = json!({"after": self.after, "limit": EVENTS_MAX, "max_wait_ms": milliseconds(wait)});
-        let get = || self.task.get_at(&self.task.client, &self.address, wait, &fields);
+        let (wait, end) = if self.follows {
+            (TASK_WAIT, None)
+        } else {
+            (Duration::ZERO, Some(Instant::now()))
+        };
+        let fields =
+            json!({"after": self.after, "limit": EVENTS_MAX, "max_wait_ms": milliseconds(wait)});
+        let get = || {
+            self.task
+                .get_at(&self.task.client, &self.address, wait, &fields)
+        };
         let reply = follow(get, end).await?;
-        let (latest, moved_to) = (integer(&reply["generation"]), optional_text(&reply["moved_to"]));
+        let (latest, moved_to) = (
+            integer(&reply["generation"]),
+            optional_text(&reply["moved_to"]),
+        );
         let mut page = Vec::new();
         let mut after = self.after;
         for item in list(&reply["events"]) {
@@ -715,7 +956,8 @@ impl Events {
                 self.task.on_moved(&moved_to);
                 self.address = moved_to;
             } else {
-                self.has_ended = !self.follows || has_ended(reply["state"].as_str().unwrap_or_default());
+                self.has_ended =
+                    !self.follows || has_ended(reply["state"].as_str().unwrap_or_default());
             }
         }
         Ok(())

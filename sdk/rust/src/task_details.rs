@@ -61,16 +61,23 @@ pub struct TaskNode {
 impl Task {
     /// Get what the caller has submitted, or `None` if it is gone or sealed. A large file decodes as [`File`](crate::File).
     pub async fn input<T: DeserializeOwned>(&self) -> Result<Option<T>, Error> {
-        let Some((input, has_files)) = self.stored_input().await? else { return Ok(None) };
-        reading_files(has_files.then(|| self.client.origin()), || input.decode().map(Some))
+        let Some((input, has_files)) = self.stored_input().await? else {
+            return Ok(None);
+        };
+        reading_files(has_files.then(|| self.client.origin()), || {
+            input.decode().map(Some)
+        })
     }
 
     /// The input, and whether its references are files.
     pub(crate) async fn stored_input(&self) -> Result<Option<(Decoded, bool)>, Error> {
         let details = self.details().await?;
         let input = details.get("input").map(WireMessage::from).transpose()?;
-        let plain = input.filter(|input| !self.is_sealed() && header(&input.headers, SEALED).is_none());
-        plain.map(|input| Ok((input.value()?, has_objects(&input.headers)))).transpose()
+        let plain =
+            input.filter(|input| !self.is_sealed() && header(&input.headers, SEALED).is_none());
+        plain
+            .map(|input| Ok((input.value()?, has_objects(&input.headers))))
+            .transpose()
     }
 
     /// Get the latest attempts, the oldest first.
@@ -85,18 +92,33 @@ impl Task {
             reason: text(&item["reason"]),
             traceback: text(&item["traceback"]),
         };
-        Ok(list(&self.details().await?["attempts"]).iter().map(attempt).collect())
+        Ok(list(&self.details().await?["attempts"])
+            .iter()
+            .map(attempt)
+            .collect())
     }
 
     async fn details(&self) -> Result<Value, Error> {
-        self.get(&self.client, Duration::ZERO, &json!({"limit": 0, "details": true})).await
+        self.get(
+            &self.client,
+            Duration::ZERO,
+            &json!({"limit": 0, "details": true}),
+        )
+        .await
     }
 
     /// Get this task, and then all its descendants in the order of their creation.
     pub async fn tree(&self) -> Result<Vec<TaskNode>, Error> {
         let (address, mut nodes, mut after) = (self.current_address().await?, Vec::new(), None);
         loop {
-            let reply = self.client.call("TASK.TREE", &[&address, self.parts().1], json!({"after": after})).await?;
+            let reply = self
+                .client
+                .call(
+                    "TASK.TREE",
+                    &[&address, self.parts().1],
+                    json!({"after": after}),
+                )
+                .await?;
             for item in list(&reply["tasks"]) {
                 nodes.push(self.node_from(item)?);
             }
@@ -112,7 +134,9 @@ impl Task {
         Ok(TaskNode {
             node: text(&item["node"]),
             parent: item["parent"].as_str().map(Into::into),
-            id: optional_text(&item["task"]).map(|task| format!("{mail_address}/{task}")).unwrap_or_default(),
+            id: optional_text(&item["task"])
+                .map(|task| format!("{mail_address}/{task}"))
+                .unwrap_or_default(),
             mail_address,
             agent: text(&item["agent"]),
             state: text(&item["state"]),

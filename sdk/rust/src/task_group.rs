@@ -25,7 +25,9 @@ use crate::routing::is_capability;
 use crate::sealing::{Head, MessageSeal};
 use crate::stream::{Cursor, Items};
 use crate::task::{IdParts, TASK_WAIT, Task, follow};
-use crate::wire::{encode_message, integer, list, milliseconds, optional_text, send_headers, short_reason, text};
+use crate::wire::{
+    encode_message, integer, list, milliseconds, optional_text, send_headers, short_reason, text,
+};
 
 const TASKS_MAX: usize = 100_000; // the limit of the broker
 const BATCH_REQUESTS_MAX: usize = 100; // requests in flight; they share a commit
@@ -69,7 +71,9 @@ impl TaskGroup {
         Ok(TaskGroupStatus {
             count: integer(&reply["count"]),
             sent: integer(&reply["sent"]),
-            states: states.map(|(state, count)| (state.clone(), integer(count))).collect(),
+            states: states
+                .map(|(state, count)| (state.clone(), integer(count)))
+                .collect(),
             ended: reply["ended"] == true,
             canceled: reply["canceled"] == true,
         })
@@ -100,13 +104,24 @@ impl TaskGroup {
         TaskResult::call(move |options| async move {
             let (limit, mut results) = (options.timeout.unwrap_or(Duration::MAX), BTreeMap::new());
             let Ok(collected) = timeout(limit, ends.collect(&mut results)).await else {
-                let text = format!("not all results after {} s: {} tasks are completed", limit.as_secs_f64(), results.len());
+                let text = format!(
+                    "not all results after {} s: {} tasks are completed",
+                    limit.as_secs_f64(),
+                    results.len()
+                );
                 return Err(Error::new("TIMEOUT", text));
             };
             collected?;
             if results.len() < ends.count {
-                let reason = format!("the group has ended without {} of its {} tasks", ends.count - results.len(), ends.count);
-                return Err(Error::TaskFailed { reason, state: "canceled".into() });
+                let reason = format!(
+                    "the group has ended without {} of its {} tasks",
+                    ends.count - results.len(),
+                    ends.count
+                );
+                return Err(Error::TaskFailed {
+                    reason,
+                    state: "canceled".into(),
+                });
             }
             Ok(results.into_values().collect())
         })
@@ -115,15 +130,33 @@ impl TaskGroup {
     /// Cancel all tasks that have not ended.
     pub async fn cancel(&self, reason: &str) -> Result<(), Error> {
         let fields = json!({"reason": optional_text(&short_reason(reason).into())});
-        self.client.call("TASKGROUP.CANCEL", &[&self.parts.address, &self.parts.name], fields).await.map(drop)
+        self.client
+            .call(
+                "TASKGROUP.CANCEL",
+                &[&self.parts.address, &self.parts.name],
+                fields,
+            )
+            .await
+            .map(drop)
     }
 
     async fn get(&self, wait: Duration, fields: Value) -> Result<Value, Error> {
-        self.client.read("TASKGROUP.GET", &self.parts.address, &self.parts.name, wait, &fields).await
+        self.client
+            .read(
+                "TASKGROUP.GET",
+                &self.parts.address,
+                &self.parts.name,
+                wait,
+                &fields,
+            )
+            .await
     }
 
     fn task(&self, item: &Value) -> Result<Task, Error> {
-        let (index, mut id) = (integer(&item["index"]) as usize, format!("{}/{}", self.parts.address, text(&item["task"])));
+        let (index, mut id) = (
+            integer(&item["index"]) as usize,
+            format!("{}/{}", self.parts.address, text(&item["task"])),
+        );
         if let Some((key_id, sealed_id)) = &self.parts.sealed {
             id = format!("{id}.{key_id}.{}", first_id(sealed_id, index));
         }
@@ -143,29 +176,52 @@ struct Ends {
 
 impl Ends {
     fn new(group: &TaskGroup) -> Self {
-        Self { group: group.clone(), after: 0, count: 0, page: VecDeque::new(), has_ended: false, is_question_logged: false }
+        Self {
+            group: group.clone(),
+            after: 0,
+            count: 0,
+            page: VecDeque::new(),
+            has_ended: false,
+            is_question_logged: false,
+        }
     }
 
     async fn read(&mut self) -> Result<(), Error> {
         let fields = json!({"after": self.after, "limit": BATCH_REQUESTS_MAX, "max_wait_ms": milliseconds(TASK_WAIT)});
         let reply = follow(|| self.group.get(TASK_WAIT, fields.clone()), None).await?;
-        self.page = list(&reply["tasks"]).iter().map(|item| self.group.task(item)).collect::<Result<_, _>>()?;
-        if !list(&reply["questions"]).is_empty() && self.page.is_empty() && !self.is_question_logged {
+        self.page = list(&reply["tasks"])
+            .iter()
+            .map(|item| self.group.task(item))
+            .collect::<Result<_, _>>()?;
+        if !list(&reply["questions"]).is_empty() && self.page.is_empty() && !self.is_question_logged
+        {
             let address = public_address(&self.group.parts.address);
-            warn!("a task of a group of {address} waits for an answer: use `questions`, or `mq9 task group questions`");
+            warn!(
+                "a task of a group of {address} waits for an answer: use `questions`, or `mq9 task group questions`"
+            );
             self.is_question_logged = true;
         }
         (self.after, self.count) = (integer(&reply["next"]), integer(&reply["count"]) as usize);
-        self.has_ended = reply["ended"] == true && (self.page.is_empty() || self.after >= integer(&reply["sent"]));
+        self.has_ended = reply["ended"] == true
+            && (self.page.is_empty() || self.after >= integer(&reply["sent"]));
         Ok(())
     }
 
     /// Add the results of all tasks, by their indexes.
-    async fn collect<T: DeserializeOwned + Send + 'static>(&mut self, results: &mut BTreeMap<usize, T>) -> Result<(), Error> {
+    async fn collect<T: DeserializeOwned + Send + 'static>(
+        &mut self,
+        results: &mut BTreeMap<usize, T>,
+    ) -> Result<(), Error> {
         while !self.has_ended {
             self.read().await?;
             let tasks = take(&mut self.page);
-            let page = in_order(tasks.iter().map(|task| task.result::<T>().into_future()).collect()).await;
+            let page = in_order(
+                tasks
+                    .iter()
+                    .map(|task| task.result::<T>().into_future())
+                    .collect(),
+            )
+            .await;
             for (task, result) in tasks.iter().zip(page) {
                 let index = task.index().unwrap_or_default();
                 results.insert(index, result.map_err(|failure| naming(index, failure))?);
@@ -198,7 +254,14 @@ struct Questions {
 
 impl Questions {
     fn new(group: &TaskGroup, follows: bool) -> Self {
-        Self { group: group.clone(), after: 0, follows, wait: Duration::ZERO, page: VecDeque::new(), has_ended: false }
+        Self {
+            group: group.clone(),
+            after: 0,
+            follows,
+            wait: Duration::ZERO,
+            page: VecDeque::new(),
+            has_ended: false,
+        }
     }
 
     async fn read(&mut self) -> Result<(), Error> {
@@ -207,11 +270,17 @@ impl Questions {
         let fields = json!({"after": TASKS_MAX, "questions_after": self.after, "limit": limit, "max_wait_ms": wait_ms, "subtasks": true});
         let reply = follow(|| self.group.get(self.wait, fields.clone()), None).await?;
         let Some(next) = reply["next_question"].as_i64() else {
-            return Err(Error::invalid_request("the broker lists no questions, and must be upgraded"));
+            return Err(Error::invalid_request(
+                "the broker lists no questions, and must be upgraded",
+            ));
         };
         self.has_ended = reply["ended"] == true || (next == self.after && !self.follows);
         (self.page, self.after) = (list(&reply["questions"]).to_vec().into(), next);
-        self.wait = if self.follows { TASK_WAIT } else { Duration::ZERO };
+        self.wait = if self.follows {
+            TASK_WAIT
+        } else {
+            Duration::ZERO
+        };
         Ok(())
     }
 }
@@ -224,10 +293,17 @@ impl Cursor for Questions {
             while self.page.is_empty() && !self.has_ended {
                 self.read().await?;
             }
-            let Some(item) = self.page.front() else { return Ok(None) };
+            let Some(item) = self.page.front() else {
+                return Ok(None);
+            };
             let task = match item.get("question") {
                 Some(question) => self.group.task(item)?.with_question_of_subtask(question),
-                None => self.group.task(item)?.with_question(integer(&item["generation"])).await,
+                None => {
+                    self.group
+                        .task(item)?
+                        .with_question(integer(&item["generation"]))
+                        .await
+                }
             };
             self.page.pop_front(); // not earlier, because the program can drop this call
             if let Some(task) = task? {
@@ -244,15 +320,26 @@ impl Client {
     /// restarted gets its group again, and the missing tasks are sent. Without `msg_id`, a call that fails cancels the tasks
     /// that it has sent; a call that the program drops does not. Each request has the deadline of the client.
     pub fn submit_many(
-        &self, mail_address: &str, payloads: impl IntoIterator<Item = impl Into<Payload>>,
+        &self,
+        mail_address: &str,
+        payloads: impl IntoIterator<Item = impl Into<Payload>>,
     ) -> SendMessage<Reply<TaskGroup>> {
         let (client, address) = (self.clone(), mail_address.to_owned());
-        let payloads: Vec<Payload> = payloads.into_iter().take(TASKS_MAX + 1).map(Into::into).collect(); // it may have no end
+        let payloads: Vec<Payload> = payloads
+            .into_iter()
+            .take(TASKS_MAX + 1)
+            .map(Into::into)
+            .collect(); // it may have no end
         SendMessage::call(move |options| async move {
             let (client, payloads, options) = (&client, &payloads, &options);
             let submit = |address: String| async move {
                 let seal = MessageSeal::of(&address, options);
-                let sender = GroupSender { seal, client: client.clone(), address, options: options.clone() };
+                let sender = GroupSender {
+                    seal,
+                    client: client.clone(),
+                    address,
+                    options: options.clone(),
+                };
                 sender.check(payloads)?;
                 sender.submit(payloads).await
             };
@@ -266,7 +353,11 @@ impl Client {
         if let Some((key_id, _)) = &parts.sealed {
             self.core.sealer.name_of(key_id)?;
         }
-        Ok(TaskGroup { client: self.clone(), id: id.into(), parts })
+        Ok(TaskGroup {
+            client: self.clone(),
+            id: id.into(),
+            parts,
+        })
     }
 }
 
@@ -282,32 +373,69 @@ impl GroupSender {
     /// Find the errors that need no broker, so that nothing is sent then.
     fn check(&self, payloads: &[Payload]) -> Result<(), Error> {
         if self.address.contains('@') && !is_capability(&self.address) {
-            return Err(Error::invalid_request("`submit_many` needs a mailbox of this cluster: use `submit` for each task"));
+            return Err(Error::invalid_request(
+                "`submit_many` needs a mailbox of this cluster: use `submit` for each task",
+            ));
         }
         if self.options.key.as_ref().is_some_and(|key| !key.is_empty()) {
-            return Err(Error::invalid_request("`submit_many` has no `key`: each task would replace the one before it"));
+            return Err(Error::invalid_request(
+                "`submit_many` has no `key`: each task would replace the one before it",
+            ));
         }
         if !(1..=TASKS_MAX).contains(&payloads.len()) {
-            let problem = if payloads.is_empty() { "is empty" } else { "has too many items" };
-            return Err(Error::invalid_request(format_args!("payloads {problem}: a group has 1 to {TASKS_MAX} tasks")));
+            let problem = if payloads.is_empty() {
+                "is empty"
+            } else {
+                "has too many items"
+            };
+            return Err(Error::invalid_request(format_args!(
+                "payloads {problem}: a group has 1 to {TASKS_MAX} tasks"
+            )));
         }
         for (index, payload) in payloads.iter().enumerate() {
             payload.bytes().map_err(|failure| naming(index, failure))?;
         }
         let mut headers = send_headers(self.options.clone(), None)?;
-        encode_message(&payloads[0], &mut headers, self.seal_of(0), &self.client.core.sealer).map(drop)
+        encode_message(
+            &payloads[0],
+            &mut headers,
+            self.seal_of(0),
+            &self.client.core.sealer,
+        )
+        .map(drop)
     }
 
     /// Create the group, or find it, and send its tasks.
     async fn submit(mut self, payloads: &[Payload]) -> Result<TaskGroup, Error> {
-        let mailbox = self.client.pin_recipient(&self.address, &mut self.options).await?;
-        let (client, own_id) = (&self.client, self.options.msg_id.clone().filter(|msg_id| !msg_id.is_empty()));
-        let headers = Headers::from([("mq9-msg-id".into(), own_id.clone().unwrap_or_else(|| client.core.ids.next()))]);
-        let request = Request { headers, ..Request::new(client.target("TASKGROUP.CREATE", &mailbox, &[])?) };
-        let reply = client.send_command(request, &json!({"count": payloads.len()})).await?;
+        let mailbox = self
+            .client
+            .pin_recipient(&self.address, &mut self.options)
+            .await?;
+        let (client, own_id) = (
+            &self.client,
+            self.options
+                .msg_id
+                .clone()
+                .filter(|msg_id| !msg_id.is_empty()),
+        );
+        let headers = Headers::from([(
+            "mq9-msg-id".into(),
+            own_id.clone().unwrap_or_else(|| client.core.ids.next()),
+        )]);
+        let request = Request {
+            headers,
+            ..Request::new(client.target("TASKGROUP.CREATE", &mailbox, &[])?)
+        };
+        let reply = client
+            .send_command(request, &json!({"count": payloads.len()}))
+            .await?;
         let mut id = format!("{}/{}", public_address(&mailbox), text(&reply["group"]));
         if let Some(MessageSeal { recipient, head }) = &self.seal {
-            id = format!("{id}.{}.{}", client.core.sealer.recipient(recipient)?.id, head.id);
+            id = format!(
+                "{id}.{}.{}",
+                client.core.sealer.recipient(recipient)?.id,
+                head.id
+            );
         }
         let group = client.task_group(&id)?;
         if reply["duplicate"] == true {
@@ -321,7 +449,9 @@ impl GroupSender {
             Err(failure) => {
                 if own_id.is_none() {
                     // No program could get the results of the tasks that are sent.
-                    let _ = group.cancel("not all tasks of the group could be sent").await;
+                    let _ = group
+                        .cancel("not all tasks of the group could be sent")
+                        .await;
                 }
                 Err(failure)
             }
@@ -333,8 +463,14 @@ impl GroupSender {
         for (index, payload) in payloads.iter().enumerate() {
             size_bytes += payload.data.as_ref().map_or(0, Vec::len);
             batch.push(self.send(group, index, payload));
-            if batch.len() == BATCH_REQUESTS_MAX || size_bytes >= BATCH_BYTES_MAX || index + 1 == count {
-                in_order(take(&mut batch)).await.into_iter().collect::<Result<(), _>>()?;
+            if batch.len() == BATCH_REQUESTS_MAX
+                || size_bytes >= BATCH_BYTES_MAX
+                || index + 1 == count
+            {
+                in_order(take(&mut batch))
+                    .await
+                    .into_iter()
+                    .collect::<Result<(), _>>()?;
                 size_bytes = 0;
             }
         }
@@ -342,16 +478,34 @@ impl GroupSender {
     }
 
     async fn send(&self, group: &str, index: usize, payload: &Payload) -> Result<(), Error> {
-        let (options, place) = (SendOptions { msg_id: None, ..self.options.clone() }, format!("{group}.{index}"));
+        let (options, place) = (
+            SendOptions {
+                msg_id: None,
+                ..self.options.clone()
+            },
+            format!("{group}.{index}"),
+        );
         let headers = [("mq9-task", "new"), ("mq9-task-group", &place)];
-        let reply = self.client.post(&self.address, payload, options, &headers, self.seal_of(index)).await;
+        let reply = self
+            .client
+            .post(
+                &self.address,
+                payload,
+                options,
+                &headers,
+                self.seal_of(index),
+            )
+            .await;
         reply.map(drop).map_err(|failure| naming(index, failure))
     }
 
     fn seal_of(&self, index: usize) -> Option<MessageSeal> {
         let MessageSeal { recipient, head } = self.seal.as_ref()?;
         let head = Head::new("message", &self.address, &first_id(&head.id, index), "");
-        Some(MessageSeal { recipient: recipient.clone(), head })
+        Some(MessageSeal {
+            recipient: recipient.clone(),
+            head,
+        })
     }
 }
 

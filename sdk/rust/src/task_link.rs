@@ -36,7 +36,12 @@ use crate::wire::{VALUES, milliseconds, short_reason};
 const REFERENCE_BYTES: usize = 1024; // a smaller snapshot gains nothing as an object
 const ROOM_WAIT: Duration = Duration::from_secs(3600); // for a broker that cannot store finished work
 const WATCH_AFTER: Duration = Duration::from_millis(500); // a cancellation would not stop a shorter run earlier
-const FINAL_CODES: [&str; 4] = ["INVALID_REQUEST", "INVALID_HEADER", "INVALID_ADDRESS", "PAYLOAD_TOO_LARGE"];
+const FINAL_CODES: [&str; 4] = [
+    "INVALID_REQUEST",
+    "INVALID_HEADER",
+    "INVALID_ADDRESS",
+    "PAYLOAD_TOO_LARGE",
+];
 
 /// Why a function does not run any more, although it has returned nothing.
 pub(crate) enum Stopped {
@@ -48,14 +53,14 @@ pub(crate) enum Stopped {
 /// Connects one run of a function with the broker.
 pub(crate) struct Link {
     pub consumer: Arc<Consumer>,
-    pub current: Message,          // as the broker has delivered it: the first one, or an answer
+    pub current: Message, // as the broker has delivered it: the first one, or an answer
     first: OnceLock<Box<Message>>, // if it differs
-    pub task: String,              // without the address; "" without a task
+    pub task: String,     // without the address; "" without a task
     pub limit: Option<TimeLimit>,
     pub is_for_check: bool, // it has no lease, and only reads
     pub output: Output,
     pub kept_parts: Mutex<Kept>,
-    pub is_replaced: OnceLock<bool>,  // its worker, which then ends with this run
+    pub is_replaced: OnceLock<bool>, // its worker, which then ends with this run
     final_errors: Mutex<Vec<String>>, // the next attempt would get them too
     stopped: OnceLock<Stopped>,
     is_stopped: Event,
@@ -64,7 +69,10 @@ pub(crate) struct Link {
 
 /// The error for a result that cannot be stored.
 pub(crate) fn unstorable(failure: &Error) -> Error {
-    Error::task_failed(format!("the function has ended, but its result cannot be stored: {}", failure.text()))
+    Error::task_failed(format!(
+        "the function has ended, but its result cannot be stored: {}",
+        failure.text()
+    ))
 }
 
 /// A request for the current message or its task.
@@ -92,7 +100,11 @@ pub(crate) enum Update {
 
 impl Update {
     pub fn task(name: &'static str, fields: Value) -> Self {
-        Self::Task { name, fields, wait: Duration::ZERO }
+        Self::Task {
+            name,
+            fields,
+            wait: Duration::ZERO,
+        }
     }
 }
 
@@ -181,7 +193,9 @@ impl Link {
             return Err(limit.error()); // the worker cannot stop a function that blocks
         }
         if self.has_ended.load(Ordering::Relaxed) {
-            return Err(Error::invalid_request(format_args!("`{call}` was called after the function had ended")));
+            return Err(Error::invalid_request(format_args!(
+                "`{call}` was called after the function had ended"
+            )));
         }
         Ok(())
     }
@@ -189,7 +203,8 @@ impl Link {
     /// The result of a call of the running task. This remembers an error that no attempt can repair.
     pub fn own_call<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
         result.inspect_err(|failure| {
-            let is_tree_full = failure.code() == "LIMIT_EXCEEDED" && failure.text().contains("subtasks");
+            let is_tree_full =
+                failure.code() == "LIMIT_EXCEEDED" && failure.text().contains("subtasks");
             if FINAL_CODES.contains(&failure.code()) || is_tree_full {
                 self.mark_final(failure);
             }
@@ -203,7 +218,11 @@ impl Link {
 
     /// Whether the error of the function contains such an error. Types like `anyhow::Error` show only its text.
     pub fn is_invalid_call(&self, text: &str) -> bool {
-        self.final_errors.lock().unwrap().iter().any(|each| text.contains(each))
+        self.final_errors
+            .lock()
+            .unwrap()
+            .iter()
+            .any(|each| text.contains(each))
     }
 
     /// Report the result. Returns false if the message still needs an ordinary acknowledgement.
@@ -211,7 +230,9 @@ impl Link {
     /// If the broker can never accept the result, the error is `TaskFailed`, because another run would not help.
     pub async fn complete(&self, result: WithFiles, sends: Vec<Outgoing>) -> Result<bool, Error> {
         match self.store(result, sends).await {
-            Err(failure @ (Error::DeliveryLost(_) | Error::TaskEnded(_) | Error::Canceled(_))) => Err(failure),
+            Err(failure @ (Error::DeliveryLost(_) | Error::TaskEnded(_) | Error::Canceled(_))) => {
+                Err(failure)
+            }
             Err(failure) => Err(unstorable(&failure)),
             result => result,
         }
@@ -219,17 +240,29 @@ impl Link {
 
     async fn store(&self, result: WithFiles, sends: Vec<Outgoing>) -> Result<bool, Error> {
         if !self.task.is_empty() {
-            return self.store_result(result, send_items(&sends)).await.map(|()| true);
+            return self
+                .store_result(result, send_items(&sends))
+                .await
+                .map(|()| true);
         }
         if sends.is_empty() {
             return Ok(false);
         }
         let sends = Some(sends.into_iter().map(|send| send.item).collect());
-        self.send(Update::Message(AckOptions { sends, ..Default::default() })).await.map(|_| true)
+        self.send(Update::Message(AckOptions {
+            sends,
+            ..Default::default()
+        }))
+        .await
+        .map(|_| true)
     }
 
     /// A value goes by reference only if it must, because clients of earlier releases cannot follow a reference.
-    async fn store_result(&self, result: WithFiles, sends: Option<Vec<Value>>) -> Result<(), Error> {
+    async fn store_result(
+        &self,
+        result: WithFiles,
+        sends: Option<Vec<Value>>,
+    ) -> Result<(), Error> {
         let (is_sealed, mut objects) = (self.head().is_some(), Headers::new());
         let (file, kind) = match result.whole_file() {
             Some(file) => (file.clone(), BYTES),
@@ -238,7 +271,8 @@ impl Link {
                 (value, objects) = if result.files.is_empty() {
                     (result.value, objects)
                 } else {
-                    Box::pin(result.store(is_sealed, |reader| self.upload(reader, "", is_sealed))).await?
+                    Box::pin(result.store(is_sealed, |reader| self.upload(reader, "", is_sealed)))
+                        .await?
                 };
                 match self.send_result(&value, &sends, objects.clone()).await {
                     Err(failure) if failure.code() == "PAYLOAD_TOO_LARGE" => {}
@@ -251,34 +285,74 @@ impl Link {
                 (File::from_reader(Cursor::new(content)), kind)
             }
         };
-        let reference = self.upload(Reader::open(&file).await?, kind, is_sealed).await?;
+        let reference = self
+            .upload(Reader::open(&file).await?, kind, is_sealed)
+            .await?;
         objects.insert(OBJECT.into(), reference.header());
-        self.send_result(&reference.to_value(), &sends, objects).await
+        self.send_result(&reference.to_value(), &sends, objects)
+            .await
     }
 
-    async fn send_result(&self, result: &Value, sends: &Option<Vec<Value>>, objects: Headers) -> Result<(), Error> {
+    async fn send_result(
+        &self,
+        result: &Value,
+        sends: &Option<Vec<Value>>,
+        objects: Headers,
+    ) -> Result<(), Error> {
         let mut fields = json!({"state": "completed", "result": result, "sends": sends});
         if let Some(head) = self.head() {
             self.seal_values(&mut fields, &head.to, &objects)?;
         }
-        self.send(Update::Stored { fields, objects }).await.map(drop)
+        self.send(Update::Stored { fields, objects })
+            .await
+            .map(drop)
     }
 
-    async fn upload(&self, reader: Reader, kind: &str, is_sealed: bool) -> Result<Reference, Error> {
-        let put = |part, headers| async move { self.send(Update::Part(part, headers)).await.map(drop) };
-        let reference = self.consumer.client.upload(self.consumer.mail_address(), reader, is_sealed, put).await?;
-        Ok(Reference { kind: kind.into(), ..reference })
+    async fn upload(
+        &self,
+        reader: Reader,
+        kind: &str,
+        is_sealed: bool,
+    ) -> Result<Reference, Error> {
+        let put =
+            |part, headers| async move { self.send(Update::Part(part, headers)).await.map(drop) };
+        let reference = self
+            .consumer
+            .client
+            .upload(self.consumer.mail_address(), reader, is_sealed, put)
+            .await?;
+        Ok(Reference {
+            kind: kind.into(),
+            ..reference
+        })
     }
 
     /// Report that another attempt would fail too.
-    pub async fn fail(&self, reason: &str, state: &str, traceback: Option<String>) -> Result<(), Error> {
-        let state = if ["failed", "rejected", "canceled"].contains(&state) { state } else { "failed" };
+    pub async fn fail(
+        &self,
+        reason: &str,
+        state: &str,
+        traceback: Option<String>,
+    ) -> Result<(), Error> {
+        let state = if ["failed", "rejected", "canceled"].contains(&state) {
+            state
+        } else {
+            "failed"
+        };
         let reported = match self.head() {
-            Some(_) => self.end(state, "TaskFailed", json!({"result": short_reason(reason)})).await, // only for the caller
-            None => self.end(state, reason, json!({"traceback": traceback})).await,
+            Some(_) => {
+                self.end(state, "TaskFailed", json!({"result": short_reason(reason)}))
+                    .await
+            } // only for the caller
+            None => {
+                self.end(state, reason, json!({"traceback": traceback}))
+                    .await
+            }
         };
         match reported {
-            Err(refusal) if refusal.is_policy_violation() => self.end(state, refusal.text(), json!({})).await,
+            Err(refusal) if refusal.is_policy_violation() => {
+                self.end(state, refusal.text(), json!({})).await
+            }
             result => result,
         }
     }
@@ -289,7 +363,11 @@ impl Link {
             (fields["state"], fields["reason"]) = (state.into(), reason.into());
             return self.update(fields).await;
         }
-        let options = AckOptions { outcome: Some("dead".into()), reason, ..Default::default() };
+        let options = AckOptions {
+            outcome: Some("dead".into()),
+            reason,
+            ..Default::default()
+        };
         self.send(Update::Message(options)).await.map(drop)
     }
 
@@ -297,7 +375,11 @@ impl Link {
     pub async fn watch(&self) {
         sleep(WATCH_AFTER).await;
         let fields = json!({"after": GENERATION_MAX, "limit": 0, "max_wait_ms": milliseconds(TASK_WAIT), "objects": true});
-        let get = || Update::Task { name: "TASK.GET", fields: fields.clone(), wait: TASK_WAIT };
+        let get = || Update::Task {
+            name: "TASK.GET",
+            fields: fields.clone(),
+            wait: TASK_WAIT,
+        };
         while !self.task.is_empty() && Box::pin(self.send(get())).await.is_ok() {}
         pending().await
     }
@@ -305,13 +387,28 @@ impl Link {
     // --- Requests ---------------------------------------------------------------------------------------------------
 
     /// The values of one TASK.UPDATE have the same id: so an answer that names its question also names the record.
-    fn seal_values(&self, fields: &mut Value, address: &str, objects: &Headers) -> Result<(), Error> {
+    fn seal_values(
+        &self,
+        fields: &mut Value,
+        address: &str,
+        objects: &Headers,
+    ) -> Result<(), Error> {
         let (update_id, first_id) = (new_id(), &self.first().sealed_id);
         for name in VALUES {
-            let kind = if name == "result" && fields["state"] != "completed" { "reason" } else { name };
-            let Some(value) = fields.get_mut(name) else { continue };
-            let (mut head, mut recipient) = (Head::new(kind, address, &update_id, first_id), self.caller());
-            [head.object, head.files] = [OBJECT, FILES].map(|mark| name == "result" && objects.contains_key(mark));
+            let kind = if name == "result" && fields["state"] != "completed" {
+                "reason"
+            } else {
+                name
+            };
+            let Some(value) = fields.get_mut(name) else {
+                continue;
+            };
+            let (mut head, mut recipient) = (
+                Head::new(kind, address, &update_id, first_id),
+                self.caller(),
+            );
+            [head.object, head.files] =
+                [OBJECT, FILES].map(|mark| name == "result" && objects.contains_key(mark));
             if name == "snapshot" {
                 (head.caller, recipient) = (self.caller().into(), &self.sealer().own_key()?.name);
             }
@@ -345,7 +442,13 @@ impl Link {
         }
         let reference = self.upload_json(snapshot).await?;
         fields["snapshot"] = reference.to_value();
-        match self.send(Update::Stored { fields, objects: [(OBJECT.into(), reference.header())].into() }).await {
+        match self
+            .send(Update::Stored {
+                fields,
+                objects: [(OBJECT.into(), reference.header())].into(),
+            })
+            .await
+        {
             // An older broker accepts an object only for a result.
             Err(refusal) if refusal.code() == "INVALID_REQUEST" => Err(too_large),
             result => result.map(drop),
@@ -354,36 +457,71 @@ impl Link {
 
     /// Store a snapshot or the value of a step. In a sealed task, it is sealed already.
     pub async fn upload_json(&self, json: String) -> Result<Reference, Error> {
-        self.upload(Reader::open(&File::from_reader(Cursor::new(json))).await?, JSON, false).await
+        self.upload(
+            Reader::open(&File::from_reader(Cursor::new(json))).await?,
+            JSON,
+            false,
+        )
+        .await
     }
 
     /// The inverse, for the reference in a reply.
     pub async fn download_json(&self, reference: &Value) -> Result<Value, Error> {
         let (reference, mut pauses) = (Reference::from_value(reference)?, Backoff::new());
         loop {
-            match Content::stored(self.client(), reference.clone()).load("OBJECT.GET").await {
-                Err(failure) if failure.is_unavailable() && self.lease().is_some() => pauses.pause().await,
-                content => return serde_json::from_slice(&content?).map_err(|_| damaged("a stored value is not JSON")),
+            match Content::stored(self.client(), reference.clone())
+                .load("OBJECT.GET")
+                .await
+            {
+                Err(failure) if failure.is_unavailable() && self.lease().is_some() => {
+                    pauses.pause().await
+                }
+                content => {
+                    return serde_json::from_slice(&content?)
+                        .map_err(|_| damaged("a stored value is not JSON"));
+                }
             }
         }
     }
 
     /// Send a command that needs no fencing token, about a task of this mailbox.
-    pub async fn read(&self, name: &'static str, task: &str, fields: Value, wait: Duration) -> Result<Value, Error> {
+    pub async fn read(
+        &self,
+        name: &'static str,
+        task: &str,
+        fields: Value,
+        wait: Duration,
+    ) -> Result<Value, Error> {
         if self.is_for_check {
-            return self.client().read(name, self.consumer.mail_address(), task, wait, &fields).await;
+            return self
+                .client()
+                .read(name, self.consumer.mail_address(), task, wait, &fields)
+                .await;
         }
-        self.send(Update::Read { name, task: task.into(), fields, wait }).await
+        self.send(Update::Read {
+            name,
+            task: task.into(),
+            fields,
+            wait,
+        })
+        .await
     }
 
     /// `backlog`: other tasks wait for a worker. `blocked`: the subtasks of this task will not end soon.
     pub async fn read_queue(&self) -> Result<Value, Error> {
-        self.read("TASK.GET", &self.task, json!({"limit": 0, "queue": true}), Duration::ZERO).await
+        self.read(
+            "TASK.GET",
+            &self.task,
+            json!({"limit": 0, "queue": true}),
+            Duration::ZERO,
+        )
+        .await
     }
 
     /// The lease of the message, or `None` if it has ended.
     pub fn lease(&self) -> Option<Arc<Lease>> {
-        self.consumer.lease_of(self.current.msg_id, &self.current.fence)
+        self.consumer
+            .lease_of(self.current.msg_id, &self.current.fence)
     }
 
     /// Send a request, and repeat it until the broker has replied or the lease has ended. For finished work, which is a step or
@@ -391,7 +529,8 @@ impl Link {
     pub async fn send(&self, mut update: Update) -> Result<Value, Error> {
         let (client, start) = (&self.consumer.client, Instant::now());
         let (msg_id, mut pauses) = (client.core.ids.next(), Backoff::new());
-        let has_step = matches!(&update, Update::Stored { fields, .. } if fields.get("steps").is_some());
+        let has_step =
+            matches!(&update, Update::Stored { fields, .. } if fields.get("steps").is_some());
         let is_finished_work = || has_step || self.has_ended.load(Ordering::Relaxed);
         loop {
             let Some(lease) = self.lease() else {
@@ -403,7 +542,10 @@ impl Link {
             };
             let request = |name: &'static str, fields: &mut Value, wait, objects: Headers| {
                 fields["fence"] = lease.fence.clone().into();
-                let mut request = Request { wait, ..Request::new(client.target(name, &lease.mail_address, &[&self.task])?) };
+                let mut request = Request {
+                    wait,
+                    ..Request::new(client.target(name, &lease.mail_address, &[&self.task])?)
+                };
                 if name == "TASK.UPDATE" {
                     fields["ack_wait_ms"] = milliseconds(lease.length).into();
                     request.headers.insert("mq9-msg-id".into(), msg_id.clone());
@@ -413,28 +555,60 @@ impl Link {
             };
             let result = match &mut update {
                 Update::Task { name, fields, wait } => {
-                    client.send_command(request(name, fields, *wait, Headers::new())?, fields).await
+                    client
+                        .send_command(request(name, fields, *wait, Headers::new())?, fields)
+                        .await
                 }
-                Update::Read { name, task, fields, wait } => {
+                Update::Read {
+                    name,
+                    task,
+                    fields,
+                    wait,
+                } => {
                     let subject = client.target(name, &lease.mail_address, &[task])?;
-                    client.send_command(Request { wait: *wait, ..Request::new(subject) }, fields).await
+                    client
+                        .send_command(
+                            Request {
+                                wait: *wait,
+                                ..Request::new(subject)
+                            },
+                            fields,
+                        )
+                        .await
                 }
                 Update::Stored { fields, objects } => {
-                    client.send_command(request("TASK.UPDATE", fields, Duration::ZERO, objects.clone())?, fields).await
+                    client
+                        .send_command(
+                            request("TASK.UPDATE", fields, Duration::ZERO, objects.clone())?,
+                            fields,
+                        )
+                        .await
                 }
-                Update::Part(part, headers) => {
-                    client.put_part(&lease.mail_address, part, headers.clone(), Some(&self.task)).await.map(|()| Value::Null)
-                }
+                Update::Part(part, headers) => client
+                    .put_part(&lease.mail_address, part, headers.clone(), Some(&self.task))
+                    .await
+                    .map(|()| Value::Null),
                 Update::Message(options) => {
-                    let options = AckOptions { fence: Some(lease.fence.clone()), ..options.clone() };
+                    let options = AckOptions {
+                        fence: Some(lease.fence.clone()),
+                        ..options.clone()
+                    };
                     let ids = vec![self.current.msg_id];
-                    client.acknowledge(&lease.mail_address, &lease.group_name, ids, options).await.map(|()| Value::Null)
+                    client
+                        .acknowledge(&lease.mail_address, &lease.group_name, ids, options)
+                        .await
+                        .map(|()| Value::Null)
                 }
             };
             match result {
                 Err(failure) if failure.is_unavailable() => pauses.pause().await,
-                Err(Error::Capacity(reason)) if is_finished_work() && start.elapsed() < ROOM_WAIT => {
-                    warn!("cannot store the result for message {}: {reason}; retrying", self.current.msg_id);
+                Err(Error::Capacity(reason))
+                    if is_finished_work() && start.elapsed() < ROOM_WAIT =>
+                {
+                    warn!(
+                        "cannot store the result for message {}: {reason}; retrying",
+                        self.current.msg_id
+                    );
                     pauses.pause().await;
                 }
                 Err(failure @ (Error::DeliveryLost(_) | Error::TaskEnded(_))) => {

@@ -93,13 +93,21 @@ impl Client {
         ListTasks::call(move |mut options| async move {
             let mut fields = filter!(client, options);
             let needs_search = SEARCH_FIELDS.iter().any(|name| fields.get(name).is_some());
-            (fields["limit"], fields["after"], fields["why"]) = (options.limit.into(), options.after.into(), true.into());
+            (fields["limit"], fields["after"], fields["why"]) =
+                (options.limit.into(), options.after.into(), true.into());
             let reply = client.call("TASK.LIST", &[&address], fields).await?;
             if needs_search && reply["filtered"] != true {
-                return Err(Error::needs_upgrade("cannot search by id, tag, waiting reason or error"));
+                return Err(Error::needs_upgrade(
+                    "cannot search by id, tag, waiting reason or error",
+                ));
             }
-            let status = |task: &Value| TaskStatus::from_reply(client.task_id(&address, &text(&task["task"])), task);
-            Ok(Page { items: list(&reply["tasks"]).iter().map(status).collect(), next: optional_text(&reply["next"]) })
+            let status = |task: &Value| {
+                TaskStatus::from_reply(client.task_id(&address, &text(&task["task"])), task)
+            };
+            Ok(Page {
+                items: list(&reply["tasks"]).iter().map(status).collect(),
+                next: optional_text(&reply["next"]),
+            })
         })
     }
 
@@ -108,7 +116,11 @@ impl Client {
         let (client, address) = (self.clone(), mail_address.to_owned());
         CountTasks::call(move |mut options| async move {
             let filter = filter!(client, options);
-            client.follow_cursor("TASK.COUNT", &address, json!({"filter": filter}), |reply| reply.decode()).await
+            client
+                .follow_cursor("TASK.COUNT", &address, json!({"filter": filter}), |reply| {
+                    reply.decode()
+                })
+                .await
         })
     }
 
@@ -120,11 +132,18 @@ impl Client {
 
     /// The same with a function that gets the result so far, after each request.
     pub fn task_bulk_with_progress(
-        &self, mail_address: &str, action: &str, mut on_progress: impl FnMut(&BulkResult) + Send + 'static,
+        &self,
+        mail_address: &str,
+        action: &str,
+        mut on_progress: impl FnMut(&BulkResult) + Send + 'static,
     ) -> ChangeTasks<Reply<BulkResult>> {
         let (client, address, action) = (self.clone(), mail_address.to_owned(), action.to_owned());
         ChangeTasks::call(move |mut options| async move {
-            if [&options.state, &options.tags].into_iter().flatten().any(Vec::is_empty) {
+            if [&options.state, &options.tags]
+                .into_iter()
+                .flatten()
+                .any(Vec::is_empty)
+            {
                 return Err(Error::invalid_request(
                     "the filter `state` or `tags` is empty; without it, more tasks would match",
                 ));
@@ -136,17 +155,26 @@ impl Client {
             });
             let read = |reply: Json| {
                 let mut result: BulkResult = reply.decode()?;
-                result.failures.iter_mut().for_each(|failure| failure.task = client.task_id(&address, &failure.task));
+                result
+                    .failures
+                    .iter_mut()
+                    .for_each(|failure| failure.task = client.task_id(&address, &failure.task));
                 on_progress(&result);
                 Ok(result)
             };
-            client.follow_cursor("TASK.BULK", &address, fields, read).await
+            client
+                .follow_cursor("TASK.BULK", &address, fields, read)
+                .await
         })
     }
 
     /// Replies are cumulative, so the last one is the result.
     async fn follow_cursor<T>(
-        &self, command: &str, address: &str, mut fields: Value, mut read: impl FnMut(Json) -> Result<T, Error>,
+        &self,
+        command: &str,
+        address: &str,
+        mut fields: Value,
+        mut read: impl FnMut(Json) -> Result<T, Error>,
     ) -> Result<T, Error> {
         loop {
             let reply = self.call(command, &[address], fields.clone()).await?;
@@ -159,6 +187,9 @@ impl Client {
     }
 
     fn task_id(&self, mail_address: &str, name: &str) -> String {
-        format!("{}/{name}", public_address(&self.known_address(mail_address)))
+        format!(
+            "{}/{name}",
+            public_address(&self.known_address(mail_address))
+        )
     }
 }

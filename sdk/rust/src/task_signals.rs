@@ -46,15 +46,29 @@ impl RunningTask {
     }
 
     /// The same, but `None` after this time. With zero, it only looks.
-    pub async fn wait_for_within<T: DeserializeOwned>(&self, name: &str, timeout: Duration) -> Result<Option<T>, Error> {
+    pub async fn wait_for_within<T: DeserializeOwned>(
+        &self,
+        name: &str,
+        timeout: Duration,
+    ) -> Result<Option<T>, Error> {
         let outcome = self.next_signal::<T>(name, Some(timeout)).await?;
-        if outcome.value.is_null() { Ok(None) } else { self.decode_signal(outcome).await.map(Some) }
+        if outcome.value.is_null() {
+            Ok(None)
+        } else {
+            self.decode_signal(outcome).await.map(Some)
+        }
     }
 
     /// Its value is null after the deadline.
-    async fn next_signal<T: DeserializeOwned>(&self, name: &str, timeout: Option<Duration>) -> Result<Outcome, Error> {
-        let check: Check = |value, is_sealed| without_content(value.decode::<T>(), is_sealed).map(drop);
-        self.link().own_call(wait_for(self.scope(), name, timeout, check).await)
+    async fn next_signal<T: DeserializeOwned>(
+        &self,
+        name: &str,
+        timeout: Option<Duration>,
+    ) -> Result<Outcome, Error> {
+        let check: Check =
+            |value, is_sealed| without_content(value.decode::<T>(), is_sealed).map(drop);
+        self.link()
+            .own_call(wait_for(self.scope(), name, timeout, check).await)
     }
 
     async fn decode_signal<T: DeserializeOwned>(&self, outcome: Outcome) -> Result<T, Error> {
@@ -80,10 +94,26 @@ pub(crate) struct Signals {
 impl Signals {
     /// The signal of a call that the function has dropped is free again.
     pub fn new(rows: &[Arc<Row>], journal: &Journal) -> Self {
-        let dropped = journal.records.values().filter(|record| record.dropped.is_some());
-        let unread = HashSet::<i64>::from_iter(dropped.flat_map(|record| &record.rows).map(|row| row.number));
-        let is_read = |row: &&Arc<Row>| row.kind == SIGNAL && row.reference != NO_SIGNAL && !unread.contains(&row.number);
-        Self { taken: rows.iter().filter(is_read).map(|row| row.reference).collect(), ..Self::default() }
+        let dropped = journal
+            .records
+            .values()
+            .filter(|record| record.dropped.is_some());
+        let unread = HashSet::<i64>::from_iter(
+            dropped
+                .flat_map(|record| &record.rows)
+                .map(|row| row.number),
+        );
+        let is_read = |row: &&Arc<Row>| {
+            row.kind == SIGNAL && row.reference != NO_SIGNAL && !unread.contains(&row.number)
+        };
+        Self {
+            taken: rows
+                .iter()
+                .filter(is_read)
+                .map(|row| row.reference)
+                .collect(),
+            ..Self::default()
+        }
     }
 
     pub fn is_read(&self, number: i64) -> bool {
@@ -92,8 +122,14 @@ impl Signals {
 
     /// The function has not received the outcome in this row.
     pub fn put_back(&mut self, row: &Row) {
-        if row.kind == SIGNAL && self.taken.remove(&row.reference) && self.by_number.contains_key(&row.reference) {
-            self.untaken.entry(row.name.clone()).or_default().insert(row.reference);
+        if row.kind == SIGNAL
+            && self.taken.remove(&row.reference)
+            && self.by_number.contains_key(&row.reference)
+        {
+            self.untaken
+                .entry(row.name.clone())
+                .or_default()
+                .insert(row.reference);
         }
     }
 
@@ -106,18 +142,35 @@ impl Signals {
 
     /// False if another call has taken it.
     fn take(&mut self, name: &str, number: i64) -> bool {
-        number == NO_SIGNAL || (self.untaken.entry(name.into()).or_default().remove(&number) && self.taken.insert(number))
+        number == NO_SIGNAL
+            || (self.untaken.entry(name.into()).or_default().remove(&number)
+                && self.taken.insert(number))
     }
 
     /// The number and time of the first one that has arrived in time, and has the right type. `due_ms` is 0 without a deadline.
-    fn oldest(&self, name: &str, due_ms: i64, check: impl Fn(&Decoded) -> Result<(), Error>) -> Option<(i64, i64)> {
+    fn oldest(
+        &self,
+        name: &str,
+        due_ms: i64,
+        check: impl Fn(&Decoded) -> Result<(), Error>,
+    ) -> Option<(i64, i64)> {
         let untaken = self.untaken.get(name)?;
         let fits = |number: &i64| {
             let checked = check(&self.by_number[number].value);
-            checked.inspect_err(|failure| warn!("`wait_for` ignores signal {number} of a task: {}", failure.text())).is_ok()
+            checked
+                .inspect_err(|failure| {
+                    warn!(
+                        "`wait_for` ignores signal {number} of a task: {}",
+                        failure.text()
+                    )
+                })
+                .is_ok()
         };
-        let number =
-            untaken.iter().copied().take_while(|number| due_ms == 0 || self.by_number[number].time_ms <= due_ms).find(fits)?;
+        let number = untaken
+            .iter()
+            .copied()
+            .take_while(|number| due_ms == 0 || self.by_number[number].time_ms <= due_ms)
+            .find(fits)?;
         Some((number, self.by_number[&number].time_ms))
     }
 
@@ -130,7 +183,13 @@ impl Signals {
         match self.open(link, &name, &fields["value"]) {
             Err(failure) => warn!("signal {number} of a sealed task is ignored: {failure}"),
             Ok(value) => {
-                self.by_number.insert(number, Signal { value: Decoded::Json(value), time_ms: integer(&fields["time_ms"]) });
+                self.by_number.insert(
+                    number,
+                    Signal {
+                        value: Decoded::Json(value),
+                        time_ms: integer(&fields["time_ms"]),
+                    },
+                );
                 if !self.taken.contains(&number) {
                     self.untaken.entry(name).or_default().insert(number);
                 }
@@ -140,8 +199,14 @@ impl Signals {
 
     /// The plain value. In a sealed task, the caller must have sealed it under this name, and the broker must not repeat it.
     fn open(&mut self, link: &Link, name: &str, value: &Value) -> Result<Value, Error> {
-        let Some(head) = link.head() else { return Ok(value.clone()) };
-        let seal = TaskSeal { address: head.to.clone(), id: link.first().sealed_id.clone(), agent: link.caller().into() };
+        let Some(head) = link.head() else {
+            return Ok(value.clone());
+        };
+        let seal = TaskSeal {
+            address: head.to.clone(),
+            id: link.first().sealed_id.clone(),
+            agent: link.caller().into(),
+        };
         let (content, envelope) = link.sealer().open_value(value, "signal", &seal)?;
         if content["name"] != name || !self.envelopes.insert(envelope.id) {
             return Err(Error::not_sealed("it has another name, or is repeated"));
@@ -150,15 +215,31 @@ impl Signals {
     }
 }
 
-async fn wait_for(scope: Scope, name: &str, timeout: Option<Duration>, check: Check) -> Result<Outcome, Error> {
+async fn wait_for(
+    scope: Scope,
+    name: &str,
+    timeout: Option<Duration>,
+    check: Check,
+) -> Result<Outcome, Error> {
     check_name(name, "wait_for")?;
-    let timeout_ms = timeout.map(|timeout| delay_ms(timeout, "wait_for_within")).transpose()?;
+    let timeout_ms = timeout
+        .map(|timeout| delay_ms(timeout, "wait_for_within"))
+        .transpose()?;
     scope.check_wait("wait_for")?;
     scope.run.waits.become_durable();
     let run = scope.run.clone();
-    let prepare: Prepare =
-        Box::new(|record, _| Box::pin(value_of(run, record.rows.last().map_or(NO_SIGNAL, |row| row.reference))));
-    scope.run.perform(scope.call(SIGNAL, name, b""), Some(prepare), move |call| take_signal(call, check, timeout_ms)).await
+    let prepare: Prepare = Box::new(|record, _| {
+        Box::pin(value_of(
+            run,
+            record.rows.last().map_or(NO_SIGNAL, |row| row.reference),
+        ))
+    });
+    scope
+        .run
+        .perform(scope.call(SIGNAL, name, b""), Some(prepare), move |call| {
+            take_signal(call, check, timeout_ms)
+        })
+        .await
 }
 
 async fn value_of(run: Arc<Run>, number: i64) -> Result<Value, Error> {
@@ -168,12 +249,21 @@ async fn value_of(run: Arc<Run>, number: i64) -> Result<Value, Error> {
     if number > run.state().signals.last {
         read_all(&run).await?;
     }
-    let value = run.state().signals.by_number.get(&number).map(|signal| result_value(signal.value.clone()));
+    let value = run
+        .state()
+        .signals
+        .by_number
+        .get(&number)
+        .map(|signal| result_value(signal.value.clone()));
     value.ok_or_else(|| damaged("the task does not have a signal that an earlier run has got"))
 }
 
 /// Wait for a new signal, or for the deadline.
-async fn take_signal(call: Arc<Execution>, check: Check, timeout_ms: Option<i64>) -> Result<(), Error> {
+async fn take_signal(
+    call: Arc<Execution>,
+    check: Check,
+    timeout_ms: Option<i64>,
+) -> Result<(), Error> {
     let (run, name) = (&call.run, &call.record.began.name);
     let mut due_ms = call.record.row_of(WAIT).map(|row| row.due_ms); // 0 without a deadline
     call.begin_new_work().await?;
@@ -181,23 +271,49 @@ async fn take_signal(call: Arc<Execution>, check: Check, timeout_ms: Option<i64>
     loop {
         let (oldest, last) = {
             let signals = &run.state().signals;
-            (signals.oldest(name, due_ms.unwrap_or_default(), |value| check(value, run.link.head().is_some())), signals.last)
+            (
+                signals.oldest(name, due_ms.unwrap_or_default(), |value| {
+                    check(value, run.link.head().is_some())
+                }),
+                signals.last,
+            )
         };
-        let is_over = due_ms.map_or(timeout_ms == Some(0), |due_ms| (1..=run.store.now_ms()).contains(&due_ms));
-        match (oldest.or(is_over.then_some((NO_SIGNAL, due_ms.unwrap_or_default()))), due_ms) {
+        let is_over = due_ms.map_or(timeout_ms == Some(0), |due_ms| {
+            (1..=run.store.now_ms()).contains(&due_ms)
+        });
+        match (
+            oldest.or(is_over.then_some((NO_SIGNAL, due_ms.unwrap_or_default()))),
+            due_ms,
+        ) {
             (Some((reference, time_ms)), _) => {
                 call.in_turn(time_ms).await?;
                 if run.state().signals.take(name, reference) {
-                    call.end_with(Row { reference, ..call.row(SIGNAL) });
+                    call.end_with(Row {
+                        reference,
+                        ..call.row(SIGNAL)
+                    });
                     return Ok(());
                 }
             }
             (None, None) => {
-                due_ms = Some(call.write(call.row(WAIT), Extras { delay_ms: timeout_ms, ..Extras::default() }).await?)
+                due_ms = Some(
+                    call.write(
+                        call.row(WAIT),
+                        Extras {
+                            delay_ms: timeout_ms,
+                            ..Extras::default()
+                        },
+                    )
+                    .await?,
+                )
             }
             (None, Some(until_ms)) => {
-                let wait =
-                    Wait { until_ms, signal: name.clone(), signals_after: Arc::new(AtomicI64::new(last)), ..Wait::default() };
+                let wait = Wait {
+                    until_ms,
+                    signal: name.clone(),
+                    signals_after: Arc::new(AtomicI64::new(last)),
+                    ..Wait::default()
+                };
                 call.wait(wait.clone(), wait_for_name(run, wait)).await?;
             }
         }
@@ -209,7 +325,11 @@ async fn wait_for_name(run: &Run, wait: Wait) -> Result<(), Error> {
     loop {
         let after = {
             let state = run.state();
-            let newest = state.signals.untaken.get(&wait.signal).and_then(BTreeSet::last);
+            let newest = state
+                .signals
+                .untaken
+                .get(&wait.signal)
+                .and_then(BTreeSet::last);
             if newest.is_some_and(|number| *number > wait.signals_after.load(Ordering::Relaxed)) {
                 return Ok(());
             }
@@ -218,7 +338,11 @@ async fn wait_for_name(run: &Run, wait: Wait) -> Result<(), Error> {
         wait.signals_after.store(after, Ordering::Relaxed);
         let remaining = match wait.until_ms {
             0 => TASK_WAIT,
-            until_ms => Duration::from_millis((until_ms - run.store.now_ms()).try_into().unwrap_or_default()),
+            until_ms => Duration::from_millis(
+                (until_ms - run.store.now_ms())
+                    .try_into()
+                    .unwrap_or_default(),
+            ),
         };
         let has_more = read(run, after, remaining.min(TASK_WAIT)).await?;
         if remaining.is_zero() && !has_more {
@@ -240,9 +364,14 @@ async fn read_all(run: &Run) -> Result<(), Error> {
 /// Read the next page. Returns whether there is a further one.
 async fn read(run: &Run, after: i64, wait: Duration) -> Result<bool, Error> {
     let fields = json!({"after": after, "max_wait_ms": milliseconds(wait)});
-    let reply = run.link.read("TASK.SIGNALS", &run.store.name, fields, wait).await?;
+    let reply = run
+        .link
+        .read("TASK.SIGNALS", &run.store.name, fields, wait)
+        .await?;
     run.store.on_reply(&reply);
     let mut state = run.state();
-    list(&reply["signals"]).iter().for_each(|fields| state.signals.add(&run.link, fields));
+    list(&reply["signals"])
+        .iter()
+        .for_each(|fields| state.signals.add(&run.link, fields));
     Ok(reply["more"] == true)
 }

@@ -66,14 +66,20 @@ pub struct StoredStep {
 impl StoredStep {
     /// Without the rows that only record the order of calls.
     pub(crate) fn all_in(rows: &[Value]) -> Vec<Self> {
-        rows.iter().filter(|row| row["kind"] != CALLS).map(Self::from_reply).collect()
+        rows.iter()
+            .filter(|row| row["kind"] != CALLS)
+            .map(Self::from_reply)
+            .collect()
     }
 
     fn from_reply(fields: &Value) -> Self {
         let value = fields["value"].clone();
         // A worker without an mq9 client can store a value of any form.
-        let is_of_client =
-            value.as_object().is_some_and(|fields| fields.keys().all(|name| VALUE_FIELDS.contains(&name.as_str())));
+        let is_of_client = value.as_object().is_some_and(|fields| {
+            fields
+                .keys()
+                .all(|name| VALUE_FIELDS.contains(&name.as_str()))
+        });
         Self {
             number: integer(&fields["number"]),
             kind: text(&fields["kind"]),
@@ -83,7 +89,11 @@ impl StoredStep {
             duration: Duration::from_millis(integer(&fields["duration_ms"]).unsigned_abs()),
             due: optional_time_ms(&fields["due_ms"]),
             error: text(&fields["error"]),
-            result: Json::plain(if is_of_client { result_in(value).into_json() } else { value }),
+            result: Json::plain(if is_of_client {
+                result_in(value).into_json()
+            } else {
+                value
+            }),
         }
     }
 }
@@ -102,15 +112,25 @@ pub struct UnreadSignal {
 
 impl UnreadSignal {
     pub(crate) fn from_reply(fields: &Value) -> Self {
-        Self { number: integer(&fields["number"]), name: text(&fields["name"]), time: time_ms(&fields["time_ms"]) }
+        Self {
+            number: integer(&fields["number"]),
+            name: text(&fields["name"]),
+            time: time_ms(&fields["time_ms"]),
+        }
     }
 }
 
 impl Client {
     /// A signal as the broker gets it.
-    pub(crate) fn signal_fields(&self, seal: Option<&TaskSeal>, name: &str, value: &Json) -> Result<Value, Error> {
+    pub(crate) fn signal_fields(
+        &self,
+        seal: Option<&TaskSeal>,
+        name: &str,
+        value: &Json,
+    ) -> Result<Value, Error> {
         check_name(name, "signal")?;
-        let mut fields = json!({"name": stored_name(seal.map_or("", |seal| &seal.id), name), "value": value});
+        let mut fields =
+            json!({"name": stored_name(seal.map_or("", |seal| &seal.id), name), "value": value});
         if let Some(seal) = seal {
             let head = Head::new("signal", &seal.address, &new_id(), &seal.id);
             fields["value"] = self.core.sealer.seal_value(&seal.agent, &head, &fields)?;
@@ -125,8 +145,14 @@ impl Task {
         let (address, mut steps) = (self.current_address().await?, Vec::new());
         self.client.try_key(&address).await; // without it, the request succeeds too, but has no results
         loop {
-            let reply =
-                self.client.call("TASK.STEPS", &[&address, self.parts().1], json!({"after": after, "values": true})).await?;
+            let reply = self
+                .client
+                .call(
+                    "TASK.STEPS",
+                    &[&address, self.parts().1],
+                    json!({"after": after, "values": true}),
+                )
+                .await?;
             steps.extend(StoredStep::all_in(list(&reply["steps"])));
             after = integer(&reply["next"]);
             if after == 0 {
@@ -140,8 +166,17 @@ impl Task {
     pub fn signal(&self, name: &str, value: &(impl Serialize + ?Sized)) -> SendSignal<Reply<bool>> {
         let (task, name, value) = (self.clone(), name.to_owned(), Json::new(value));
         SendSignal::call(move |options| async move {
-            let fields = task.client.signal_fields(task.seal.as_ref(), &name, &value?)?;
-            match task.change("TASK.SIGNAL", &fields, options.msg_id.filter(|msg_id| !msg_id.is_empty())).await {
+            let fields = task
+                .client
+                .signal_fields(task.seal.as_ref(), &name, &value?)?;
+            match task
+                .change(
+                    "TASK.SIGNAL",
+                    &fields,
+                    options.msg_id.filter(|msg_id| !msg_id.is_empty()),
+                )
+                .await
+            {
                 Err(Error::TaskEnded(_)) => Ok(false),
                 reply => reply.map(|_| true),
             }
@@ -161,7 +196,11 @@ impl Task {
     /// Let all worker versions try a paused task again. Returns false if the task is not paused.
     pub async fn resume(&self) -> Result<bool, Error> {
         let address = self.current_address().await?;
-        Ok(self.client.call("TASK.RESUME", &[&address, self.parts().1], json!({})).await?["resumed"] == true)
+        Ok(self
+            .client
+            .call("TASK.RESUME", &[&address, self.parts().1], json!({}))
+            .await?["resumed"]
+            == true)
     }
 
     fn stored_name(&self, name: &str) -> String {

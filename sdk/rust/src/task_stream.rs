@@ -25,14 +25,25 @@ impl Task {
         let parts = Parts::new(self);
         ReadStream::new(move |options| {
             let after = options.after.filter(|cursor| !cursor.is_empty());
-            let extra = if options.questions == Some(true) { "questions" } else { "cursors" };
-            Items::of(Parts { after, extra, ..parts })
+            let extra = if options.questions == Some(true) {
+                "questions"
+            } else {
+                "cursors"
+            };
+            Items::of(Parts {
+                after,
+                extra,
+                ..parts
+            })
         })
     }
 
     /// The loop ends with the task, in any state.
     pub(crate) fn stream_without_result(&self) -> Items<Part> {
-        Items::of(Parts { needs_result: false, ..Parts::new(self) })
+        Items::of(Parts {
+            needs_result: false,
+            ..Parts::new(self)
+        })
     }
 
     /// Of a sealed task, only values that its agent has sealed: the broker could invent all others.
@@ -46,13 +57,26 @@ impl Task {
             (None, kind) => (kind, item["value"].clone()),
             (Some(_), "summary") => ("summary", "".into()),
             (Some(_), "restart") => ("restart", Value::Null),
-            (Some(seal), _) => ("part", self.client.core.sealer.open_value(&item["value"], "part", seal)?.0),
+            (Some(seal), _) => (
+                "part",
+                self.client
+                    .core
+                    .sealer
+                    .open_value(&item["value"], "part", seal)?
+                    .0,
+            ),
         };
         if let Some(question) = &question {
             self.on_question(&question.id);
         }
         let (omitted, cursor) = (integer(&item["omitted"]), text(&item["cursor"]));
-        Ok(Some(Part { kind: kind.into(), value: self.value(value, false), omitted, cursor, question }))
+        Ok(Some(Part {
+            kind: kind.into(),
+            value: self.value(value, false),
+            omitted,
+            cursor,
+            question,
+        }))
     }
 }
 
@@ -87,10 +111,23 @@ impl Cursor for Parts {
         }
         let status = self.task.wait_for_result(None).await?;
         let (is_file, has_files) = (status.file().is_some(), status.has_files); // as JSON, a file would be 32 times larger
-        let value = if is_file { Value::Null } else { self.task.load_result(status).await?.into_json() };
-        let (value, cursor) = (self.task.value(value, has_files), self.after.clone().unwrap_or_default());
+        let value = if is_file {
+            Value::Null
+        } else {
+            self.task.load_result(status).await?.into_json()
+        };
+        let (value, cursor) = (
+            self.task.value(value, has_files),
+            self.after.clone().unwrap_or_default(),
+        );
         self.needs_result = false;
-        Ok(Some(Part { kind: "result".into(), value, omitted: 0, cursor, question: None }))
+        Ok(Some(Part {
+            kind: "result".into(),
+            value,
+            omitted: 0,
+            cursor,
+            question: None,
+        }))
     }
 }
 
@@ -110,10 +147,22 @@ impl Parts {
 
     async fn read(&mut self) -> Result<(), Error> {
         self.work = self.task.child.as_deref().map(Child::work);
-        let fields = json!({"after": self.after, "max_wait_ms": milliseconds(TASK_WAIT), self.extra: true});
-        let get = || self.task.client.read("TASK.STREAM", &self.address, self.task.parts().1, TASK_WAIT, &fields);
+        let fields =
+            json!({"after": self.after, "max_wait_ms": milliseconds(TASK_WAIT), self.extra: true});
+        let get = || {
+            self.task.client.read(
+                "TASK.STREAM",
+                &self.address,
+                self.task.parts().1,
+                TASK_WAIT,
+                &fields,
+            )
+        };
         let reply = follow(get, None).await?;
-        (self.page, self.after) = (list(&reply["parts"]).to_vec().into(), optional_text(&reply["next"]));
+        (self.page, self.after) = (
+            list(&reply["parts"]).to_vec().into(),
+            optional_text(&reply["next"]),
+        );
         match optional_text(&reply["moved_to"]) {
             Some(moved_to) => {
                 self.task.on_moved(&moved_to);

@@ -55,7 +55,10 @@ pub struct Simulation {
 
 impl Simulation {
     /// The function is one for [`Client::work`], and the payload one for [`Client::submit`], without files.
-    pub fn new<F, R, E>(function: impl Fn(RunningTask) -> F + Send + Sync + 'static, payload: impl Into<Payload>) -> Self
+    pub fn new<F, R, E>(
+        function: impl Fn(RunningTask) -> F + Send + Sync + 'static,
+        payload: impl Into<Payload>,
+    ) -> Self
     where
         F: Future<Output = Result<R, E>> + Send + 'static,
         R: Serialize,
@@ -64,9 +67,17 @@ impl Simulation {
         let function = Arc::new(function);
         let start_worker = Box::new(move |client: &Client| {
             let function = function.clone();
-            client.work(ADDRESS, move |task| function(task)).concurrency(1).until_empty(true).start() // it opens no window
+            client
+                .work(ADDRESS, move |task| function(task))
+                .concurrency(1)
+                .until_empty(true)
+                .start() // it opens no window
         });
-        Self { start_worker, input: payload.into(), script: Script::default() }
+        Self {
+            start_worker,
+            input: payload.into(),
+            script: Script::default(),
+        }
     }
 
     /// The answer to the question with this name, or else with this text.
@@ -83,13 +94,17 @@ impl Simulation {
 
     /// The result of a subtask at this address or agent.
     pub fn subtask(mut self, mail_address: &str, result: impl Serialize) -> Self {
-        self.script.subtasks.add(&address_key(mail_address), Ok(scripted(result)));
+        self.script
+            .subtasks
+            .add(&address_key(mail_address), Ok(scripted(result)));
         self
     }
 
     /// A subtask that fails for this reason.
     pub fn failing_subtask(mut self, mail_address: &str, reason: &str) -> Self {
-        self.script.subtasks.add(&address_key(mail_address), Err(reason.into()));
+        self.script
+            .subtasks
+            .add(&address_key(mail_address), Err(reason.into()));
         self
     }
 
@@ -125,7 +140,10 @@ impl Simulation {
             let has_ended = Arc::new(Event::new());
             let connection = Connection::in_memory(StandIn::server(&stand_in, &has_ended));
             let core = Core::new(connection, Sealer::default(), Duration::ZERO);
-            let client = Client { core: Arc::new(core), timeout: CALL_TIMEOUT };
+            let client = Client {
+                core: Arc::new(core),
+                timeout: CALL_TIMEOUT,
+            };
             let _worker = (self.start_worker)(&client);
             has_ended.wait().await;
             client.close().await;
@@ -140,7 +158,9 @@ impl Simulation {
 }
 
 fn scripted(value: impl Serialize) -> Value {
-    Json::new(&value).unwrap_or_else(|failure| panic!("{failure}")).0
+    Json::new(&value)
+        .unwrap_or_else(|failure| panic!("{failure}"))
+        .0
 }
 
 /// What has happened in a [`Simulation`].
@@ -174,7 +194,10 @@ impl Outcome {
     /// The result of the task. The error is `TaskFailed` if it has none.
     pub fn result<T: DeserializeOwned>(&self) -> Result<T, Error> {
         if self.state != "completed" {
-            return Err(Error::TaskFailed { reason: self.reason.clone(), state: self.state.clone() });
+            return Err(Error::TaskFailed {
+                reason: self.reason.clone(),
+                state: self.state.clone(),
+            });
         }
         self.result.decode()
     }

@@ -28,7 +28,10 @@ impl TimeLimit {
     /// The limit of a message that has arrived at this time, if it has one.
     pub fn of(message: &Message, arrived: Instant) -> Option<Self> {
         let length = length_of(message)?;
-        Some(Self { length, end: arrived.checked_add(length)? })
+        Some(Self {
+            length,
+            end: arrived.checked_add(length)?,
+        })
     }
 
     pub fn has_ended(&self) -> bool {
@@ -47,7 +50,13 @@ impl TimeLimit {
 
     /// Why the function is stopped.
     pub fn error(&self) -> Error {
-        Error::new("DELIVERY_LOST", format!("the attempt took longer than {} s", self.length.as_secs_f64()))
+        Error::new(
+            "DELIVERY_LOST",
+            format!(
+                "the attempt took longer than {} s",
+                self.length.as_secs_f64()
+            ),
+        )
     }
 }
 
@@ -66,6 +75,11 @@ pub(crate) fn must_not_wait(message: &Message) -> bool {
 
 /// An older broker delivers any text of the sender in this header.
 fn length_of(message: &Message) -> Option<Duration> {
-    let seconds = header(&message.headers, ATTEMPT_TIMEOUT)?.trim().parse().ok()?;
-    Duration::try_from_secs_f64(seconds).ok().filter(|length| !length.is_zero())
+    let seconds = header(&message.headers, ATTEMPT_TIMEOUT)?
+        .trim()
+        .parse()
+        .ok()?;
+    Duration::try_from_secs_f64(seconds)
+        .ok()
+        .filter(|length| !length.is_zero())
 }

@@ -18,7 +18,11 @@ pub(crate) const TEXT: &str = "text";
 /// The `mq9-type` for text, or "".
 pub(crate) fn type_of_text(text: &[u8]) -> &'static str {
     let last = text.iter().rfind(|each| !b" \t\r\n".contains(each));
-    if starts_like_json(text) && matches!(last, Some(b'}' | b']')) { TEXT } else { "" }
+    if starts_like_json(text) && matches!(last, Some(b'}' | b']')) {
+        TEXT
+    } else {
+        ""
+    }
 }
 
 /// The `mq9-type` for JSON, or "".
@@ -39,7 +43,9 @@ pub(crate) enum Decoded {
 
 impl Decoded {
     pub fn new(payload: &[u8], headers: &Headers) -> Self {
-        let Ok(text) = std::str::from_utf8(payload) else { return Self::Bytes(payload.into()) };
+        let Ok(text) = std::str::from_utf8(payload) else {
+            return Self::Bytes(payload.into());
+        };
         let kind = header(headers, TYPE).unwrap_or_default();
         let is_json = kind == JSON || (kind != TEXT && starts_like_json(payload));
         let value = is_json.then(|| serde_json::from_str(text).ok()).flatten();

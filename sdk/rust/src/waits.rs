@@ -51,8 +51,8 @@ struct State {
     is_durable: bool,
     news: u64, // counts the beginnings and ends of work and waits
     work_count: usize,
-    waits: BTreeMap<u64, Wait>,        // by the number of the news with which they have begun
-    refusals: BTreeMap<u64, Error>,    // of the waits that the broker has not accepted
+    waits: BTreeMap<u64, Wait>, // by the number of the news with which they have begun
+    refusals: BTreeMap<u64, Error>, // of the waits that the broker has not accepted
     questions: BTreeMap<u64, Instant>, // the start of each wait for an answer
 }
 
@@ -84,7 +84,8 @@ pub(crate) struct Work(Arc<Waits>);
 
 impl Drop for Work {
     fn drop(&mut self) {
-        self.0.change(&mut self.0.state(), |state| state.work_count -= 1);
+        self.0
+            .change(&mut self.0.state(), |state| state.work_count -= 1);
     }
 }
 
@@ -118,7 +119,11 @@ impl Waits {
     }
 
     /// Wait until `check` has a result.
-    async fn until<T>(&self, changes: &Notify, mut check: impl FnMut(&mut State) -> Option<T>) -> T {
+    async fn until<T>(
+        &self,
+        changes: &Notify,
+        mut check: impl FnMut(&mut State) -> Option<T>,
+    ) -> T {
         loop {
             let changed = changes.notified();
             if let Some(result) = check(&mut self.state()) {
@@ -153,7 +158,12 @@ impl Waits {
 
     /// For how long the work of other branches has kept a question in this run.
     pub fn question_age(&self) -> Duration {
-        self.state().questions.values().next().map(Instant::elapsed).unwrap_or_default()
+        self.state()
+            .questions
+            .values()
+            .next()
+            .map(Instant::elapsed)
+            .unwrap_or_default()
     }
 
     pub fn is_over(&self) -> bool {
@@ -165,14 +175,19 @@ impl Waits {
     }
 
     pub async fn closed(&self) {
-        self.until(&self.on_phase, |state| (state.phase == Phase::Closed).then_some(())).await;
+        self.until(&self.on_phase, |state| {
+            (state.phase == Phase::Closed).then_some(())
+        })
+        .await;
     }
 
     // --- For the branches -------------------------------------------------------------------------------------------
 
     /// Begin work, if a branch may continue.
     pub async fn enter(self: &Arc<Self>) -> Result<Work, Error> {
-        self.when_open(|state| state.work_count += 1).await.map(|()| Work(self.clone()))
+        self.when_open(|state| state.work_count += 1)
+            .await
+            .map(|()| Work(self.clone()))
     }
 
     /// More work of a branch that has entered.
@@ -182,7 +197,11 @@ impl Waits {
     }
 
     /// Return the outcome if it arrives while the run lasts.
-    pub async fn wait<T>(&self, wait: Wait, outcome: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    pub async fn wait<T>(
+        &self,
+        wait: Wait,
+        outcome: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
         let add = |state: &mut State| {
             state.waits.insert(state.news, wait.clone());
             if wait.question.is_some() {
@@ -212,9 +231,16 @@ impl Waits {
     /// Wait until the run must end, and return its waits. No branch continues after that, unless `on_refused` is called.
     ///
     /// `patience` says how long it stays with these waits. Only a question ends a run that is not durable, at once.
-    pub async fn begin_end<F: Future<Output = Duration>>(&self, patience: impl Fn(Vec<Wait>) -> F) -> Vec<Wait> {
+    pub async fn begin_end<F: Future<Output = Duration>>(
+        &self,
+        patience: impl Fn(Vec<Wait>) -> F,
+    ) -> Vec<Wait> {
         let pause_begins = |state: &mut State| {
-            let can_end = if state.is_durable { state.can_end() } else { state.asks() };
+            let can_end = if state.is_durable {
+                state.can_end()
+            } else {
+                state.asks()
+            };
             (can_end && state.phase == Phase::Open).then_some((state.news, state.is_durable))
         };
         loop {
@@ -225,7 +251,11 @@ impl Waits {
                     let waits = self.state().waits.values().cloned().collect();
                     sleep(patience(waits).await.saturating_sub(SETTLE)).await;
                 };
-                Box::pin(either(pause, self.until(&self.on_news, |state| (state.news != news).then_some(())))).await;
+                Box::pin(either(
+                    pause,
+                    self.until(&self.on_news, |state| (state.news != news).then_some(())),
+                ))
+                .await;
             }
             let mut state = self.state();
             if state.news == news {
@@ -238,7 +268,11 @@ impl Waits {
     /// The broker has not accepted the waits. The branch of the question gets the error, or else all branches that wait.
     pub fn on_refused(&self, refusal: &Error) {
         let mut state = self.state();
-        let question = state.waits.iter().find(|(_, wait)| wait.question.is_some()).map(|(id, _)| vec![*id]);
+        let question = state
+            .waits
+            .iter()
+            .find(|(_, wait)| wait.question.is_some())
+            .map(|(id, _)| vec![*id]);
         for id in question.unwrap_or_else(|| state.waits.keys().copied().collect()) {
             state.waits.remove(&id);
             state.refusals.insert(id, refusal.clone());
@@ -248,13 +282,19 @@ impl Waits {
 
     /// The function has ended, and nothing new begins. This does not return if the broker accepts the waits that it is getting.
     pub async fn finish(&self) {
-        let close = |state: &mut State| (state.phase != Phase::Ending).then(|| self.set_phase(state, Phase::Closed));
+        let close = |state: &mut State| {
+            (state.phase != Phase::Ending).then(|| self.set_phase(state, Phase::Closed))
+        };
         self.until(&self.on_phase, close).await;
     }
 
     /// Give the steps that still run this time to end.
     pub async fn wait_for_work(&self, limit: Duration) {
-        let _ = timeout(limit, self.until(&self.on_news, |state| (state.work_count == 0).then_some(()))).await;
+        let _ = timeout(
+            limit,
+            self.until(&self.on_news, |state| (state.work_count == 0).then_some(())),
+        )
+        .await;
     }
 
     /// End the branches that wait.
@@ -265,18 +305,30 @@ impl Waits {
 
 /// The question that is open already, or else the first one.
 pub(crate) fn first_question(waits: &[Wait]) -> Option<&Asked> {
-    waits.iter().filter_map(|wait| wait.question.as_deref()).min_by_key(|asked| !asked.is_open)
+    waits
+        .iter()
+        .filter_map(|wait| wait.question.as_deref())
+        .min_by_key(|asked| !asked.is_open)
 }
 
 pub(crate) fn run_has_ended() -> Error {
-    Error::new("DELIVERY_LOST", "this run of the function has ended, so its branches must end too")
+    Error::new(
+        "DELIVERY_LOST",
+        "this run of the function has ended, so its branches must end too",
+    )
 }
 
 /// The field `wait` of a TASK.UPDATE, or null. The results of children can wait for an answer, but a time and a signal cannot.
 pub(crate) fn wait_fields(waits: &[Wait], is_asking: bool) -> Value {
-    let first = waits.iter().filter(|wait| wait.until_ms != 0).min_by_key(|wait| wait.until_ms);
+    let first = waits
+        .iter()
+        .filter(|wait| wait.until_ms != 0)
+        .min_by_key(|wait| wait.until_ms);
     let for_signals = || waits.iter().filter(|wait| !wait.signal.is_empty());
-    let children = waits.iter().map(|wait| &wait.child).filter(|child| !child.is_empty() && !is_asking);
+    let children = waits
+        .iter()
+        .map(|wait| &wait.child)
+        .filter(|child| !child.is_empty() && !is_asking);
     let fields = without_empty(json!({
         "until_ms": first.map(|wait| wait.until_ms),
         "name": first.map(|wait| &wait.name),
@@ -284,5 +336,9 @@ pub(crate) fn wait_fields(waits: &[Wait], is_asking: bool) -> Value {
         "signals": BTreeSet::from_iter(for_signals().map(|wait| &wait.signal)),
         "signals_after": for_signals().map(|wait| wait.signals_after.load(Ordering::Relaxed)).min(),
     }));
-    if fields == json!({}) { Value::Null } else { fields }
+    if fields == json!({}) {
+        Value::Null
+    } else {
+        fields
+    }
 }

@@ -63,17 +63,24 @@ impl Client {
         let (client, address, url) = (self.clone(), mail_address.to_owned(), url.to_owned());
         SetWebhook::call(move |options| async move {
             let fields = json!({"url": url, "secret": options.secret});
-            client.call("WEBHOOK.SET", &[&address], fields).await.map(Webhook::from_reply)
+            client
+                .call("WEBHOOK.SET", &[&address], fields)
+                .await
+                .map(Webhook::from_reply)
         })
     }
 
     /// Get the webhook of a mailbox. The error is `NotFound` if it has none.
     pub async fn webhook_get(&self, mail_address: &str) -> Result<Webhook, Error> {
-        self.call("WEBHOOK.GET", &[mail_address], json!({})).await.map(Webhook::from_reply)
+        self.call("WEBHOOK.GET", &[mail_address], json!({}))
+            .await
+            .map(Webhook::from_reply)
     }
 
     /// Remove the webhook of a mailbox. The error is `NotFound` if it has none.
     pub async fn webhook_remove(&self, mail_address: &str) -> Result<(), Error> {
-        self.call("WEBHOOK.REMOVE", &[mail_address], json!({})).await.map(drop)
+        self.call("WEBHOOK.REMOVE", &[mail_address], json!({}))
+            .await
+            .map(drop)
     }
 }

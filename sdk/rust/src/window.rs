@@ -47,24 +47,29 @@ pub(crate) enum End {
 
 /// Whether async-nats can read this message in a window. It drops the connection for other names of headers.
 pub(crate) fn is_readable(message: &Message) -> bool {
-    message.headers.keys().all(|name| name.bytes().all(|byte| byte.is_ascii_graphic()))
+    message
+        .headers
+        .keys()
+        .all(|name| name.bytes().all(|byte| byte.is_ascii_graphic()))
 }
 
 struct Window {
     consumer: Arc<Consumer>,
     request: OpenRequest,
     size: usize,            // 0: it is closing
-    unanswered: usize,      // requests; one reply ends all of them, unless the broker knows no windows
-    earlier: Vec<i64>,      // the messages in flight that have not arrived in this window
+    unanswered: usize, // requests; one reply ends all of them, unless the broker knows no windows
+    earlier: Vec<i64>, // the messages in flight that have not arrived in this window
     lease: (String, usize), // the latest fencing token, and how many messages have arrived with it
-    is_idle: bool,          // no message has been in flight since it opened
+    is_idle: bool,     // no message has been in flight since it opened
     end: End,
 }
 
 impl Consumer {
     /// Get messages through a window until it has ended. All messages that were on their way have arrived then.
     pub async fn read_window(self: Arc<Self>) -> End {
-        let Ok(subject) = self.client.target("MSG.FETCH", self.mail_address(), &[]) else { return End::Closed };
+        let Ok(subject) = self.client.target("MSG.FETCH", self.mail_address(), &[]) else {
+            return End::Closed;
+        };
         let request = self.client.core.connection.open_request(subject);
         self.has_returned.clear();
         let earlier: Vec<i64> = self.state().inflight.leases.keys().copied().collect();
@@ -85,7 +90,10 @@ impl Consumer {
                 window.fit().await;
             }
         }
-        let limit = self.client.timeout.saturating_add(self.options.max_wait.unwrap_or(WAIT));
+        let limit = self
+            .client
+            .timeout
+            .saturating_add(self.options.max_wait.unwrap_or(WAIT));
         let _ = timeout(limit, either(window.finish(), self.last_moment())).await;
         if !self.is_closing.happened() {
             self.return_waiting().await;
@@ -115,7 +123,11 @@ impl Window {
             // The broker may not know of a returned message. That would keep its place until the end of its lease.
             let must_close = consumer.is_stopping.happened() || consumer.has_returned.happened();
             let is_wanted = self.is_idle || consumer.takes_unasked(inflight);
-            if must_close || !is_wanted || inflight.is_stalled(Instant::now()) { 0 } else { self.next_size(inflight) }
+            if must_close || !is_wanted || inflight.is_stalled(Instant::now()) {
+                0
+            } else {
+                self.next_size(inflight)
+            }
         };
         if size != self.size {
             self.send(size).await;
@@ -126,14 +138,19 @@ impl Window {
     fn next_size(&self, inflight: &InflightMessages) -> usize {
         let (size, workers, soon) = (self.size, inflight.workers, inflight.window());
         let size_max = (workers + BEYOND_WORKERS).min(FETCH_MESSAGES_MAX);
-        let others = self.earlier.iter().filter(|id| !inflight.is_handled(**id)).count();
+        let others = self
+            .earlier
+            .iter()
+            .filter(|id| !inflight.is_handled(**id))
+            .count();
         let wanted = soon.min(size_max).saturating_sub(others);
         // Fast workers can keep the count below the size although messages wait. Those arrive with a common lease.
         let is_full = inflight.count() - self.earlier.len() >= size || 2 * self.lease.1 > size;
         if is_full && size == size_max && soon > size {
             return 0;
         }
-        let grows = is_full && (wanted >= 2 * size || wanted == size_max || size + others < workers);
+        let grows =
+            is_full && (wanted >= 2 * size || wanted == size_max || size + others < workers);
         let shrinks = size > 2 * soon || (soon == workers && size > workers);
         if grows || shrinks { wanted } else { size }
     }
@@ -152,10 +169,29 @@ impl Window {
     /// Take the next replies, or wait until the window may need another size. An idle one waits without a limit.
     async fn wait(&mut self) {
         let (consumer, has_earlier) = (&self.consumer, !self.earlier.is_empty());
-        let has_room = async { if has_earlier { consumer.has_room.wait().await } else { pending().await } };
-        let time = if consumer.state().inflight.count() == 0 { Duration::MAX } else { STALLED };
-        let changed = either(either(consumer.is_stopping.wait(), consumer.has_returned.wait_for(time)), has_room);
-        for reply in either(self.request.replies(), changed).await.unwrap_or_default() {
+        let has_room = async {
+            if has_earlier {
+                consumer.has_room.wait().await
+            } else {
+                pending().await
+            }
+        };
+        let time = if consumer.state().inflight.count() == 0 {
+            Duration::MAX
+        } else {
+            STALLED
+        };
+        let changed = either(
+            either(
+                consumer.is_stopping.wait(),
+                consumer.has_returned.wait_for(time),
+            ),
+            has_room,
+        );
+        for reply in either(self.request.replies(), changed)
+            .await
+            .unwrap_or_default()
+        {
             self.on_reply(reply).await;
         }
     }
@@ -171,9 +207,15 @@ impl Window {
 
     /// `None` means that the connection is lost.
     async fn on_reply(&mut self, reply: Option<async_nats::Message>) {
-        let Some(reply) = reply else { return self.on_end(End::Lost).await };
+        let Some(reply) = reply else {
+            return self.on_end(End::Lost).await;
+        };
         if let Some(message) = WireMessage::streamed(&reply) {
-            self.lease.1 = if message.fence == self.lease.0 { self.lease.1 + 1 } else { 1 };
+            self.lease.1 = if message.fence == self.lease.0 {
+                self.lease.1 + 1
+            } else {
+                1
+            };
             self.lease.0.clone_from(&message.fence);
             self.is_idle = false;
             return self.take(vec![message], reply.reply).await;
@@ -183,7 +225,8 @@ impl Window {
         }
         match messages_from(&reply.payload) {
             Ok(messages) => {
-                (self.size, self.unanswered, self.end) = (0, self.unanswered.saturating_sub(1), End::Refused);
+                (self.size, self.unanswered, self.end) =
+                    (0, self.unanswered.saturating_sub(1), End::Refused);
                 self.take(messages, None).await;
             }
             Err(failure) => self.on_error(&failure).await,
@@ -208,7 +251,10 @@ impl Window {
 
     async fn take(&self, mut messages: Vec<Message>, outcome: Option<async_nats::Subject>) {
         let consumer = &self.consumer;
-        consumer.client.on_fetched(&mut messages, consumer.mail_address(), true).await;
+        consumer
+            .client
+            .on_fetched(&mut messages, consumer.mail_address(), true)
+            .await;
         consumer.state().inflight.on_fetch_sent(); // no reply to an earlier FETCH is on its way
         consumer.take(messages, outcome).await;
     }

@@ -32,10 +32,13 @@ const MQ9_HEADERS: [&str; 15] = [
 
 /// `$mq9.AI.` + command + arguments, or INVALID_ADDRESS if a subject cannot contain an argument.
 pub(crate) fn subject(command: &str, tokens: &[&str]) -> Result<String, Error> {
-    let size = PREFIX.len() + command.len() + tokens.iter().map(|token| 1 + token.len()).sum::<usize>();
+    let size =
+        PREFIX.len() + command.len() + tokens.iter().map(|token| 1 + token.len()).sum::<usize>();
     let mut subject = String::with_capacity(size) + PREFIX + command;
     for token in tokens {
-        let has_invalid = token.contains(|each: char| each.is_whitespace() || each.is_control() || matches!(each, '*' | '>'));
+        let has_invalid = token.contains(|each: char| {
+            each.is_whitespace() || each.is_control() || matches!(each, '*' | '>')
+        });
         if has_invalid || token.split('.').any(str::is_empty) {
             let text = "invalid mail_address: it is empty, or has a character or dot that is not allowed in a subject";
             return Err(Error::new("INVALID_ADDRESS", text));
@@ -49,7 +52,9 @@ pub(crate) fn subject(command: &str, tokens: &[&str]) -> Result<String, Error> {
 pub(crate) fn check_mailbox(mail_address: &str, call: &str) -> Result<(), Error> {
     if is_capability(mail_address) {
         let advice = "find one with `agent_discover`";
-        return Err(Error::invalid_request(format_args!("`{call}` needs an address, not a capability: {advice}")));
+        return Err(Error::invalid_request(format_args!(
+            "`{call}` needs an address, not a capability: {advice}"
+        )));
     }
     Ok(())
 }
@@ -59,11 +64,16 @@ pub(crate) const VALUES: [&str; 3] = ["event", "result", "snapshot"];
 
 /// An object as JSON, without the options that are null: they are absent. Values, answers and the values of signals stay.
 pub(crate) fn body(fields: &Value) -> Vec<u8> {
-    let Value::Object(fields) = fields else { return fields.to_string().into_bytes() };
+    let Value::Object(fields) = fields else {
+        return fields.to_string().into_bytes();
+    };
     let is_value = |name: &str| VALUES.contains(&name) || ["answer", "value"].contains(&name);
-    let present = fields.iter().filter(|(name, value)| !value.is_null() || is_value(name));
+    let present = fields
+        .iter()
+        .filter(|(name, value)| !value.is_null() || is_value(name));
     let mut json = serde_json::Serializer::new(Vec::with_capacity(128));
-    json.collect_map(present).expect("JSON can represent each `Value`");
+    json.collect_map(present)
+        .expect("JSON can represent each `Value`");
     json.into_inner()
 }
 
@@ -79,7 +89,9 @@ pub(crate) fn milliseconds(duration: Duration) -> u64 {
 
 /// The beginning of a text for people, up to the size that the broker stores. It ends with a complete character.
 pub(crate) fn short_reason(text: &str) -> &str {
-    let end = (0..=text.len().min(REASON_BYTES_MAX)).rev().find(|end| text.is_char_boundary(*end));
+    let end = (0..=text.len().min(REASON_BYTES_MAX))
+        .rev()
+        .find(|end| text.is_char_boundary(*end));
     &text[..end.unwrap_or_default()]
 }
 
@@ -96,57 +108,110 @@ pub(crate) struct IdSource {
 impl IdSource {
     pub fn new() -> Self {
         let prefix = format!("{:011x}{}", unix_ms(SystemTime::now()), &random_hex()[..12]);
-        Self { prefix, count: AtomicU32::new(1) }
+        Self {
+            prefix,
+            count: AtomicU32::new(1),
+        }
     }
 
     pub fn next(&self) -> String {
         let mut id = String::with_capacity(self.prefix.len() + 8);
-        let _ = write!(id, "{}{:08x}", self.prefix, self.count.fetch_add(1, Ordering::Relaxed));
+        let _ = write!(
+            id,
+            "{}{:08x}",
+            self.prefix,
+            self.count.fetch_add(1, Ordering::Relaxed)
+        );
         id
     }
 }
 
 fn invalid_header(name: &str, reason: impl Display) -> Error {
-    Error::new("INVALID_HEADER", format!("invalid header {name:?}: {reason}"))
+    Error::new(
+        "INVALID_HEADER",
+        format!("invalid header {name:?}: {reason}"),
+    )
 }
 
 /// The headers of a SEND, or INVALID_HEADER if a header cannot contain a value.
 pub(crate) fn send_headers(options: SendOptions, msg_id: Option<String>) -> Result<Headers, Error> {
     if options.name.is_some() {
-        return Err(Error::invalid_request("only a subtask has a `name`; other messages have a `msg_id`"));
+        return Err(Error::invalid_request(
+            "only a subtask has a `name`; other messages have a `msg_id`",
+        ));
     }
     if options.signal_id.is_some() {
-        return Err(Error::invalid_request("only `signal_or_submit` has a `signal_id`"));
+        return Err(Error::invalid_request(
+            "only `signal_or_submit` has a `signal_id`",
+        ));
     }
-    let priority = options.priority.filter(|priority| *priority != Priority::Normal);
+    let priority = options
+        .priority
+        .filter(|priority| *priority != Priority::Normal);
     let time = |name, duration: Option<Duration>| {
-        duration.filter(|duration| !duration.is_zero()).map(|duration| seconds_text(name, duration)).transpose()
+        duration
+            .filter(|duration| !duration.is_zero())
+            .map(|duration| seconds_text(name, duration))
+            .transpose()
     };
-    let pauses = options.retry_delay.into_iter().flatten().map(|pause| seconds_text("mq9-retry-delay", pause));
+    let pauses = options
+        .retry_delay
+        .into_iter()
+        .flatten()
+        .map(|pause| seconds_text("mq9-retry-delay", pause));
     let fields = [
         ("mq9-msg-id", options.msg_id.or(msg_id)),
-        ("mq9-priority", priority.map(|priority| priority.as_str().into())),
+        (
+            "mq9-priority",
+            priority.map(|priority| priority.as_str().into()),
+        ),
         ("mq9-key", options.key),
         ("mq9-delay", time("mq9-delay", options.delay)?),
         ("mq9-ttl", time("mq9-ttl", options.ttl)?),
         ("mq9-tags", options.tags.map(|tags| tags.join(","))),
         ("mq9-session", options.session),
-        (CONTEXT, options.context.filter(|size| *size > 0).map(|size| size.to_string())),
+        (
+            CONTEXT,
+            options
+                .context
+                .filter(|size| *size > 0)
+                .map(|size| size.to_string()),
+        ),
         ("mq9-storage", options.storage),
         ("mq9-fair-key", options.fair_key),
-        (ATTEMPT_TIMEOUT, time(ATTEMPT_TIMEOUT, options.attempt_timeout)?),
-        ("mq9-max-deliver", options.max_deliver.filter(|count| *count > 0).map(|count| count.to_string())),
-        ("mq9-retry-delay", Some(pauses.collect::<Result<Vec<_>, _>>()?.join(","))),
+        (
+            ATTEMPT_TIMEOUT,
+            time(ATTEMPT_TIMEOUT, options.attempt_timeout)?,
+        ),
+        (
+            "mq9-max-deliver",
+            options
+                .max_deliver
+                .filter(|count| *count > 0)
+                .map(|count| count.to_string()),
+        ),
+        (
+            "mq9-retry-delay",
+            Some(pauses.collect::<Result<Vec<_>, _>>()?.join(",")),
+        ),
     ];
     let mut headers = Headers::new();
     for (name, value) in fields {
-        headers.extend(value.filter(|value| !value.is_empty()).map(|value| (name.into(), value)));
+        headers.extend(
+            value
+                .filter(|value| !value.is_empty())
+                .map(|value| (name.into(), value)),
+        );
     }
     headers.extend(options.headers.unwrap_or_default());
     for (name, value) in &headers {
-        let is_token = |each: u8| each.is_ascii_alphanumeric() || b"!#$%&'*+.^_`|~-".contains(&each);
+        let is_token =
+            |each: u8| each.is_ascii_alphanumeric() || b"!#$%&'*+.^_`|~-".contains(&each);
         if name.is_empty() || !name.bytes().all(is_token) || value.contains(['\r', '\n', '\0']) {
-            return Err(invalid_header(name, "a header cannot contain this name or value"));
+            return Err(invalid_header(
+                name,
+                "a header cannot contain this name or value",
+            ));
         }
     }
     Ok(headers)
@@ -158,23 +223,37 @@ fn seconds_text(name: &str, duration: Duration) -> Result<String, Error> {
         return Err(invalid_header(name, "too long"));
     }
     let (seconds, millis) = (milliseconds(duration) / 1000, milliseconds(duration) % 1000);
-    Ok(if millis == 0 { seconds.to_string() } else { format!("{seconds}.{millis:03}") })
+    Ok(if millis == 0 {
+        seconds.to_string()
+    } else {
+        format!("{seconds}.{millis:03}")
+    })
 }
 
 /// Header names are not case sensitive, and some clients change them.
 pub(crate) fn header<'a>(headers: &'a Headers, name: &str) -> Option<&'a str> {
-    headers.iter().find(|(each, _)| each.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
+    headers
+        .iter()
+        .find(|(each, _)| each.eq_ignore_ascii_case(name))
+        .map(|(_, value)| value.as_str())
 }
 
 /// The bytes for the broker. Adds the headers that the receiver needs; the program can set the type itself.
 pub(crate) fn encode_message<'a>(
-    payload: &'a Payload, headers: &mut Headers, seal: Option<MessageSeal>, sealer: &Sealer,
+    payload: &'a Payload,
+    headers: &mut Headers,
+    seal: Option<MessageSeal>,
+    sealer: &Sealer,
 ) -> Result<Cow<'a, [u8]>, Error> {
     if !payload.kind.is_empty() {
-        headers.entry(TYPE.into()).or_insert_with(|| payload.kind.into());
+        headers
+            .entry(TYPE.into())
+            .or_insert_with(|| payload.kind.into());
     }
     match seal {
-        Some(seal) => sealer.seal_message(seal, payload.bytes()?, headers).map(Cow::Owned),
+        Some(seal) => sealer
+            .seal_message(seal, payload.bytes()?, headers)
+            .map(Cow::Owned),
         None => payload.bytes().map(Cow::Borrowed),
     }
 }
@@ -195,17 +274,32 @@ pub struct SendItem(pub(crate) Value);
 impl SendItem {
     /// A message without options. [`RunningTask::send`](crate::RunningTask::send) accepts options.
     pub fn new(mail_address: &str, payload: impl Into<Payload>) -> Result<Self, Error> {
-        Self::with_options(mail_address, &payload.into(), SendOptions::default(), None, &Sealer::default())
+        Self::with_options(
+            mail_address,
+            &payload.into(),
+            SendOptions::default(),
+            None,
+            &Sealer::default(),
+        )
     }
 
     pub(crate) fn with_options(
-        mail_address: &str, payload: &Payload, options: SendOptions, seal: Option<MessageSeal>, sealer: &Sealer,
+        mail_address: &str,
+        payload: &Payload,
+        options: SendOptions,
+        seal: Option<MessageSeal>,
+        sealer: &Sealer,
     ) -> Result<Self, Error> {
         let mut headers = send_headers(options, None)?;
         let data = encode_message(payload, &mut headers, seal, sealer)?;
         headers.extend(capability_headers(mail_address));
         let mut fields = message_fields(data.into(), &headers);
-        fields["to"] = if is_capability(mail_address) { "" } else { mail_address }.into();
+        fields["to"] = if is_capability(mail_address) {
+            ""
+        } else {
+            mail_address
+        }
+        .into();
         Ok(Self(fields))
     }
 }
@@ -214,7 +308,9 @@ impl SendItem {
 pub(crate) fn message_fields(data: Vec<u8>, headers: &Headers) -> Value {
     match String::from_utf8(data) {
         Ok(text) => json!({"headers": headers, "payload": text}),
-        Err(bytes) => json!({"headers": headers, "payload": BASE64.encode(bytes.as_bytes()), "encoding": "base64"}),
+        Err(bytes) => {
+            json!({"headers": headers, "payload": BASE64.encode(bytes.as_bytes()), "encoding": "base64"})
+        }
     }
 }
 
@@ -222,7 +318,9 @@ pub(crate) fn message_fields(data: Vec<u8>, headers: &Headers) -> Value {
 pub(crate) fn reply_fields(data: &[u8]) -> Result<Value, Error> {
     let reply: Value = serde_json::from_slice(data).unwrap_or_default();
     if !reply.is_object() {
-        return Err(Error::invalid_request("the reply is not a JSON object; is this an mq9 broker?"));
+        return Err(Error::invalid_request(
+            "the reply is not a JSON object; is this an mq9 broker?",
+        ));
     }
     let text = reply["error"].as_str().unwrap_or_default();
     if text.is_empty() {
@@ -240,7 +338,14 @@ pub(crate) fn reply_fields(data: &[u8]) -> Result<Value, Error> {
         Some(507) => "STORAGE_FULL",
         _ => "UNKNOWN",
     };
-    Err(Error::new(reply["error_code"].as_str().or(reply["code"].as_str()).unwrap_or(by_number), text).with_candidates(&reply))
+    Err(Error::new(
+        reply["error_code"]
+            .as_str()
+            .or(reply["code"].as_str())
+            .unwrap_or(by_number),
+        text,
+    )
+    .with_candidates(&reply))
 }
 
 pub(crate) fn text(value: &Value) -> String {
@@ -248,7 +353,11 @@ pub(crate) fn text(value: &Value) -> String {
 }
 
 pub(crate) fn integer(value: &Value) -> i64 {
-    value.as_i64().or(value.as_str().and_then(|text| text.parse().ok())).unwrap_or_default().max(0)
+    value
+        .as_i64()
+        .or(value.as_str().and_then(|text| text.parse().ok()))
+        .unwrap_or_default()
+        .max(0)
 }
 
 pub(crate) fn list(value: &Value) -> &[Value] {
@@ -257,11 +366,15 @@ pub(crate) fn list(value: &Value) -> &[Value] {
 
 /// Text that is absent, null or empty becomes `None`.
 pub(crate) fn optional_text(value: &Value) -> Option<String> {
-    value.as_str().filter(|text| !text.is_empty()).map(Into::into)
+    value
+        .as_str()
+        .filter(|text| !text.is_empty())
+        .map(Into::into)
 }
 
 pub(crate) fn unix_ms(time: SystemTime) -> i64 {
-    time.duration_since(UNIX_EPOCH).map_or(0, |duration| duration.as_millis() as i64)
+    time.duration_since(UNIX_EPOCH)
+        .map_or(0, |duration| duration.as_millis() as i64)
 }
 
 /// The time of a number of milliseconds since 1970.
@@ -306,10 +419,19 @@ impl WireMessage {
             lines.extend(values.first().map(|value| (name.as_ref(), value.as_str())));
         }
         let exact = |name: &str| lines.iter().find(|line| line.0 == name).map(|line| line.1);
-        let any_case = |name: &str| lines.iter().filter(|line| line.0.eq_ignore_ascii_case(name)).min().map(|line| line.1);
+        let any_case = |name: &str| {
+            lines
+                .iter()
+                .filter(|line| line.0.eq_ignore_ascii_case(name))
+                .min()
+                .map(|line| line.1)
+        };
         let text = |name| exact(name).unwrap_or_default().to_owned();
         let number = |name| exact(name).and_then(|text| text.parse::<u64>().ok());
-        let tags = any_case("mq9-tags").unwrap_or_default().split(',').map(str::trim);
+        let tags = any_case("mq9-tags")
+            .unwrap_or_default()
+            .split(',')
+            .map(str::trim);
         let others = lines.iter().filter(|line| !is_mq9_header(line.0));
         let fields = Self {
             msg_id: Some(number("mq9-msg-id")? as i64),
@@ -321,11 +443,19 @@ impl WireMessage {
             expires_at: number("mq9-expires-at"),
             fence: text("mq9-fence"),
             task: text("mq9-task"),
-            headers: others.map(|&(name, value)| (name.into(), value.into())).collect(),
+            headers: others
+                .map(|&(name, value)| (name.into(), value.into()))
+                .collect(),
             ..Default::default()
         };
-        let attempt = exact("mq9-attempt").and_then(|attempt| attempt.parse().ok()).unwrap_or_default();
-        Some(Message { payload: reply.payload.to_vec(), attempt, ..fields.message().ok()? })
+        let attempt = exact("mq9-attempt")
+            .and_then(|attempt| attempt.parse().ok())
+            .unwrap_or_default();
+        Some(Message {
+            payload: reply.payload.to_vec(),
+            attempt,
+            ..fields.message().ok()?
+        })
     }
 
     /// What the sender has sent.
@@ -342,18 +472,33 @@ impl WireMessage {
     }
 
     pub fn message(mut self) -> Result<Message, Error> {
-        let attempt = self.headers.get("mq9-attempt").and_then(|attempt| attempt.parse().ok()).unwrap_or_default();
+        let attempt = self
+            .headers
+            .get("mq9-attempt")
+            .and_then(|attempt| attempt.parse().ok())
+            .unwrap_or_default();
         self.headers.retain(|name, _| !is_mq9_header(name));
-        let create_time_ms = self.create_time_ms.unwrap_or(self.create_time as u64 * 1000);
+        let create_time_ms = self
+            .create_time_ms
+            .unwrap_or(self.create_time as u64 * 1000);
         Ok(Message {
-            msg_id: self.msg_id.ok_or_else(|| unknown_form("there is no msg_id"))?,
+            msg_id: self
+                .msg_id
+                .ok_or_else(|| unknown_form("there is no msg_id"))?,
             payload: self.payload()?,
-            priority: if self.priority == "high" { Priority::Critical } else { self.priority.parse().unwrap_or_default() },
+            priority: if self.priority == "high" {
+                Priority::Critical
+            } else {
+                self.priority.parse().unwrap_or_default()
+            },
             create_time: UNIX_EPOCH + Duration::from_millis(create_time_ms),
             key: self.key.filter(|key| !key.is_empty()),
             tags: self.tags,
             deliveries: self.deliveries,
-            expires_at: self.expires_at.filter(|time| *time > 0).map(|time| UNIX_EPOCH + Duration::from_secs(time)),
+            expires_at: self
+                .expires_at
+                .filter(|time| *time > 0)
+                .map(|time| UNIX_EPOCH + Duration::from_secs(time)),
             fence: self.fence,
             task: self.task,
             attempt,
@@ -373,12 +518,19 @@ impl WireMessage {
 }
 
 fn is_mq9_header(name: &str) -> bool {
-    let Some((prefix, rest)) = name.split_at_checked("mq9-".len()) else { return false };
-    prefix.eq_ignore_ascii_case("mq9-") && MQ9_HEADERS.iter().any(|each| each.eq_ignore_ascii_case(rest))
+    let Some((prefix, rest)) = name.split_at_checked("mq9-".len()) else {
+        return false;
+    };
+    prefix.eq_ignore_ascii_case("mq9-")
+        && MQ9_HEADERS
+            .iter()
+            .any(|each| each.eq_ignore_ascii_case(rest))
 }
 
 fn unknown_form(failure: impl Display) -> Error {
-    Error::invalid_request(format_args!("the reply contains a message of an unknown form: {failure}"))
+    Error::invalid_request(format_args!(
+        "the reply contains a message of an unknown form: {failure}"
+    ))
 }
 
 /// The inverse of `WireMessage::message`.
@@ -406,10 +558,21 @@ pub(crate) fn leased_from(data: &[u8]) -> Result<(Vec<Message>, Option<Duration>
         ack_wait_ms: Option<u64>,
     }
     let (messages, lease): (Result<Vec<_>, _>, _) = match serde_json::from_slice::<Messages>(data) {
-        Ok(reply) if reply.error.is_empty() => {
-            (reply.messages.into_iter().map(WireMessage::message).collect(), reply.ack_wait_ms.map(Duration::from_millis))
-        }
-        _ => (list(&reply_fields(data)?["messages"]).iter().map(|item| WireMessage::from(item)?.message()).collect(), None),
+        Ok(reply) if reply.error.is_empty() => (
+            reply
+                .messages
+                .into_iter()
+                .map(WireMessage::message)
+                .collect(),
+            reply.ack_wait_ms.map(Duration::from_millis),
+        ),
+        _ => (
+            list(&reply_fields(data)?["messages"])
+                .iter()
+                .map(|item| WireMessage::from(item)?.message())
+                .collect(),
+            None,
+        ),
     };
     Ok((messages?, lease))
 }

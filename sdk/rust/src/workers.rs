@@ -40,9 +40,9 @@ pub(crate) type Function = Arc<dyn Fn(RunningTask) -> Outcome + Send + Sync>; //
 /// The functions that run for the messages of one consumer.
 pub(crate) struct Workers {
     pub function: Function,
-    vacancies: Semaphore,                     // one permit for each worker that must start
+    vacancies: Semaphore, // one permit for each worker that must start
     running: Mutex<HashMap<i64, Weak<Link>>>, // by message
-    pub has_worked: AtomicBool,               // on any message
+    pub has_worked: AtomicBool, // on any message
 }
 
 impl Client {
@@ -60,14 +60,17 @@ impl Client {
             let guard = Running(consumer.clone());
             let current = Arc::new(Mutex::new(None::<(Source, Handled, String)>));
             let request = move || {
-                if let Some((Source::Consumer(source), message, fence)) = current.lock().unwrap().take() {
+                if let Some((Source::Consumer(source), message, fence)) =
+                    current.lock().unwrap().take()
+                {
                     source.on_handled(message, &fence, source.auto_ack); // the loop has requested the next message
                 }
                 let (consumer, current) = (consumer.clone(), current.clone());
                 Box::pin(async move {
                     let message = consumer.next().await;
-                    *current.lock().unwrap() =
-                        message.as_ref().map(|each| (each.source.clone(), each.handled(), each.fence.clone()));
+                    *current.lock().unwrap() = message
+                        .as_ref()
+                        .map(|each| (each.source.clone(), each.handled(), each.fence.clone()));
                     message.map(Ok).or_else(|| consumer.failure().map(Err))
                 }) as Pin<Box<dyn Future<Output = _> + Send>>
             };
@@ -101,7 +104,9 @@ impl Client {
     ///
     /// With a pattern such as `jobs.>`, each matching mailbox gets a worker with these options, also one that is created later.
     pub fn work<F, R, E>(
-        &self, mail_address: &str, function: impl Fn(RunningTask) -> F + Send + Sync + 'static,
+        &self,
+        mail_address: &str,
+        function: impl Fn(RunningTask) -> F + Send + Sync + 'static,
     ) -> Consume<Worker>
     where
         F: Future<Output = Result<R, E>> + Send + 'static,
@@ -119,7 +124,9 @@ impl Client {
 }
 
 /// The function of the program, without its types.
-pub(crate) fn boxed<F, R, E>(function: impl Fn(RunningTask) -> F + Send + Sync + 'static) -> Function
+pub(crate) fn boxed<F, R, E>(
+    function: impl Fn(RunningTask) -> F + Send + Sync + 'static,
+) -> Function
 where
     F: Future<Output = Result<R, E>> + Send + 'static,
     R: Serialize,
@@ -140,7 +147,10 @@ struct Reminder(String);
 
 impl Drop for Reminder {
     fn drop(&mut self) {
-        report(&format!("the worker of {} does nothing, because `start` was not called", public_address(&self.0)));
+        report(&format!(
+            "the worker of {} does nothing, because `start` was not called",
+            public_address(&self.0)
+        ));
     }
 }
 
@@ -157,7 +167,12 @@ pub(crate) fn current() -> Option<Arc<Consumer>> {
 impl Workers {
     pub fn new(function: Function, options: &ConsumeOptions) -> Self {
         let vacancies = Semaphore::new(options.concurrency.unwrap_or(1).max(1));
-        Self { function, vacancies, running: Mutex::default(), has_worked: AtomicBool::new(false) }
+        Self {
+            function,
+            vacancies,
+            running: Mutex::default(),
+            has_worked: AtomicBool::new(false),
+        }
     }
 
     /// Process messages until the consumer has no more. Dropping this future cancels all running functions.
@@ -166,7 +181,11 @@ impl Workers {
         loop {
             let all_ended = async { while tasks.join_next().await.is_some() {} };
             // Without the budget of tokio, which could hide a permit.
-            let Some(Ok(vacancy)) = either(unconstrained(self.vacancies.acquire()), all_ended).await else { return };
+            let Some(Ok(vacancy)) =
+                either(unconstrained(self.vacancies.acquire()), all_ended).await
+            else {
+                return;
+            };
             vacancy.forget();
             tasks.spawn(consumer.clone().process_all());
         }
@@ -174,7 +193,13 @@ impl Workers {
 
     /// The program must not work on this message any more.
     pub fn stop_function(&self, msg_id: i64, reason: Error) {
-        if let Some(link) = self.running.lock().unwrap().get(&msg_id).and_then(Weak::upgrade) {
+        if let Some(link) = self
+            .running
+            .lock()
+            .unwrap()
+            .get(&msg_id)
+            .and_then(Weak::upgrade)
+        {
             link.stop(Stopped::Canceled(reason));
         }
     }
@@ -182,26 +207,36 @@ impl Workers {
     /// Forget a run. Its message has another one if this function has blocked until the next attempt.
     fn forget(&self, link: &Arc<Link>) {
         let mut running = self.running.lock().unwrap();
-        if running.get(&link.current.msg_id).is_some_and(|each| each.as_ptr() == Arc::as_ptr(link)) {
+        if running
+            .get(&link.current.msg_id)
+            .is_some_and(|each| each.as_ptr() == Arc::as_ptr(link))
+        {
             running.remove(&link.current.msg_id);
         }
     }
 
     /// Run the function, or the clean-up of its task. `None` means that the task waits in the broker.
     async fn execute(&self, run: &Arc<Run>) -> Option<Result<Finished, Failure>> {
-        let result = match header(&run.link.current.headers, CLEANUP_OF).filter(|_| !run.id.is_empty()) {
-            None => run.execute(call_function(run, &self.function)).await?,
-            Some(name) => {
-                let result = Box::pin(run.execute(clean_up(run, &self.function, name))).await?;
-                result.map(|()| WithFiles { value: Value::Null, files: Vec::new() })
-            }
-        };
+        let result =
+            match header(&run.link.current.headers, CLEANUP_OF).filter(|_| !run.id.is_empty()) {
+                None => run.execute(call_function(run, &self.function)).await?,
+                Some(name) => {
+                    let result = Box::pin(run.execute(clean_up(run, &self.function, name))).await?;
+                    result.map(|()| WithFiles {
+                        value: Value::Null,
+                        files: Vec::new(),
+                    })
+                }
+            };
         Some(result.map(|result| (result, run.take_sends())))
     }
 }
 
 /// Call the function of the program. One that panics has failed, and its worker continues.
-pub(crate) fn call_function(run: &Arc<Run>, function: &Function) -> impl Future<Output = Result<WithFiles, Failure>> + use<> {
+pub(crate) fn call_function(
+    run: &Arc<Run>,
+    function: &Function,
+) -> impl Future<Output = Result<WithFiles, Failure>> + use<> {
     let scope = Scope::of(run);
     let outcome = function(RunningTask::new(scope.clone()));
     scope.around(without_panic(outcome, run.link.head().is_some()))
@@ -218,8 +253,17 @@ impl Drop for RunGuard<'_> {
         self.link.on_ended();
         self.link.output.close();
         let is_interrupted = self.link.is_stopped() && !self.link.is_suspended();
-        if let Some((run, lease)) = self.run.take().filter(|(run, _)| is_interrupted && run.state().has_cleanup()) {
-            self.link.client().core.connection.runtime().spawn(hold_cleanup(run, lease));
+        if let Some((run, lease)) = self
+            .run
+            .take()
+            .filter(|(run, _)| is_interrupted && run.state().has_cleanup())
+        {
+            self.link
+                .client()
+                .core
+                .connection
+                .runtime()
+                .spawn(hold_cleanup(run, lease));
         }
     }
 }
@@ -253,8 +297,14 @@ impl Consumer {
     }
 
     async fn process(self: &Arc<Self>, link: &Arc<Link>) {
-        let (Some(workers), message) = (&self.workers, &link.current) else { return };
-        workers.running.lock().unwrap().insert(message.msg_id, Arc::downgrade(link));
+        let (Some(workers), message) = (&self.workers, &link.current) else {
+            return;
+        };
+        workers
+            .running
+            .lock()
+            .unwrap()
+            .insert(message.msg_id, Arc::downgrade(link));
         workers.has_worked.store(true, Ordering::Relaxed);
         let mut guard = RunGuard { link, run: None };
         let mut refusal = None;
@@ -273,12 +323,24 @@ impl Consumer {
             }
         };
         let function = CURRENT.scope(Arc::downgrade(self), function);
-        let result = either(either(function, link.watch()), either(link.stopped(), wait_for_end(link.limit))).await;
+        let result = either(
+            either(function, link.watch()),
+            either(link.stopped(), wait_for_end(link.limit)),
+        )
+        .await;
         workers.forget(link);
         link.on_ended();
-        if let Some(limit) = link.limit.filter(TimeLimit::has_ended).filter(|_| !link.is_suspended()) {
+        if let Some(limit) = link
+            .limit
+            .filter(TimeLimit::has_ended)
+            .filter(|_| !link.is_suspended())
+        {
             // The broker has ended the attempt itself, and would reject a result.
-            warn!("the function for message {} is stopped: {}", message.msg_id, limit.error().text());
+            warn!(
+                "the function for message {} is stopped: {}",
+                message.msg_id,
+                limit.error().text()
+            );
             link.stop(Stopped::Canceled(limit.error()));
             return self.on_dropped(message).await;
         }
@@ -311,21 +373,47 @@ impl Consumer {
             Err(failure) => {
                 let (verdict, text) = judge(link, &failure);
                 if !matches!(verdict, Some(Error::RetryLater(_))) {
-                    report(&format!("the function has failed for message {}: {text}", message.msg_id));
+                    report(&format!(
+                        "the function has failed for message {}: {text}",
+                        message.msg_id
+                    ));
                 }
-                let traceback = if message.is_sealed() || link.task.is_empty() { None } else { traceback(&*failure) };
+                let traceback = if message.is_sealed() || link.task.is_empty() {
+                    None
+                } else {
+                    traceback(&*failure)
+                };
                 let returning = match verdict {
-                    Some(Error::TaskFailed { reason, state }) => link.fail(&reason, &state, traceback).await.map(|()| true),
+                    Some(Error::TaskFailed { reason, state }) => {
+                        link.fail(&reason, &state, traceback).await.map(|()| true)
+                    }
                     _ if message.outcome.get().is_some() => return, // the function has acknowledged or returned it
                     Some(Error::RetryLater(later)) => {
                         info!("message {} waits: {later}", message.msg_id);
                         let delay = later.at.is_none().then_some(later.pause);
-                        let options = AckOptions { delay, at: later.at, reason: Some(later.reason), ..Default::default() };
-                        message.clone().give_back("release", options).await.map(|()| false)
+                        let options = AckOptions {
+                            delay,
+                            at: later.at,
+                            reason: Some(later.reason),
+                            ..Default::default()
+                        };
+                        message
+                            .clone()
+                            .give_back("release", options)
+                            .await
+                            .map(|()| false)
                     }
                     _ => {
-                        let options = AckOptions { reason: Some(text), traceback, ..Default::default() };
-                        message.clone().give_back("retry", options).await.map(|()| false)
+                        let options = AckOptions {
+                            reason: Some(text),
+                            traceback,
+                            ..Default::default()
+                        };
+                        message
+                            .clone()
+                            .give_back("retry", options)
+                            .await
+                            .map(|()| false)
                     }
                 };
                 match returning {
@@ -342,7 +430,10 @@ impl Consumer {
     }
 
     async fn on_unreported(&self, message: &Message, failure: &Error) {
-        warn!("message {} is delivered again when its lease expires: {failure}", message.msg_id);
+        warn!(
+            "message {} is delivered again when its lease expires: {failure}",
+            message.msg_id
+        );
         self.on_dropped(message).await;
     }
 }
@@ -353,13 +444,20 @@ fn judge(link: &Link, failure: &Failure) -> (Option<Error>, String) {
     let Ok((verdict, text)) = caught(is_sealed, || verdict(&**failure)) else {
         return (None, "an error whose text panics".into());
     };
-    let verdict = verdict.or_else(|| link.is_invalid_call(&text).then(|| Error::task_failed(&text)));
+    let verdict = verdict.or_else(|| {
+        link.is_invalid_call(&text)
+            .then(|| Error::task_failed(&text))
+    });
     let hidden = |name| format!("{name} (no text, because the message is sealed)");
     match verdict {
         _ if !is_sealed => (verdict, text),
-        Some(Error::RetryLater(later)) => {
-            (Some(Error::RetryLater(Later { reason: "RetryLater".into(), ..later })), String::new())
-        }
+        Some(Error::RetryLater(later)) => (
+            Some(Error::RetryLater(Later {
+                reason: "RetryLater".into(),
+                ..later
+            })),
+            String::new(),
+        ),
         Some(_) => (verdict, hidden("TaskFailed")), // the run seals its reason
         None => (None, hidden("an error or a panic")),
     }

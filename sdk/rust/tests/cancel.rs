@@ -10,7 +10,12 @@ const DEADLINE: Duration = Duration::from_secs(10); // only a call that hangs re
 
 async fn connect() -> (Client, String) {
     let client = mq9::connect("").await.unwrap();
-    let address = client.mailbox_create().ttl(DEADLINE * 60).await.unwrap().address;
+    let address = client
+        .mailbox_create()
+        .ttl(DEADLINE * 60)
+        .await
+        .unwrap()
+        .address;
     (client, address)
 }
 
@@ -29,9 +34,25 @@ async fn canceled_next_returns_the_message_later() {
 async fn message_of_a_canceled_fetch_goes_to_another_member() {
     let (client, address) = connect().await;
     let other = mq9::connect("").await.unwrap();
-    assert!(timeout(SOON, client.fetch(&address).group_name("g").max_wait(DEADLINE).into_future()).await.is_err());
+    assert!(
+        timeout(
+            SOON,
+            client
+                .fetch(&address)
+                .group_name("g")
+                .max_wait(DEADLINE)
+                .into_future()
+        )
+        .await
+        .is_err()
+    );
     client.send(&address, "x").await.unwrap();
-    let fetched = other.fetch(&address).group_name("g").max_wait(DEADLINE).await.unwrap();
+    let fetched = other
+        .fetch(&address)
+        .group_name("g")
+        .max_wait(DEADLINE)
+        .await
+        .unwrap();
     assert_eq!(fetched[0].text(), "x");
 }
 
@@ -61,13 +82,27 @@ async fn dropped_worker_returns_its_message() {
     is_started.recv().await.unwrap();
     drop(worker);
     assert!(is_started.recv().await.is_none()); // the function was dropped too
-    assert_eq!(client.fetch(&address).group_name("default").max_wait(DEADLINE).await.unwrap()[0].text(), "x");
+    assert_eq!(
+        client
+            .fetch(&address)
+            .group_name("default")
+            .max_wait(DEADLINE)
+            .await
+            .unwrap()[0]
+            .text(),
+        "x"
+    );
 }
 
 #[tokio::test]
 async fn function_that_panics_gets_its_message_again() {
     let (client, _) = connect().await;
-    let address = client.mailbox_create().retry_delay(vec![Duration::ZERO]).await.unwrap().address;
+    let address = client
+        .mailbox_create()
+        .retry_delay(vec![Duration::ZERO])
+        .await
+        .unwrap()
+        .address;
     let task = client.submit(&address, "x").await.unwrap();
     let function = async |task: RunningTask| {
         assert_eq!(task.message.deliveries, 2, "a panic in the first run");
@@ -84,7 +119,12 @@ async fn receive_waits_for_many_mailboxes() {
     let mut calls = tokio::task::JoinSet::new();
     let mut addresses = Vec::new();
     for _ in 0..110 {
-        let address = client.mailbox_create().ttl(DEADLINE * 60).await.unwrap().address;
+        let address = client
+            .mailbox_create()
+            .ttl(DEADLINE * 60)
+            .await
+            .unwrap()
+            .address;
         calls.spawn(client.receive(&address).into_future());
         addresses.push(address);
     }
@@ -105,6 +145,8 @@ async fn final_failure_inside_another_error_ends_the_task() {
     };
     let _worker = client.work(&address, function).start();
     let task = client.submit(&address, "x").await.unwrap();
-    let Err(Error::TaskFailed { reason, .. }) = task.result::<()>().await else { panic!("the task must fail") };
+    let Err(Error::TaskFailed { reason, .. }) = task.result::<()>().await else {
+        panic!("the task must fail")
+    };
     assert!(reason.contains("no such room"));
 }

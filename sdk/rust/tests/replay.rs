@@ -46,12 +46,25 @@ where
                 Ok::<_, Error>(())
             }
         };
-        let simulation = Simulation::new(observing, "go").signal("paid", 1).signal("paid", 2);
-        let simulation = NAMES.iter().fold(simulation, |simulation, name| simulation.subtask(name, name));
-        let outcome = if has_crashes { simulation.with_crashes() } else { simulation }.run().await;
+        let simulation = Simulation::new(observing, "go")
+            .signal("paid", 1)
+            .signal("paid", 2);
+        let simulation = NAMES.iter().fold(simulation, |simulation, name| {
+            simulation.subtask(name, name)
+        });
+        let outcome = if has_crashes {
+            simulation.with_crashes()
+        } else {
+            simulation
+        }
+        .run()
+        .await;
         assert_eq!(outcome.result(), Ok(()));
         let runs = observed.lock().unwrap();
-        assert!(runs.len() >= 4 && runs.iter().all(|each| *each == runs[0]), "{runs:?}");
+        assert!(
+            runs.len() >= 4 && runs.iter().all(|each| *each == runs[0]),
+            "{runs:?}"
+        );
     }
     observed.lock().unwrap().remove(0)
 }
@@ -65,7 +78,9 @@ async fn letter(task: RunningTask, name: &str) -> Result<String, Error> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn joined_branches_keep_their_results() {
-    let letters = replayed(async |task| tokio::try_join!(letter(task.clone(), "ann"), letter(task, "bob"))).await;
+    let letters =
+        replayed(async |task| tokio::try_join!(letter(task.clone(), "ann"), letter(task, "bob")))
+            .await;
     assert_eq!(letters, ("ann".into(), "bob".into()));
 }
 
@@ -74,17 +89,28 @@ async fn spawned_branches_keep_their_results() {
     let letters = replayed(async |task| {
         let branches = NAMES.map(|name| {
             let branch = task.branch(name);
-            tokio::spawn(async move { Ok((branch.step("greet", || echo(name)).await?, letter(branch, name).await?)) })
+            tokio::spawn(async move {
+                Ok((
+                    branch.step("greet", || echo(name)).await?,
+                    letter(branch, name).await?,
+                ))
+            })
         });
-        try_join_all(branches).await.unwrap().into_iter().collect::<Result<Vec<_>, _>>()
+        try_join_all(branches)
+            .await
+            .unwrap()
+            .into_iter()
+            .collect::<Result<Vec<_>, _>>()
     });
     assert_eq!(letters.await, NAMES.map(|name| (name.into(), name.into())));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unordered_futures_keep_their_order() {
-    let mut order: Vec<_> =
-        replayed(|task| FuturesUnordered::from_iter(NAMES.map(|name| letter(task.clone(), name))).try_collect()).await;
+    let mut order: Vec<_> = replayed(|task| {
+        FuturesUnordered::from_iter(NAMES.map(|name| letter(task.clone(), name))).try_collect()
+    })
+    .await;
     order.sort();
     assert_eq!(order, NAMES);
 }
@@ -139,9 +165,19 @@ async fn loop_with_a_pinned_deadline() {
 #[tokio::test]
 async fn handled_errors_and_timeouts_replay() {
     let errors = replayed(async |task| {
-        let failure = task.step::<(), _, _>("draft", async || Err(format!("overloaded {}", rand::random::<u64>()))).await;
-        let late = timeout(Duration::from_millis(30), task.step::<(), Error, _>("hang", pending)).await;
-        task.step("fallback", || echo("small model")).await.map(|_| (failure, late))
+        let failure = task
+            .step::<(), _, _>("draft", async || {
+                Err(format!("overloaded {}", rand::random::<u64>()))
+            })
+            .await;
+        let late = timeout(
+            Duration::from_millis(30),
+            task.step::<(), Error, _>("hang", pending),
+        )
+        .await;
+        task.step("fallback", || echo("small model"))
+            .await
+            .map(|_| (failure, late))
     });
     assert!(matches!(errors.await, (Err(Error::StepFailed(_)), Err(_))));
 }
@@ -163,11 +199,24 @@ async fn error_in_try_join_repeats_its_canceled_sibling() {
     static IS_DOWN: AtomicBool = AtomicBool::new(true);
     let function = async |task: RunningTask| {
         let is_down = IS_DOWN.swap(false, Ordering::Relaxed);
-        let failing = task.step("fails", async || if is_down { Err(Error::retry_later(DAY, "down")) } else { Ok(1) });
-        let waiting = task.step::<_, Error, _>("waits", async || if is_down { pending().await } else { Ok(2) });
+        let failing = task.step("fails", async || {
+            if is_down {
+                Err(Error::retry_later(DAY, "down"))
+            } else {
+                Ok(1)
+            }
+        });
+        let waiting =
+            task.step::<_, Error, _>(
+                "waits",
+                async || if is_down { pending().await } else { Ok(2) },
+            );
         tokio::try_join!(failing, waiting)
     };
-    assert_eq!(Simulation::new(function, "go").run().await.result(), Ok((1, 2)));
+    assert_eq!(
+        Simulation::new(function, "go").run().await.result(),
+        Ok((1, 2))
+    );
 }
 
 #[tokio::test]
@@ -192,7 +241,12 @@ async fn rejection_never_arrives_as_an_approval() {
         Reject { reason: String },
     }
     let function = async |task: RunningTask| {
-        task.step("judge", async || Ok::<_, Error>(Verdict::Reject { reason: "forged".into() })).await
+        task.step("judge", async || {
+            Ok::<_, Error>(Verdict::Reject {
+                reason: "forged".into(),
+            })
+        })
+        .await
     };
     let outcome = Simulation::new(function, "go").run().await;
     assert!(outcome.reason.contains("another variant"), "{outcome:?}");
@@ -204,15 +258,29 @@ async fn next_job_does_not_handle_an_error() {
     async fn job(task: &RunningTask, limit: &Semaphore, name: &str) -> Result<String, Error> {
         let _permit = limit.acquire().await;
         let flaky = || async move {
-            if IS_DOWN.swap(false, Ordering::Relaxed) { Err(Error::retry_later(DAY, "down")) } else { echo(name).await }
+            if IS_DOWN.swap(false, Ordering::Relaxed) {
+                Err(Error::retry_later(DAY, "down"))
+            } else {
+                echo(name).await
+            }
         };
         task.step("load", flaky).input(name).await
     }
     let function = async |task: RunningTask| {
         let limit = Semaphore::new(2);
-        join_all(NAMES.map(|name| job(&task, &limit, name))).await.into_iter().collect::<Result<Vec<_>, _>>()
+        join_all(NAMES.map(|name| job(&task, &limit, name)))
+            .await
+            .into_iter()
+            .collect::<Result<Vec<_>, _>>()
     };
-    assert_eq!(Simulation::new(function, "go").run().await.result::<Vec<String>>().unwrap(), NAMES);
+    assert_eq!(
+        Simulation::new(function, "go")
+            .run()
+            .await
+            .result::<Vec<String>>()
+            .unwrap(),
+        NAMES
+    );
 }
 
 #[tokio::test]
@@ -221,5 +289,11 @@ async fn suspension_beside_other_work_warns() {
         tokio::select! { late = task.sleep("deadline", DAY) => late, () = sleep(DAY / 24) => Ok(()) }
     };
     let outcome = Simulation::new(function, "go").run().await;
-    assert!(outcome.steps.iter().any(|step| step.error.contains("outside steps")), "{outcome:?}");
+    assert!(
+        outcome
+            .steps
+            .iter()
+            .any(|step| step.error.contains("outside steps")),
+        "{outcome:?}"
+    );
 }

@@ -27,15 +27,24 @@ impl Model {
 }
 
 fn names(steps: &[StoredStep], kind: &str) -> Vec<String> {
-    steps.iter().filter(|step| step.kind == kind).map(|step| step.name.clone()).collect()
+    steps
+        .iter()
+        .filter(|step| step.kind == kind)
+        .map(|step| step.name.clone())
+        .collect()
 }
 
 async fn research(task: RunningTask, model: Model) -> Result<String, Error> {
     let topic = task.message.text();
     let plan = task.step("plan", || model.write(&topic)).await?;
-    let (first, second): (String, String) = tokio::try_join!(task.call("Reader", &plan), task.call("Reader", &plan))?;
+    let (first, second): (String, String) =
+        tokio::try_join!(task.call("Reader", &plan), task.call("Reader", &plan))?;
     let draft = task.step("draft", || model.write(&first)).await?;
-    if task.ask_for(&format!("Send {draft}?")).name("approval").await? {
+    if task
+        .ask_for(&format!("Send {draft}?"))
+        .name("approval")
+        .await?
+    {
         task.send("outbox", &draft).await?;
     }
     task.sleep("follow-up", DAY).await?;
@@ -48,12 +57,38 @@ async fn crashes_repeat_nothing() {
     for has_crashes in [false, true] {
         let model = Model::default();
         let own = model.clone();
-        let simulation = Simulation::new(move |task| research(task, own.clone()), "bees").answer("approval", true);
-        let simulation = simulation.subtask("Reader", "page").signal("paid", "no number").signal("paid", 20);
-        let outcome = if has_crashes { simulation.with_crashes() } else { simulation }.run().await;
+        let simulation = Simulation::new(move |task| research(task, own.clone()), "bees")
+            .answer("approval", true);
+        let simulation = simulation
+            .subtask("Reader", "page")
+            .signal("paid", "no number")
+            .signal("paid", 20);
+        let outcome = if has_crashes {
+            simulation.with_crashes()
+        } else {
+            simulation
+        }
+        .run()
+        .await;
         assert_eq!(outcome.result::<String>().unwrap(), "page 1, page, 20");
-        assert_eq!((model.calls(), outcome.subtasks.len(), outcome.questions.len(), outcome.sent.len()), (2, 2, 1, 1));
-        assert_eq!(Vec::from_iter(outcome.output.iter().map(|part| part.decode::<String>().unwrap())), ["bees 0", "page 1"]);
+        assert_eq!(
+            (
+                model.calls(),
+                outcome.subtasks.len(),
+                outcome.questions.len(),
+                outcome.sent.len()
+            ),
+            (2, 2, 1, 1)
+        );
+        assert_eq!(
+            Vec::from_iter(
+                outcome
+                    .output
+                    .iter()
+                    .map(|part| part.decode::<String>().unwrap())
+            ),
+            ["bees 0", "page 1"]
+        );
         assert_eq!(outcome.subtasks[0].0, "Reader");
         assert!(outcome.runs >= if has_crashes { 5 } else { 3 });
         assert!(outcome.elapsed > DAY / 2);
@@ -67,10 +102,16 @@ async fn crashes_show_work_outside_steps() {
         let model = model.clone();
         async move {
             let _: String = task.call("reader", model.write("plan").await?).await?;
-            task.step("large", async || Ok::<_, Error>("x".repeat(200_000))).await.map(|text| text.len())
+            task.step("large", async || Ok::<_, Error>("x".repeat(200_000)))
+                .await
+                .map(|text| text.len())
         }
     };
-    let outcome = Simulation::new(function, "go").subtask("reader", "page").with_crashes().run().await;
+    let outcome = Simulation::new(function, "go")
+        .subtask("reader", "page")
+        .with_crashes()
+        .run()
+        .await;
     assert_eq!((outcome.result(), outcome.subtasks.len()), (Ok(200_000), 2));
 }
 
@@ -78,12 +119,25 @@ async fn crashes_show_work_outside_steps() {
 async fn errors_and_panics_of_a_step_are_tried_again() {
     let function = async |task: RunningTask| {
         let other_type = task.step("parse", async || "x".parse::<u8>()).await;
-        assert!(matches!(other_type, Err(Error::StepFailed(_))), "{other_type:?}");
-        task.step::<(), Error, _>("pay", async || panic!("a bug")).attempts(3).retry_delay([DAY]).await
+        assert!(
+            matches!(other_type, Err(Error::StepFailed(_))),
+            "{other_type:?}"
+        );
+        task.step::<(), Error, _>("pay", async || panic!("a bug"))
+            .attempts(3)
+            .retry_delay([DAY])
+            .await
     };
     let outcome = Simulation::new(function, "go").run().await;
-    assert!(outcome.reason.contains("pay has failed in try 3") && outcome.reason.contains("a bug"), "{}", outcome.reason);
-    assert_eq!(names(&outcome.steps, "failure"), ["parse", "pay", "pay", "pay"]);
+    assert!(
+        outcome.reason.contains("pay has failed in try 3") && outcome.reason.contains("a bug"),
+        "{}",
+        outcome.reason
+    );
+    assert_eq!(
+        names(&outcome.steps, "failure"),
+        ["parse", "pay", "pay", "pay"]
+    );
     assert!(names(&outcome.steps, "warning").is_empty());
 }
 
@@ -95,18 +149,44 @@ async fn first_of_two_waits_continues() {
             slept = task.sleep("reminder", DAY) => slept.map(|()| "remind".into()),
         }
     };
-    assert_eq!(Simulation::new(function, "go").no_answer("date").run().await.result(), Ok("remind".to_owned()));
-    assert_eq!(Simulation::new(function, "go").answer("When?", "May").run().await.result(), Ok("May".to_owned()));
+    assert_eq!(
+        Simulation::new(function, "go")
+            .no_answer("date")
+            .run()
+            .await
+            .result(),
+        Ok("remind".to_owned())
+    );
+    assert_eq!(
+        Simulation::new(function, "go")
+            .answer("When?", "May")
+            .run()
+            .await
+            .result(),
+        Ok("May".to_owned())
+    );
 }
 
 #[tokio::test]
 async fn deadlines_pass() {
     let function = async |task: RunningTask| {
         let paid: Option<u8> = task.wait_for_within("paid", DAY).await?;
-        Ok::<_, Error>((paid, task.ask_for::<bool>("Remind?").timeout(DAY).default(true).await?))
+        Ok::<_, Error>((
+            paid,
+            task.ask_for::<bool>("Remind?")
+                .timeout(DAY)
+                .default(true)
+                .await?,
+        ))
     };
-    let outcome = Simulation::new(function, "go").no_answer("Remind?").run().await;
-    assert_eq!((outcome.result(), outcome.runs), (Ok((None::<u8>, true)), 3));
+    let outcome = Simulation::new(function, "go")
+        .no_answer("Remind?")
+        .run()
+        .await;
+    assert_eq!(
+        (outcome.result(), outcome.runs),
+        (Ok((None::<u8>, true)), 3)
+    );
 }
 
 /// Otherwise each run would leave a task of tokio that waits for ever.
@@ -117,14 +197,23 @@ async fn spawned_branch_ends_with_its_run() {
         let sender = sender.clone();
         tokio::spawn(async move { sender.send(task.sleep("day", DAY).await.is_ok()).unwrap() })
     };
-    assert_eq!(Simulation::new(function, "go").run().await.state, "completed");
-    assert_eq!([ends.recv().await, ends.recv().await, ends.recv().await], [Some(false), Some(true), None]);
+    assert_eq!(
+        Simulation::new(function, "go").run().await.state,
+        "completed"
+    );
+    assert_eq!(
+        [ends.recv().await, ends.recv().await, ends.recv().await],
+        [Some(false), Some(true), None]
+    );
 }
 
 async fn trip(task: RunningTask) -> Result<(), Error> {
     for name in ["hotel", "flight"] {
         let own = task.clone();
-        task.on_abort(&format!("cancel {name}"), move || own.send("desk", name).into_future()).await?;
+        task.on_abort(&format!("cancel {name}"), move || {
+            own.send("desk", name).into_future()
+        })
+        .await?;
         task.call::<()>(name, "book").name(name).await?;
     }
     task.wait_for("paid").await
@@ -133,11 +222,22 @@ async fn trip(task: RunningTask) -> Result<(), Error> {
 #[tokio::test]
 async fn clean_up_runs_in_reverse_order() {
     let booked = || Simulation::new(trip, "Rome").subtask("hotel", ());
-    let canceled = booked().subtask("flight", ()).cancel_at("paid").with_crashes().run().await;
+    let canceled = booked()
+        .subtask("flight", ())
+        .cancel_at("paid")
+        .with_crashes()
+        .run()
+        .await;
     let failed = booked().failing_subtask("flight", "sold out").run().await;
-    assert_eq!((canceled.state.as_str(), failed.reason.as_str()), ("canceled", "subtask of flight is failed: sold out"));
+    assert_eq!(
+        (canceled.state.as_str(), failed.reason.as_str()),
+        ("canceled", "subtask of flight is failed: sold out")
+    );
     for outcome in [canceled, failed] {
-        assert_eq!(names(&outcome.cleanup, "step"), ["cancel flight", "cancel hotel"]);
+        assert_eq!(
+            names(&outcome.cleanup, "step"),
+            ["cancel flight", "cancel hotel"]
+        );
         assert_eq!((outcome.sent.len(), outcome.subtasks.len()), (2, 2));
     }
 }
@@ -145,11 +245,18 @@ async fn clean_up_runs_in_reverse_order() {
 #[tokio::test]
 #[should_panic(expected = "it has no `subtask` for \"flight\"")]
 async fn subtask_without_a_script_fails_the_test() {
-    Simulation::new(trip, "Rome").subtask("hotel", ()).run().await;
+    Simulation::new(trip, "Rome")
+        .subtask("hotel", ())
+        .run()
+        .await;
 }
 
 #[tokio::test]
 #[should_panic(expected = "no further `signal`")]
 async fn wait_without_an_end_fails_the_test() {
-    Simulation::new(trip, "Rome").subtask("hotel", ()).subtask("flight", ()).run().await;
+    Simulation::new(trip, "Rome")
+        .subtask("hotel", ())
+        .subtask("flight", ())
+        .run()
+        .await;
 }

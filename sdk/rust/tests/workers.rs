@@ -14,7 +14,12 @@ const DEADLINE: Duration = Duration::from_secs(20); // only a call that hangs re
 #[tokio::test(flavor = "multi_thread")]
 async fn each_message_wakes_a_worker_and_drain_wakes_all() {
     let client = mq9::connect("").await.unwrap();
-    let address = client.mailbox_create().ttl(DEADLINE * 30).await.unwrap().address;
+    let address = client
+        .mailbox_create()
+        .ttl(DEADLINE * 30)
+        .await
+        .unwrap()
+        .address;
     let all_run = Arc::new(Barrier::new(WORKERS));
     let function = move |_: RunningTask| {
         let all_run = all_run.clone();

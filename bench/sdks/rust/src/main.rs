@@ -7,7 +7,12 @@ use std::time::{Duration, Instant};
 use async_nats::jetstream::{self, consumer::pull};
 use futures_util::StreamExt;
 
-async fn consume_mq9(url: &str, mailbox: &str, group: &str, count: usize) -> Result<Duration, Box<dyn Error + Send + Sync>> {
+async fn consume_mq9(
+    url: &str,
+    mailbox: &str,
+    group: &str,
+    count: usize,
+) -> Result<Duration, Box<dyn Error + Send + Sync>> {
     let client = mq9::connect(url).await?;
     let mut messages = client.consume(mailbox).group_name(group).start();
     let (mut started, mut handled) = (Instant::now(), 0);
@@ -25,11 +30,21 @@ async fn consume_mq9(url: &str, mailbox: &str, group: &str, count: usize) -> Res
 }
 
 async fn consume_jetstream(
-    url: &str, stream: &str, group: &str, count: usize,
+    url: &str,
+    stream: &str,
+    group: &str,
+    count: usize,
 ) -> Result<Duration, Box<dyn Error + Send + Sync>> {
     let client = jetstream::new(async_nats::connect(url).await?);
-    let config = pull::Config { durable_name: Some(group.into()), ..Default::default() }; // with explicit acknowledgements
-    let mut messages = client.create_consumer_on_stream(config, stream).await?.messages().await?;
+    let config = pull::Config {
+        durable_name: Some(group.into()),
+        ..Default::default()
+    }; // with explicit acknowledgements
+    let mut messages = client
+        .create_consumer_on_stream(config, stream)
+        .await?
+        .messages()
+        .await?;
     let (mut started, mut handled) = (Instant::now(), 0);
     while let Some(message) = messages.next().await.transpose()? {
         if handled == 0 {
@@ -48,7 +63,12 @@ async fn consume_jetstream(
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
     let arguments: Vec<String> = env::args().collect();
-    let (url, name, group, count) = (&arguments[1], &arguments[3], &arguments[4], arguments[5].parse()?);
+    let (url, name, group, count) = (
+        &arguments[1],
+        &arguments[3],
+        &arguments[4],
+        arguments[5].parse()?,
+    );
     let elapsed = match arguments[2].as_str() {
         "mq9" => consume_mq9(url, name, group, count).await?,
         _ => consume_jetstream(url, name, group, count).await?,

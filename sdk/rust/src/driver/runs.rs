@@ -12,7 +12,8 @@ use tokio::sync::mpsc::{self, UnboundedReceiver};
 use tokio::task::JoinSet;
 
 use super::{
-    Given, OBJECTS, Object, Request, Sent, decoded, describe, keep_file, keep_task, message_record, message_value, shown,
+    Given, OBJECTS, Object, Request, Sent, decoded, describe, keep_file, keep_task, message_record,
+    message_value, shown,
 };
 use crate::errors::Failure;
 use crate::questions::Rules;
@@ -21,21 +22,46 @@ use crate::steps::Pending;
 use crate::wire::{integer, list, text};
 use crate::{Client, Error, Json, RunningTask, Step, Task, current_task};
 
-pub(super) fn start_worker(request: &Request, client: &Client, address: &str) -> Result<Value, Error> {
+pub(super) fn start_worker(
+    request: &Request,
+    client: &Client,
+    address: &str,
+) -> Result<Value, Error> {
     let mut request = request.clone();
     let reads_snapshot = request.options.remove("reads_snapshot") != Some(Value::Bool(false));
-    let runs = Runs { worker: request.id.clone(), reads_snapshot, count: Arc::new(AtomicUsize::new(1)) };
-    let worker = with_options!(request, client.work(address, move |task| runs.clone().run(task))).start();
+    let runs = Runs {
+        worker: request.id.clone(),
+        reads_snapshot,
+        count: Arc::new(AtomicUsize::new(1)),
+    };
+    let worker = with_options!(
+        request,
+        client.work(address, move |task| runs.clone().run(task))
+    )
+    .start();
     request.keep(Object::Worker(Arc::new(worker)));
     Ok(json!({"$record": {}}))
 }
 
-pub(super) fn start_check(request: &Request, client: &Client, address: &str) -> Result<Value, Error> {
-    let runs = Runs { worker: request.id.clone(), reads_snapshot: true, count: Arc::new(AtomicUsize::new(1)) };
-    let check = with_options!(request, client.check_replay(address, move |task| runs.clone().run(task)));
+pub(super) fn start_check(
+    request: &Request,
+    client: &Client,
+    address: &str,
+) -> Result<Value, Error> {
+    let runs = Runs {
+        worker: request.id.clone(),
+        reads_snapshot: true,
+        count: Arc::new(AtomicUsize::new(1)),
+    };
+    let check = with_options!(
+        request,
+        client.check_replay(address, move |task| runs.clone().run(task))
+    );
     let problems = tokio::spawn(async move {
         let pauses = check.await?.into_iter().filter(|each| each.pauses);
-        Ok(pauses.map(|each| json!({"task": each.task, "problem": each.to_string()})).collect())
+        Ok(pauses
+            .map(|each| json!({"task": each.task, "problem": each.to_string()}))
+            .collect())
     });
     request.keep(Object::Check(Arc::new(problems.into())));
     Ok(json!({"$record": {}}))
@@ -52,30 +78,60 @@ struct Runs {
 impl Runs {
     async fn run(self, task: RunningTask) -> Result<Sent, Failure> {
         let value = message_value(&task.message.loaded().await?)?;
-        let snapshot: Option<Json> = if self.reads_snapshot { task.snapshot()? } else { None };
+        let snapshot: Option<Json> = if self.reads_snapshot {
+            task.snapshot()?
+        } else {
+            None
+        };
         let record = json!({"value": value, "snapshot": snapshot, "task": task.id, "message": message_record(&task.message)});
-        self.announce("run", &self.worker, record).act().await.map(Sent)
+        self.announce("run", &self.worker, record)
+            .act()
+            .await
+            .map(Sent)
     }
 
     /// Tell the suite that code has begun which it controls.
     fn announce(&self, event: &str, on: &str, record: Value) -> Actor {
-        let actor = self.actor(format!("{}.{}", self.worker, self.count.fetch_add(1, Ordering::Relaxed)));
-        println!("{}", json!({"event": event, "on": on, "id": actor.id, "ok": {"$record": record}}));
+        let actor = self.actor(format!(
+            "{}.{}",
+            self.worker,
+            self.count.fetch_add(1, Ordering::Relaxed)
+        ));
+        println!(
+            "{}",
+            json!({"event": event, "on": on, "id": actor.id, "ok": {"$record": record}})
+        );
         actor
     }
 
     fn actor(&self, id: String) -> Actor {
         let (sender, requests) = mpsc::unbounded_channel();
-        OBJECTS.lock().unwrap().insert(id.clone(), Object::Run(sender));
-        Actor { runs: self.clone(), id, requests, branches: JoinSet::new(), running: None, has_ended: false }
+        OBJECTS
+            .lock()
+            .unwrap()
+            .insert(id.clone(), Object::Run(sender));
+        Actor {
+            runs: self.clone(),
+            id,
+            requests,
+            branches: JoinSet::new(),
+            running: None,
+            has_ended: false,
+        }
     }
 
     /// The function of a step.
-    fn tries(&self, event: &'static str, on: &str, name: &str) -> impl FnMut() -> Pending<'static, Value, Failure> + use<> {
+    fn tries(
+        &self,
+        event: &'static str,
+        on: &str,
+        name: &str,
+    ) -> impl FnMut() -> Pending<'static, Value, Failure> + use<> {
         let (runs, on, name) = (self.clone(), on.to_owned(), name.to_owned());
         move || {
             let key = current_task().unwrap().step_key().unwrap();
-            runs.announce(event, &on, json!({"name": name, "key": key})).act()
+            runs.announce(event, &on, json!({"name": name, "key": key}))
+                .act()
         }
     }
 }
@@ -115,7 +171,10 @@ impl Actor {
                 self.running = None;
                 match result {
                     Ok(result) => println!("{}", json!({"id": request.id, "ok": result})),
-                    Err(failure) => println!("{}", json!({"id": request.id, "error": describe(last_failure.insert(failure))})),
+                    Err(failure) => println!(
+                        "{}",
+                        json!({"id": request.id, "error": describe(last_failure.insert(failure))})
+                    ),
                 }
             }
             unreachable!("the driver keeps the sender")
@@ -129,55 +188,91 @@ impl Actor {
     }
 
     async fn call(&mut self, request: &Request, task: &RunningTask) -> Result<Value, Error> {
-        let (argument, name) = (request.args.first().unwrap_or(&Value::Null), &request.text(0));
+        let (argument, name) = (
+            request.args.first().unwrap_or(&Value::Null),
+            &request.text(0),
+        );
         match request.call.as_str() {
             "block" => {
                 thread::sleep(Duration::given(argument)?);
                 Ok(Value::Null)
             }
             "branch" => {
-                let scope = if name.is_empty() { task.scope() } else { task.branch(name).scope() };
-                self.branches.spawn(scope.around(self.runs.actor(request.id.clone()).act()));
+                let scope = if name.is_empty() {
+                    task.scope()
+                } else {
+                    task.branch(name).scope()
+                };
+                self.branches
+                    .spawn(scope.around(self.runs.actor(request.id.clone()).act()));
                 Ok(json!({"$record": {}}))
             }
             "patched" => Ok(task.patched(name).into()),
             "race" => {
-                let waits = request
-                    .args
-                    .iter()
-                    .map(|name| Box::pin(async { task.wait_for::<Value>(&text(name)).await.map(|_| name.clone()) }));
+                let waits = request.args.iter().map(|name| {
+                    Box::pin(async {
+                        task.wait_for::<Value>(&text(name))
+                            .await
+                            .map(|_| name.clone())
+                    })
+                });
                 select_all(Vec::from_iter(waits)).await.0
             }
             "step" if request.options.contains_key("type") => {
                 let mut tries = self.runs.tries("try", &self.id, name);
-                task.step(name, || tries().map_ok(|value| integer(&value))).await.map(Value::from)
+                task.step(name, || tries().map_ok(|value| integer(&value)))
+                    .await
+                    .map(Value::from)
             }
-            "step" => with_step_options(request, task.step(name, self.runs.tries("try", &self.id, name)))?.await,
+            "step" => {
+                with_step_options(
+                    request,
+                    task.step(name, self.runs.tries("try", &self.id, name)),
+                )?
+                .await
+            }
             "on_abort" => {
                 let tries = self.runs.tries("cleanup", &self.runs.worker, name);
-                with_step_options(request, task.on_abort(name, tries))?.await.map(Value::from)
+                with_step_options(request, task.on_abort(name, tries))?
+                    .await
+                    .map(Value::from)
             }
             "sleep" => match request.options.get("at") {
-                Some(time) => task.sleep_until(name, SystemTime::given(time)?).await.map(Value::from),
-                None => task.sleep(name, Duration::given(&request.args[1])?).await.map(Value::from),
+                Some(time) => task
+                    .sleep_until(name, SystemTime::given(time)?)
+                    .await
+                    .map(Value::from),
+                None => task
+                    .sleep(name, Duration::given(&request.args[1])?)
+                    .await
+                    .map(Value::from),
             },
             "wait_for" => match request.options.get("timeout_s") {
                 Some(limit) => {
                     let value = task.wait_for_within(name, Duration::given(limit)?).await?;
-                    Ok(value.or_else(|| request.options.get("default").cloned()).into())
+                    Ok(value
+                        .or_else(|| request.options.get("default").cloned())
+                        .into())
                 }
                 None => task.wait_for(name).await,
             },
             "ask" => ask(request, task, argument).await,
-            "submit" => Ok(keep_task(request, with_options!(request, task.submit(name, request.payload(1))).await?)),
-            "call" => with_options!(request, task.call(name, request.payload(1))).await.map(shown),
+            "submit" => Ok(keep_task(
+                request,
+                with_options!(request, task.submit(name, request.payload(1))).await?,
+            )),
+            "call" => with_options!(request, task.call(name, request.payload(1)))
+                .await
+                .map(shown),
             "wait" => kept_task(name).result().await.map(shown),
             "relay" => task.relay(&kept_task(name)).await.map(shown),
             "file" => task.message.file().map(keep_file),
             "save" => task.save(argument).await.map(Value::from),
             "emit" => task.emit(&Sent(argument.clone())).map(Value::from),
             "progress" => task.progress(argument).await.map(Value::from),
-            "send" => with_options!(request, task.send(name, request.payload(1))).await.map(Value::from),
+            "send" => with_options!(request, task.send(name, request.payload(1)))
+                .await
+                .map(Value::from),
             call => panic!("unknown call {call}"),
         }
     }
@@ -187,19 +282,35 @@ impl Actor {
 fn outcome(request: &Request, last_failure: Option<Error>) -> Result<Value, Failure> {
     let (reason, options) = (request.text(0), &request.options);
     assert!(!options.contains_key("abrupt"), "{reason}");
-    let failure: Failure = match (request.call.as_str(), options.get("state"), options.get("delay_s"), options.get("at")) {
+    let failure: Failure = match (
+        request.call.as_str(),
+        options.get("state"),
+        options.get("delay_s"),
+        options.get("at"),
+    ) {
         ("finish", ..) => return Ok(request.args.first().cloned().unwrap_or_default()),
         ("rethrow", ..) => last_failure.expect("no call of this run has failed").into(),
-        (_, Some(state), ..) => Error::TaskFailed { reason, state: text(state) }.into(),
+        (_, Some(state), ..) => Error::TaskFailed {
+            reason,
+            state: text(state),
+        }
+        .into(),
         (.., Some(time)) => Error::retry_at(SystemTime::given(time)?, reason).into(),
         (.., Some(pause), _) => Error::retry_later(Duration::given(pause)?, reason).into(),
         _ => format!("Error: {reason}").into(),
     };
     // Rust has no groups of errors. `try_join!` returns the first one, in a type that all branches share.
-    Err(if options.contains_key("grouped") { io::Error::other(failure).into() } else { failure })
+    Err(if options.contains_key("grouped") {
+        io::Error::other(failure).into()
+    } else {
+        failure
+    })
 }
 
-fn with_step_options<T>(request: &Request, mut step: Step<'static, T>) -> Result<Step<'static, T>, Error> {
+fn with_step_options<T>(
+    request: &Request,
+    mut step: Step<'static, T>,
+) -> Result<Step<'static, T>, Error> {
     for (name, value) in &request.options {
         step = match name.as_str() {
             "input" => step.input(value),

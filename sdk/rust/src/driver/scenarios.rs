@@ -23,9 +23,18 @@ struct Scenario {
 }
 
 pub(super) fn play(scenario: &Value) -> Value {
-    let rows = list(&scenario["rows"]).iter().map(|row| Arc::new(Row::deserialize(row).unwrap())).collect();
-    let mut task = Scenario { rows, ..Scenario::default() };
-    list(&scenario["runs"]).iter().map(|run| task.run(run)).collect()
+    let rows = list(&scenario["rows"])
+        .iter()
+        .map(|row| Arc::new(Row::deserialize(row).unwrap()))
+        .collect();
+    let mut task = Scenario {
+        rows,
+        ..Scenario::default()
+    };
+    list(&scenario["runs"])
+        .iter()
+        .map(|run| task.run(run))
+        .collect()
 }
 
 impl Scenario {
@@ -33,9 +42,15 @@ impl Scenario {
         if run["retried"] == true {
             self.retried_at = self.rows.len() as i64;
         }
-        self.machine =
-            Machine::new(Journal::new(&self.rows, self.floor, self.retried_at), run["strict"] == true, &text(&run["version"]));
-        list(&run["script"]).iter().map(|operation| self.follow(operation)).collect()
+        self.machine = Machine::new(
+            Journal::new(&self.rows, self.floor, self.retried_at),
+            run["strict"] == true,
+            &text(&run["version"]),
+        );
+        list(&run["script"])
+            .iter()
+            .map(|operation| self.follow(operation))
+            .collect()
     }
 
     fn follow(&mut self, operation: &Value) -> Vec<String> {
@@ -43,8 +58,16 @@ impl Scenario {
             Ok(seen) => seen,
             Err(pause) => return vec![format!("pause {:?}", pause.code).to_lowercase()],
         };
-        seen.extend(self.machine.warnings.drain(..).map(|each| format!("warn {:?}", each.code).to_lowercase()));
-        self.machine.calls.iter().for_each(|(id, call)| self.ids[*id] = call.record.unwrap_or_default());
+        seen.extend(
+            self.machine
+                .warnings
+                .drain(..)
+                .map(|each| format!("warn {:?}", each.code).to_lowercase()),
+        );
+        self.machine
+            .calls
+            .iter()
+            .for_each(|(id, call)| self.ids[*id] = call.record.unwrap_or_default());
         seen
     }
 
@@ -53,44 +76,80 @@ impl Scenario {
     }
 
     fn labeled(&self, verb: &str, calls: &[CallId]) -> Vec<String> {
-        calls.iter().map(|call| format!("{verb} {}", self.labels[*call])).collect()
+        calls
+            .iter()
+            .map(|call| format!("{verb} {}", self.labels[*call]))
+            .collect()
     }
 
     fn write(&mut self, value: &Value) {
         let number = self.rows.len() as i64 + 1;
-        let row = Row { order: take(&mut self.machine.events), number, value: value.clone(), ..Row::new(CALLS, CALLS) };
-        self.rows.push(Arc::new(Row { order: Vec::deserialize(row.stored_order()).unwrap(), ..row }));
+        let row = Row {
+            order: take(&mut self.machine.events),
+            number,
+            value: value.clone(),
+            ..Row::new(CALLS, CALLS)
+        };
+        self.rows.push(Arc::new(Row {
+            order: Vec::deserialize(row.stored_order()).unwrap(),
+            ..row
+        }));
     }
 
     fn apply(&mut self, operation: &Value) -> OrPause<Vec<String>> {
-        let (id, value) = (self.id(&operation["call"]).unwrap_or_default(), &operation["value"]);
+        let (id, value) = (
+            self.id(&operation["call"]).unwrap_or_default(),
+            &operation["value"],
+        );
         match operation["do"].as_str().unwrap() {
             "call" => {
-                let mut call =
-                    Call { follows: self.id(&operation["follows"]), ..Call::deserialize(&operation["with"]).unwrap() };
-                call.began.cause = call.follows.map_or(call.began.cause, |earlier| self.ids[earlier]);
+                let mut call = Call {
+                    follows: self.id(&operation["follows"]),
+                    ..Call::deserialize(&operation["with"]).unwrap()
+                };
+                call.began.cause = call
+                    .follows
+                    .map_or(call.began.cause, |earlier| self.ids[earlier]);
                 self.labels.push(text(&operation["call"]));
                 self.ids.push(0);
                 self.machine.call(self.labels.len() - 1, call)?;
             }
             "next" => return self.next(),
             "end" => {
-                self.machine.wrote(id, Arc::new(Row { value: value.clone(), ..Row::default() }));
-                self.machine.end(id, operation["error"] == true, operation["final"] == true);
+                self.machine.wrote(
+                    id,
+                    Arc::new(Row {
+                        value: value.clone(),
+                        ..Row::default()
+                    }),
+                );
+                self.machine
+                    .end(id, operation["error"] == true, operation["final"] == true);
                 self.write(value);
                 if operation["unstored"] != true {
                     self.machine.stored(id);
                 }
             }
             "stored" => self.machine.stored(id),
-            "drop" => self.machine.drop(id, operation["late_ms"].as_u64().unwrap_or_default())?,
+            "drop" => self
+                .machine
+                .drop(id, operation["late_ms"].as_u64().unwrap_or_default())?,
             "stall" => self.machine.stall(operation["hidden"].as_bool())?,
             "key" => {
-                return Ok(Vec::from_iter(
-                    self.machine.record(id).map(|each| format!("key {} {}", each.began.key, each.began.place)),
-                ));
+                return Ok(Vec::from_iter(self.machine.record(id).map(|each| {
+                    format!("key {} {}", each.began.key, each.began.place)
+                })));
             }
-            "patched" => return Ok(vec![if self.machine.patched(&text(&operation["name"])) { "new" } else { "old" }.into()]),
+            "patched" => {
+                return Ok(vec![
+                    if self.machine.patched(&text(&operation["name"])) {
+                        "new"
+                    } else {
+                        "old"
+                    }
+                    .into(),
+                ]);
+            }
             "flush" => self.write(value),
             "save" => {
                 self.machine.mark();
@@ -102,7 +161,11 @@ impl Scenario {
             "ignore_order" => self.machine.ignore_order(),
             "complete" => self.machine.complete()?,
             "fail" => {
-                let causes = Vec::from_iter(list(&operation["causes"]).iter().filter_map(|label| self.id(label)));
+                let causes = Vec::from_iter(
+                    list(&operation["causes"])
+                        .iter()
+                        .filter_map(|label| self.id(label)),
+                );
                 let again = self.machine.fail(&causes);
                 self.write(value);
                 return Ok(self.labeled("again", &again));
@@ -115,7 +178,11 @@ impl Scenario {
     fn next(&mut self) -> OrPause<Vec<String>> {
         if let Some(call) = self.machine.next_delivery()? {
             let row = self.machine.record(call).unwrap().rows.last().unwrap();
-            return Ok(vec![format!("deliver {}={}", self.labels[call], text(&row.value))]);
+            return Ok(vec![format!(
+                "deliver {}={}",
+                self.labels[call],
+                text(&row.value)
+            )]);
         }
         let calls = self.machine.next_executions();
         Ok(match self.machine.patience_ms() {

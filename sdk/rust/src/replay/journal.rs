@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::rows::{ANSWER, CLEANUP, FAILURE, LAST_TRY, RESULT, Row, SIGNAL, SLEEP, STEP, SUBTASK, WAIT};
+use crate::rows::{
+    ANSWER, CLEANUP, FAILURE, LAST_TRY, RESULT, Row, SIGNAL, SLEEP, STEP, SUBTASK, WAIT,
+};
 
 pub(crate) const FORMAT: i64 = 2;
 
@@ -69,18 +71,33 @@ pub(crate) struct Began {
 impl Began {
     /// The key without its count. That of a result names its subtask.
     pub fn input(&self) -> &str {
-        self.key.split_once('.').filter(|_| self.kind != RESULT).map_or(&self.key, |(input, _)| input)
+        self.key
+            .split_once('.')
+            .filter(|_| self.kind != RESULT)
+            .map_or(&self.key, |(input, _)| input)
     }
 
     /// A new row for this call.
     pub fn row(&self, kind: &str) -> Row {
-        Row { key: self.key.clone(), place: self.place, ..Row::new(kind, &self.name) }
+        Row {
+            key: self.key.clone(),
+            place: self.place,
+            ..Row::new(kind, &self.name)
+        }
     }
 
     /// The inverse, for a row without an order.
     pub fn of(kind: &str, row: &Row) -> Self {
         let (name, key) = (row.name.clone(), row.key.clone());
-        Self { id: row.number, kind: kind.into(), name, key, place: row.place, after: row.number - 1, ..Self::default() }
+        Self {
+            id: row.number,
+            kind: kind.into(),
+            name,
+            key,
+            place: row.place,
+            after: row.number - 1,
+            ..Self::default()
+        }
     }
 }
 
@@ -127,7 +144,8 @@ pub(crate) struct Record {
 impl Record {
     /// Its outcome, if the function gets an error.
     pub fn error(&self) -> Option<Ended> {
-        self.ended.filter(|ended| ended.error && self.dropped.is_none())
+        self.ended
+            .filter(|ended| ended.error && self.dropped.is_none())
     }
 
     pub fn row_of(&self, kind: &str) -> Option<&Arc<Row>> {
@@ -157,7 +175,10 @@ pub(crate) struct Journal {
 impl Journal {
     /// The snapshot replaces the rows up to the number `floor`. `retried_at` is the last row before the latest retry.
     pub fn new(rows: &[Arc<Row>], floor: i64, retried_at: i64) -> Self {
-        let mut journal = Self { retried_at, ..Self::default() };
+        let mut journal = Self {
+            retried_at,
+            ..Self::default()
+        };
         for row in rows {
             let is_saved = row.number <= floor;
             if row.order.is_empty() {
@@ -185,22 +206,31 @@ impl Journal {
         match event {
             Event::Call(began) => {
                 let record = self.record_mut(began.id);
-                (record.began, record.is_saved, record.is_required) = (began.clone(), is_saved, !began.optional && !is_saved);
+                (record.began, record.is_saved, record.is_required) =
+                    (began.clone(), is_saved, !began.optional && !is_saved);
                 self.last = self.last.max(began.id);
                 self.is_timed |= began.late_ms != 0 && !began.main;
             }
             Event::Patch { name, after } => self.patches.extend([(name.clone(), *after)]),
-            Event::Mark { last, version } => (self.last, self.version) = (self.last.max(*last), version.clone()),
+            Event::Mark { last, version } => {
+                (self.last, self.version) = (self.last.max(*last), version.clone())
+            }
             Event::Row { id } => self.records.get_mut(id)?.rows.push(row.clone()),
             Event::End(ended) => {
                 self.records.get_mut(&ended.id)?.ended = Some(*ended);
                 self.last = self.last.max(ended.at);
             }
             Event::Drop(dropped) => self.records.get_mut(&dropped.id)?.dropped = Some(*dropped),
-            Event::Void { id, is_final: false } => self.void(*id)?,
+            Event::Void {
+                id,
+                is_final: false,
+            } => self.void(*id)?,
             Event::Void { id, .. } if row.number == self.retried_at => {
                 self.void(*id)?;
-                self.unwritten.push(Event::Void { id: *id, is_final: false });
+                self.unwritten.push(Event::Void {
+                    id: *id,
+                    is_final: false,
+                });
             }
             Event::Void { .. } => {}
         }
@@ -210,9 +240,17 @@ impl Journal {
     /// Later calls may have depended on the error, for example for a semaphore. So no outcome waits for them.
     fn void(&mut self, id: i64) -> Option<()> {
         let record = self.records.get_mut(&id)?;
-        let position = record.dropped.take().map(|dropped| dropped.after).or(record.ended.map(|ended| ended.at))?;
+        let position = record
+            .dropped
+            .take()
+            .map(|dropped| dropped.after)
+            .or(record.ended.map(|ended| ended.at))?;
         record.ended.take_if(|ended| ended.error);
-        for (_, later) in self.records.range_mut(id + 1..).filter(|(_, later)| later.began.after >= position) {
+        for (_, later) in self
+            .records
+            .range_mut(id + 1..)
+            .filter(|(_, later)| later.began.after >= position)
+        {
             (later.is_required, later.is_after_void, self.is_timed) = (false, true, true);
         }
         Some(())
@@ -227,15 +265,36 @@ impl Journal {
             _ => return,
         };
         let identity = ([kind, &row.name, &row.key].map(String::from), is_saved);
-        let id = *self.open_by_key.entry(identity.clone()).or_insert(row.number);
-        let new = || Record { began: Began::of(kind, row), is_by_name: true, is_saved, ..Record::default() };
+        let id = *self
+            .open_by_key
+            .entry(identity.clone())
+            .or_insert(row.number);
+        let new = || Record {
+            began: Began::of(kind, row),
+            is_by_name: true,
+            is_saved,
+            ..Record::default()
+        };
         let record = self.records.entry(id).or_insert_with(new);
         record.rows.push(row.clone());
         self.last = self.last.max(row.number);
-        let error = if row.kind == FAILURE { row.reference == LAST_TRY } else { !row.error.is_empty() };
-        let is_outcome = if error { row.number > self.retried_at } else { ![FAILURE, WAIT, SLEEP].contains(&&*row.kind) };
+        let error = if row.kind == FAILURE {
+            row.reference == LAST_TRY
+        } else {
+            !row.error.is_empty()
+        };
+        let is_outcome = if error {
+            row.number > self.retried_at
+        } else {
+            ![FAILURE, WAIT, SLEEP].contains(&&*row.kind)
+        };
         if is_outcome {
-            record.ended = Some(Ended { id, at: row.number, error, is_final: error });
+            record.ended = Some(Ended {
+                id,
+                at: row.number,
+                error,
+                is_final: error,
+            });
             self.open_by_key.remove(&identity);
         }
     }

@@ -34,7 +34,7 @@ pub(crate) struct Machine {
     undropped: BTreeMap<CallId, Dropped>, // the first run has canceled them
     outcomes: BTreeMap<i64, CallId>,      // by position
     unstored: BTreeSet<CallId>,
-    errors: Vec<(CallId, CallId)>,  // errors and cancellations, each with the latest call before it
+    errors: Vec<(CallId, CallId)>, // errors and cancellations, each with the latest call before it
     expected: BTreeSet<(i64, i64)>, // `after` and id of the required records that no call has claimed
     last_after: i64,
     has_stalled: bool,
@@ -46,8 +46,15 @@ impl Machine {
     pub fn new(mut journal: Journal, is_strict: bool, version: &str) -> Self {
         let required = journal.records.values().filter(|record| record.is_required);
         let mut machine = Self {
-            expected: required.map(|record| (record.began.after, record.began.id)).collect(),
-            last_after: journal.records.values().map(|record| record.began.after).max().unwrap_or_default(),
+            expected: required
+                .map(|record| (record.began.after, record.began.id))
+                .collect(),
+            last_after: journal
+                .records
+                .values()
+                .map(|record| record.began.after)
+                .max()
+                .unwrap_or_default(),
             events: take(&mut journal.unwritten),
             last: journal.last,
             matcher: Matcher::new(journal),
@@ -71,7 +78,10 @@ impl Machine {
     }
 
     pub fn record_mut(&mut self, call: CallId) -> Option<&mut Record> {
-        self.matcher.journal.records.get_mut(&self.calls.get(&call)?.record?)
+        self.matcher
+            .journal
+            .records
+            .get_mut(&self.calls.get(&call)?.record?)
     }
 
     // --- From the function ------------------------------------------------------------------------------------------
@@ -87,11 +97,17 @@ impl Machine {
         if !call.blind || call.began.kind == SLEEP {
             return Ok(());
         }
-        let twin = *self.blind.entry(self.matcher.identity(&call.began)).or_insert(id);
+        let twin = *self
+            .blind
+            .entry(self.matcher.identity(&call.began))
+            .or_insert(id);
         if twin == id || call.began.late_ms == 0 || call.began.main {
             return Ok(());
         }
-        match self.record(twin).filter(|record| record.began.id <= self.journal().last && !record.is_by_name) {
+        match self
+            .record(twin)
+            .filter(|record| record.began.id <= self.journal().last && !record.is_by_name)
+        {
             None => self.warn(Difference::Ambiguous.between(None, Some(call))),
             recorded => Err(Difference::Ambiguous.between(recorded, Some(call))),
         }
@@ -104,30 +120,46 @@ impl Machine {
         self.undropped.remove(&call);
         self.unstarted.retain(|each| *each != call);
         self.outcomes.retain(|_, each| *each != call);
-        let Some(id) = self.record(call).map(|record| record.began.id) else { return Ok(()) };
+        let Some(id) = self.record(call).map(|record| record.began.id) else {
+            return Ok(());
+        };
         self.on_error(call);
         let record = self.matcher.journal.record_mut(id);
         if record.dropped.is_some() {
             return Ok(());
         }
-        if record.is_required && record.ended.is_some_and(|ended| ended.at <= self.last_after) {
+        if record.is_required
+            && record
+                .ended
+                .is_some_and(|ended| ended.at <= self.last_after)
+        {
             return Err(Difference::Canceled.between(Some(record), self.calls.get(&call)));
         }
-        self.events.push(Event::Drop(*record.dropped.insert(Dropped { id, after: self.position, late_ms })));
+        self.events
+            .push(Event::Drop(*record.dropped.insert(Dropped {
+                id,
+                after: self.position,
+                late_ms,
+            })));
         Ok(())
     }
 
     fn on_error(&mut self, call: CallId) {
-        self.errors.push((call, *self.calls.keys().next_back().unwrap_or(&call)));
+        self.errors
+            .push((call, *self.calls.keys().next_back().unwrap_or(&call)));
     }
 
     /// False if the task has passed this point without the marker.
     pub fn patched(&mut self, name: &str) -> bool {
         if !self.patches.contains_key(name) {
             let is_recorded = self.journal().patches.contains_key(name);
-            self.patches.insert(name.into(), is_recorded || !self.is_behind());
+            self.patches
+                .insert(name.into(), is_recorded || !self.is_behind());
             if self.patches[name] && !is_recorded {
-                self.events.push(Event::Patch { name: name.into(), after: self.position });
+                self.events.push(Event::Patch {
+                    name: name.into(),
+                    after: self.position,
+                });
             }
         }
         self.patches[name]
@@ -135,9 +167,12 @@ impl Machine {
 
     /// Whether an earlier run has come further.
     pub fn is_behind(&self) -> bool {
-        let is_passed = |record: &Record| record.is_claimed || (record.is_saved && self.matcher.has_read_snapshot);
+        let is_passed = |record: &Record| {
+            record.is_claimed || (record.is_saved && self.matcher.has_read_snapshot)
+        };
         let mut records = self.journal().records.values().rev();
-        self.position <= self.journal().last && records.any(|record| record.began.after >= self.position && !is_passed(record))
+        self.position <= self.journal().last
+            && records.any(|record| record.began.after >= self.position && !is_passed(record))
     }
 
     /// A framework continues from its own checkpoint, and skips calls. This client has no adapter for one.
@@ -155,7 +190,9 @@ impl Machine {
 
     /// This row, which is the next one, belongs to the call.
     pub fn wrote(&mut self, call: CallId, row: Arc<Row>) {
-        let Some(record) = self.record_mut(call) else { return };
+        let Some(record) = self.record_mut(call) else {
+            return;
+        };
         let id = record.began.id;
         record.rows.push(row);
         self.events.push(Event::Row { id });
@@ -164,8 +201,15 @@ impl Machine {
     /// A call has its outcome. This one and all later ones wait for `stored`.
     pub fn end(&mut self, call: CallId, error: bool, is_final: bool) {
         let at = self.last + 1;
-        let Some(record) = self.record_mut(call) else { return };
-        let ended = *record.ended.insert(Ended { id: record.began.id, at, error, is_final });
+        let Some(record) = self.record_mut(call) else {
+            return;
+        };
+        let ended = *record.ended.insert(Ended {
+            id: record.began.id,
+            at,
+            error,
+            is_final,
+        });
         self.last = at;
         self.events.push(Event::End(ended));
         if self.open.contains(&call) {
@@ -182,7 +226,9 @@ impl Machine {
 
     /// The calls whose work begins now. Nothing begins before the journal is used up.
     pub fn next_executions(&mut self) -> Vec<CallId> {
-        let is_replaying = self.next_outcome().is_some_and(|position| position <= self.journal().last);
+        let is_replaying = self
+            .next_outcome()
+            .is_some_and(|position| position <= self.journal().last);
         if is_replaying || self.missing().is_some() || !self.undropped.is_empty() {
             return Vec::new();
         }
@@ -197,14 +243,18 @@ impl Machine {
     /// The call that gets its outcome now. The function must have reacted to the previous one.
     pub fn next_delivery(&mut self) -> OrPause<Option<CallId>> {
         self.claim_in_sequence()?;
-        let Some((&position, &call)) = self.outcomes.first_key_value() else { return Ok(None) };
+        let Some((&position, &call)) = self.outcomes.first_key_value() else {
+            return Ok(None);
+        };
         if self.is_blocked(position) || self.unstored.contains(&call) {
             return Ok(None);
         }
         self.outcomes.pop_first();
         self.position = self.position.max(position);
         self.open.remove(&call);
-        self.calls.entry(call).and_modify(|call| call.is_delivered = true);
+        self.calls
+            .entry(call)
+            .and_modify(|call| call.is_delivered = true);
         if self.error_of(call).is_some() {
             self.on_error(call);
         }
@@ -212,7 +262,12 @@ impl Machine {
     }
 
     pub fn claim_in_sequence(&mut self) -> OrPause {
-        for call in Vec::from_iter(self.held.iter().copied().filter(|call| self.calls[call].began.main)) {
+        for call in Vec::from_iter(
+            self.held
+                .iter()
+                .copied()
+                .filter(|call| self.calls[call].began.main),
+        ) {
             self.claim(call, self.matcher.in_sequence(&self.calls[&call]))?;
         }
         Ok(())
@@ -222,13 +277,27 @@ impl Machine {
     pub fn patience_ms(&self) -> Option<u64> {
         let has_waiting = self.held.len() + self.unstarted.len() + self.undropped.len() > 0;
         let is_stuck = has_waiting || (self.next_outcome().is_some() && self.missing().is_some());
-        is_stuck.then(|| 2 * self.late_ms() + if self.has_stalled { NEXT_STALL_MS } else { FIRST_STALL_MS })
+        is_stuck.then(|| {
+            2 * self.late_ms()
+                + if self.has_stalled {
+                    NEXT_STALL_MS
+                } else {
+                    FIRST_STALL_MS
+                }
+        })
     }
 
     /// How long the first run has needed for the calls and cancellations that are due.
     fn late_ms(&self) -> u64 {
-        let drops = self.undropped.values().filter(|each| each.after <= self.position).map(|each| each.late_ms);
-        let calls = self.expected.range(..(self.position + 1, 0)).map(|(_, id)| self.journal().records[id].began.late_ms);
+        let drops = self
+            .undropped
+            .values()
+            .filter(|each| each.after <= self.position)
+            .map(|each| each.late_ms);
+        let calls = self
+            .expected
+            .range(..(self.position + 1, 0))
+            .map(|(_, id)| self.journal().records[id].began.late_ms);
         drops.chain(calls).max().unwrap_or_default()
     }
 
@@ -238,13 +307,17 @@ impl Machine {
         for (name, after) in &self.journal().patches {
             if !self.patches.contains_key(name) && *after == self.position {
                 return Err(Difference::Patch
-                    .between(self.missing(), self.held.first().map(|call| &self.calls[call]))
+                    .between(
+                        self.missing(),
+                        self.held.first().map(|call| &self.calls[call]),
+                    )
                     .because(name));
             }
         }
         let position = self.next_outcome();
         // Where timing counts, the other branches first get their outcomes, and claim their own records.
-        let is_others_turn = self.journal().is_timed && position.is_some_and(|position| self.is_blocked(position));
+        let is_others_turn =
+            self.journal().is_timed && position.is_some_and(|position| self.is_blocked(position));
         if !is_others_turn && self.claim_similar(hidden)? {
             return Ok(());
         }
@@ -254,14 +327,18 @@ impl Machine {
             self.begin(call);
         }
         match self.undropped.keys().next() {
-            Some(call) if !has_skipped => Err(Difference::Canceled.between(self.record(*call), None)),
+            Some(call) if !has_skipped => {
+                Err(Difference::Canceled.between(self.record(*call), None))
+            }
             _ => Ok(()),
         }
     }
 
     /// The first call that the function must still make.
     pub fn missing(&self) -> Option<&Record> {
-        self.expected.first().map(|(_, id)| &self.journal().records[id])
+        self.expected
+            .first()
+            .map(|(_, id)| &self.journal().records[id])
     }
 
     fn next_outcome(&self) -> Option<i64> {
@@ -270,8 +347,11 @@ impl Machine {
 
     /// Whether a call or a cancellation that has preceded this outcome is missing.
     fn is_blocked(&self, position: i64) -> bool {
-        let lacks_call = self.missing().is_some_and(|record| record.began.after < position);
-        position > self.journal().last_saved && (lacks_call || self.undropped.values().any(|each| each.after < position))
+        let lacks_call = self
+            .missing()
+            .is_some_and(|record| record.began.after < position);
+        position > self.journal().last_saved
+            && (lacks_call || self.undropped.values().any(|each| each.after < position))
     }
 
     fn claim_similar(&mut self, hidden: Option<bool>) -> OrPause<bool> {
@@ -283,16 +363,33 @@ impl Machine {
         if self.held.len() == held.len() {
             for call in &held {
                 let peers = self.held.iter().map(|each| &self.calls[each]);
-                self.claim(*call, self.matcher.similar(&self.calls[call], peers, self.position, hidden)?)?;
+                self.claim(
+                    *call,
+                    self.matcher
+                        .similar(&self.calls[call], peers, self.position, hidden)?,
+                )?;
             }
         }
         Ok(self.held.len() < held.len())
     }
 
     fn skip_expected(&mut self, position: i64) -> OrPause<bool> {
-        let Some(first) = self.missing().filter(|record| record.began.after < position) else { return Ok(false) };
-        let actual = self.held.first().or(self.open.first()).map(|call| &self.calls[call]);
-        let difference = if self.held.is_empty() { Difference::Missing } else { Difference::Added };
+        let Some(first) = self
+            .missing()
+            .filter(|record| record.began.after < position)
+        else {
+            return Ok(false);
+        };
+        let actual = self
+            .held
+            .first()
+            .or(self.open.first())
+            .map(|call| &self.calls[call]);
+        let difference = if self.held.is_empty() {
+            Difference::Missing
+        } else {
+            Difference::Added
+        };
         self.warn(difference.between(Some(first), actual))?;
         while let Some(&(_, id)) = self.expected.first().filter(|(after, _)| *after < position) {
             self.expected.pop_first();
@@ -310,11 +407,15 @@ impl Machine {
         }
         self.matcher.claim(id);
         self.held.remove(&call);
-        self.calls.entry(call).and_modify(|call| call.record = Some(id));
+        self.calls
+            .entry(call)
+            .and_modify(|call| call.record = Some(id));
         let record = &self.matcher.journal.records[&id];
         self.expected.remove(&(record.began.after, id));
         match (record.dropped, record.ended) {
-            (Some(dropped), _) if !record.is_by_name && !record.began.optional => self.undropped.extend([(call, dropped)]),
+            (Some(dropped), _) if !record.is_by_name && !record.began.optional => {
+                self.undropped.extend([(call, dropped)])
+            }
             (_, Some(ended)) => self.outcomes.extend([(ended.at, call)]),
             _ => self.unstarted.push(call),
         }
@@ -326,9 +427,20 @@ impl Machine {
         self.matcher.make_unique(call);
         self.last += 1;
         call.record = Some(self.last);
-        let began = Began { id: self.last, after: self.position, ..call.began.clone() };
+        let began = Began {
+            id: self.last,
+            after: self.position,
+            ..call.began.clone()
+        };
         self.events.push(Event::Call(began.clone()));
-        self.matcher.journal.records.insert(self.last, Record { began, is_claimed: true, ..Record::default() });
+        self.matcher.journal.records.insert(
+            self.last,
+            Record {
+                began,
+                is_claimed: true,
+                ..Record::default()
+            },
+        );
         self.held.remove(&id);
         self.unstarted.push(id);
     }
@@ -345,9 +457,15 @@ impl Machine {
 
     /// Before a snapshot: the next row has what must outlast the earlier ones.
     pub fn mark(&mut self) {
-        self.events.push(Event::Mark { last: self.last, version: self.version.clone() });
+        self.events.push(Event::Mark {
+            last: self.last,
+            version: self.version.clone(),
+        });
         let taken = self.patches.iter().filter(|(_, is_new)| **is_new);
-        self.events.extend(taken.map(|(name, _)| Event::Patch { name: name.clone(), after: 0 }));
+        self.events.extend(taken.map(|(name, _)| Event::Patch {
+            name: name.clone(),
+            after: 0,
+        }));
     }
 
     /// Directly after that row is made: continue like a run that starts from the snapshot.
@@ -355,14 +473,36 @@ impl Machine {
         let mut journal = Journal::default();
         journal.last_saved = self.last;
         self.calls.retain(|call, _| self.open.contains(call));
-        for record in self.calls.values().filter_map(|call| self.matcher.journal.records.remove(&call.record?)) {
-            self.events.push(Event::Call(Began { after: 0, cause: 0, optional: true, ..record.began.clone() }));
-            journal.records.insert(record.began.id, Record { is_saved: false, ..record });
+        for record in self
+            .calls
+            .values()
+            .filter_map(|call| self.matcher.journal.records.remove(&call.record?))
+        {
+            self.events.push(Event::Call(Began {
+                after: 0,
+                cause: 0,
+                optional: true,
+                ..record.began.clone()
+            }));
+            journal.records.insert(
+                record.began.id,
+                Record {
+                    is_saved: false,
+                    ..record
+                },
+            );
         }
         // After an added step, a function that ignores its snapshot has not passed all recorded calls yet.
         for (id, record) in take(&mut self.matcher.journal.records) {
             if !record.is_claimed && !self.matcher.has_read_snapshot {
-                journal.records.insert(id, Record { is_saved: true, is_required: false, ..record });
+                journal.records.insert(
+                    id,
+                    Record {
+                        is_saved: true,
+                        is_required: false,
+                        ..record
+                    },
+                );
             }
         }
         self.matcher = Matcher::new(journal);
@@ -380,8 +520,14 @@ impl Machine {
 
     /// The function has returned a result.
     pub fn complete(&mut self) -> OrPause {
-        let mut passed_over = self.matcher.passed_over.iter().map(|id| &self.journal().records[id]);
-        if let Some(record) = passed_over.find(|record| !record.is_claimed && record.ended.is_some()) {
+        let mut passed_over = self
+            .matcher
+            .passed_over
+            .iter()
+            .map(|id| &self.journal().records[id]);
+        if let Some(record) =
+            passed_over.find(|record| !record.is_claimed && record.ended.is_some())
+        {
             return Err(Difference::Ambiguous.between(Some(record), None));
         }
         match self.missing().or_else(|| self.lost_reaction()) {
@@ -392,7 +538,11 @@ impl Machine {
 
     /// A step that only an error has caused, such as a refund, although the failed call has run again.
     fn lost_reaction(&self) -> Option<&Record> {
-        let mut lost = self.journal().records.values().filter(|each| each.is_after_void && !each.is_claimed && !each.is_saved);
+        let mut lost = self
+            .journal()
+            .records
+            .values()
+            .filter(|each| each.is_after_void && !each.is_claimed && !each.is_saved);
         lost.find(|each| each.began.kind == STEP && each.ended.is_some() && !each.began.optional)
     }
 
@@ -401,20 +551,35 @@ impl Machine {
         if self.missing().is_some() {
             return Vec::new();
         }
-        let unhandled = self.errors.iter().filter(|(call, latest)| !self.is_handled(*call, *latest, causes));
+        let unhandled = self
+            .errors
+            .iter()
+            .filter(|(call, latest)| !self.is_handled(*call, *latest, causes));
         let mut again = Vec::from_iter(unhandled.map(|(call, _)| *call));
         // An error cancels the other branches of its group. If it runs again, so do they.
-        let first = again.iter().filter_map(|call| Some(self.error_of(*call)?.at)).min().unwrap_or(self.last + 1);
+        let first = again
+            .iter()
+            .filter_map(|call| Some(self.error_of(*call)?.at))
+            .min()
+            .unwrap_or(self.last + 1);
         for (call, _) in &self.errors {
             let dropped = self.record(*call).and_then(|record| record.dropped);
             if dropped.is_some_and(|dropped| dropped.after >= first) && !again.contains(call) {
                 again.push(*call);
             }
         }
-        again.extend(self.open.iter().filter(|call| self.error_of(**call).is_some()));
+        again.extend(
+            self.open
+                .iter()
+                .filter(|call| self.error_of(**call).is_some()),
+        );
         for call in &again {
             let is_final = self.error_of(*call).is_some_and(|ended| ended.is_final);
-            self.events.extend(self.calls[call].record.map(|id| Event::Void { id, is_final }));
+            self.events.extend(
+                self.calls[call]
+                    .record
+                    .map(|id| Event::Void { id, is_final }),
+            );
         }
         again
     }
@@ -428,6 +593,8 @@ impl Machine {
         if !causes.is_empty() && !causes.contains(&call) {
             return later.next().is_some();
         }
-        later.any(|each| (each.joins || each.follows == Some(call)) && (each.is_delivered || causes.is_empty()))
+        later.any(|each| {
+            (each.joins || each.follows == Some(call)) && (each.is_delivered || causes.is_empty())
+        })
     }
 }

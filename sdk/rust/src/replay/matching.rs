@@ -64,8 +64,16 @@ pub(crate) enum Difference {
 
 impl Difference {
     pub fn between(self, expected: Option<&Record>, actual: Option<&Call>) -> Box<Mismatch> {
-        let (expected, actual) = (expected.map(|record| record.began.clone()), actual.map(|call| call.began.clone()));
-        Box::new(Mismatch { code: self, expected, actual, detail: String::new() })
+        let (expected, actual) = (
+            expected.map(|record| record.began.clone()),
+            actual.map(|call| call.began.clone()),
+        );
+        Box::new(Mismatch {
+            code: self,
+            expected,
+            actual,
+            detail: String::new(),
+        })
     }
 }
 
@@ -94,8 +102,15 @@ pub(crate) enum By {
     Key(String),
     Place(i64),
     Input(String),
-    Cause { input: String, cause: i64, hint: Option<String> },
-    Saved { input: String, cause: Option<i64> },
+    Cause {
+        input: String,
+        cause: i64,
+        hint: Option<String>,
+    },
+    Saved {
+        input: String,
+        cause: Option<i64>,
+    },
 }
 
 pub(crate) type Key = (String, String, By);
@@ -114,7 +129,10 @@ impl Began {
     }
 
     pub fn by_saved(&self, cause: Option<i64>) -> Key {
-        self.by(By::Saved { input: self.input().into(), cause })
+        self.by(By::Saved {
+            input: self.input().into(),
+            cause,
+        })
     }
 }
 
@@ -135,8 +153,17 @@ pub(crate) struct Matcher {
 
 impl Matcher {
     pub fn new(journal: Journal) -> Self {
-        let mut matcher = Self { starts_from_top: may_start_from_top(journal.records.values()), journal, ..Self::default() };
-        for Record { began, .. } in matcher.journal.records.values().filter(|record| !record.is_saved) {
+        let mut matcher = Self {
+            starts_from_top: may_start_from_top(journal.records.values()),
+            journal,
+            ..Self::default()
+        };
+        for Record { began, .. } in matcher
+            .journal
+            .records
+            .values()
+            .filter(|record| !record.is_saved)
+        {
             *matcher.sizes.entry(began.by(By::Name)).or_default() += 1;
             matcher.used.extend([began.by_key(), began.by_place()]);
         }
@@ -148,7 +175,11 @@ impl Matcher {
 
     /// Give a call its key and its place.
     pub fn count(&mut self, call: &mut Call) {
-        call.began.key = if call.keyed { call.input.clone() } else { self.next_key(call) };
+        call.began.key = if call.keyed {
+            call.input.clone()
+        } else {
+            self.next_key(call)
+        };
         if call.placed {
             call.began.place = self.next(call.began.by(By::Name));
         }
@@ -173,22 +204,38 @@ impl Matcher {
     }
 
     fn next(&mut self, key: Key) -> i64 {
-        *self.counts.entry(key).and_modify(|count| *count += 1).or_insert(1)
+        *self
+            .counts
+            .entry(key)
+            .and_modify(|count| *count += 1)
+            .or_insert(1)
     }
 
     // --- The index --------------------------------------------------------------------------------------------------
 
     pub fn identity(&self, began: &Began) -> Key {
-        began.by(By::Cause { input: began.input().into(), cause: self.cause(began), hint: None })
+        began.by(By::Cause {
+            input: began.input().into(),
+            cause: self.cause(began),
+            hint: None,
+        })
     }
 
     fn with_hint(&self, began: &Began) -> Key {
-        began.by(By::Cause { input: began.input().into(), cause: self.cause(began), hint: Some(began.hint.clone()) })
+        began.by(By::Cause {
+            input: began.input().into(),
+            cause: self.cause(began),
+            hint: Some(began.hint.clone()),
+        })
     }
 
     /// A run that starts from the snapshot has not received the outcomes before it.
     fn cause(&self, began: &Began) -> i64 {
-        if began.cause > self.journal.last_saved { began.cause } else { 0 }
+        if began.cause > self.journal.last_saved {
+            began.cause
+        } else {
+            0
+        }
     }
 
     fn keys_of(&self, record: &Record) -> Vec<Key> {
@@ -196,15 +243,28 @@ impl Matcher {
         if record.is_saved {
             vec![began.by_saved(None), began.by_saved(Some(began.cause))]
         } else if record.is_by_name || began.key == began.input() {
-            [began.by_key()].into_iter().chain((began.place != 0).then(|| began.by_place())).collect()
+            [began.by_key()]
+                .into_iter()
+                .chain((began.place != 0).then(|| began.by_place()))
+                .collect()
         } else {
-            vec![self.identity(began), self.with_hint(began), began.by(By::Input(began.input().into())), began.by(By::Name)]
+            vec![
+                self.identity(began),
+                self.with_hint(began),
+                began.by(By::Input(began.input().into())),
+                began.by(By::Name),
+            ]
         }
     }
 
     pub fn index(&mut self) {
         self.free.clear();
-        for (id, record) in self.journal.records.iter().filter(|(_, record)| !record.is_claimed) {
+        for (id, record) in self
+            .journal
+            .records
+            .iter()
+            .filter(|(_, record)| !record.is_claimed)
+        {
             for key in self.keys_of(record) {
                 self.free.entry(key).or_default().insert(*id);
             }
@@ -221,12 +281,17 @@ impl Matcher {
     }
 
     pub fn all(&self, key: Key) -> impl Iterator<Item = &Record> {
-        self.free.get(&key).into_iter().flatten().map(|id| &self.journal.records[id])
+        self.free
+            .get(&key)
+            .into_iter()
+            .flatten()
+            .map(|id| &self.journal.records[id])
     }
 
     /// The oldest record of the first key that has one.
     pub fn first(&self, keys: &[Key]) -> Option<i64> {
-        keys.iter().find_map(|key| self.free.get(key)?.first().copied())
+        keys.iter()
+            .find_map(|key| self.free.get(key)?.first().copied())
     }
 
     // --- Matches ----------------------------------------------------------------------------------------------------
@@ -245,28 +310,46 @@ impl Matcher {
         if self.uses_saved() {
             keys.extend([began.by_saved(Some(began.cause)), began.by_saved(None)]);
         }
-        keys.extend([began.by_key(), began.by(By::Key(format!("{}.0", call.input))), self.with_hint(began)]);
+        keys.extend([
+            began.by_key(),
+            began.by(By::Key(format!("{}.0", call.input))),
+            self.with_hint(began),
+        ]);
         if began.main || !self.journal.is_timed {
             keys.push(self.identity(began));
         }
-        match (self.first(&keys), self.guessed.get(&self.with_hint(began)).or(self.guessed.get(&call.by_input()))) {
-            (None, Some(taken)) => Err(Difference::Taken.between(self.journal.records.get(taken), Some(call))),
+        match (
+            self.first(&keys),
+            self.guessed
+                .get(&self.with_hint(began))
+                .or(self.guessed.get(&call.by_input())),
+        ) {
+            (None, Some(taken)) => {
+                Err(Difference::Taken.between(self.journal.records.get(taken), Some(call)))
+            }
             (record, _) => Ok(record),
         }
     }
 
     /// Whether `similar` could find a record.
     pub fn has_rivals(&self, call: &Call) -> bool {
-        self.first(&[call.began.by_place(), call.by_input()]).or(self.with_name(call)).is_some()
+        self.first(&[call.began.by_place(), call.by_input()])
+            .or(self.with_name(call))
+            .is_some()
     }
 
     fn with_name(&self, call: &Call) -> Option<i64> {
-        self.first(&[call.began.by(By::Name)]).filter(|_| call.may_change())
+        self.first(&[call.began.by(By::Name)])
+            .filter(|_| call.may_change())
     }
 
     /// A record that differs only in its cause or its hint. `hidden`: see `Machine::stall`.
     pub fn same_input(&mut self, call: &Call, hidden: Option<bool>) -> OrPause<Option<i64>> {
-        let mut records = Vec::from_iter(self.all(call.by_input()).filter(|each| each.began.hint == call.began.hint).take(2));
+        let mut records = Vec::from_iter(
+            self.all(call.by_input())
+                .filter(|each| each.began.hint == call.began.hint)
+                .take(2),
+        );
         if hidden == Some(true) && self.journal.is_timed && (call.blind || records.is_empty()) {
             return Ok(None);
         }
@@ -278,7 +361,9 @@ impl Matcher {
         }
         let guess = match (self.all(self.identity(&call.began)).next(), &records[..]) {
             (None, []) => return Ok(None),
-            (None, [first, second]) if call.began.kind != SLEEP && are_concurrent(first, second) => {
+            (None, [first, second])
+                if call.began.kind != SLEEP && are_concurrent(first, second) =>
+            {
                 return Err(Difference::Ambiguous.between(Some(first), Some(call)));
             }
             (Some(record), _) | (None, &[record, ..]) => record.began.clone(),
@@ -292,21 +377,30 @@ impl Matcher {
     /// For a call of the function itself, whose calls have one order.
     pub fn in_sequence(&self, call: &Call) -> Option<i64> {
         let record = self.first(&[call.by_input()]).or(self.with_name(call));
-        record.filter(|id| self.journal.records[id].began.main).or(self.first(&[call.began.by_place()]))
+        record
+            .filter(|id| self.journal.records[id].began.main)
+            .or(self.first(&[call.began.by_place()]))
     }
 
     /// The only record that a call with a changed input can be. It pauses if there are several.
     pub fn similar<'a>(
-        &self, call: &Call, held: impl Iterator<Item = &'a Call>, position: i64, hidden: Option<bool>,
+        &self,
+        call: &Call,
+        held: impl Iterator<Item = &'a Call>,
+        position: i64,
+        hidden: Option<bool>,
     ) -> OrPause<Option<i64>> {
         let (began, at_place) = (&call.began, self.first(&[call.began.by_place()]));
         if at_place.is_some() || !call.may_change() {
             return Ok(at_place);
         }
         let has_cause = |each: &Began| self.cause(each) == self.cause(began);
-        let is_due = |each: &&Record| each.began.after <= position && each.began.input() != call.input;
+        let is_due =
+            |each: &&Record| each.began.after <= position && each.began.input() != call.input;
         let mut records = Vec::from_iter(self.all(began.by(By::Name)).filter(is_due));
-        let mut peers = Vec::from_iter(held.filter(|each| each.began.kind == began.kind && each.began.name == began.name));
+        let mut peers = Vec::from_iter(
+            held.filter(|each| each.began.kind == began.kind && each.began.name == began.name),
+        );
         if records.iter().any(|each| has_cause(&each.began)) {
             records.retain(|each| has_cause(&each.began));
             peers.retain(|each| has_cause(&each.began));
@@ -314,7 +408,8 @@ impl Matcher {
         if records.is_empty() || self.is_other_item(began, &records, hidden) {
             return Ok(None);
         }
-        let keeps_order = began.kind != STEP && !self.journal.is_timed && peers.len() == records.len();
+        let keeps_order =
+            began.kind != STEP && !self.journal.is_timed && peers.len() == records.len();
         if records.len() + peers.len() > 2 && !keeps_order {
             return Err(Difference::Ambiguous.between(Some(records[0]), Some(call)));
         }
@@ -326,14 +421,21 @@ impl Matcher {
         if !self.journal.is_timed || records.iter().all(|each| each.began.shape != began.shape) {
             return false;
         }
-        let has_stable_inputs = self.free[&began.by(By::Name)].len() < self.sizes[&began.by(By::Name)];
+        let has_stable_inputs =
+            self.free[&began.by(By::Name)].len() < self.sizes[&began.by(By::Name)];
         hidden == Some(true) || (began.kind == STEP && (hidden.is_none() || has_stable_inputs))
     }
 
     /// A call with another input has taken the record.
     pub fn on_changed(&mut self, id: i64) {
-        if let Record { began, is_by_name: false, .. } = &self.journal.records[&id] {
-            self.guessed.insert(began.by(By::Input(began.input().into())), id);
+        if let Record {
+            began,
+            is_by_name: false,
+            ..
+        } = &self.journal.records[&id]
+        {
+            self.guessed
+                .insert(began.by(By::Input(began.input().into())), id);
         }
     }
 
@@ -345,13 +447,19 @@ impl Matcher {
 
 /// Calls that one outcome has caused keep their order.
 fn are_concurrent(first: &Record, second: &Record) -> bool {
-    first.ended.is_none_or(|ended| second.began.after < ended.at) && first.began.cause != second.began.cause
+    first
+        .ended
+        .is_none_or(|ended| second.began.after < ended.at)
+        && first.began.cause != second.began.cause
 }
 
 /// Whether a call can belong to a saved record. If a newer one has the same name, the function is a loop, and skips those.
 pub(crate) fn may_start_from_top<'a>(records: impl Iterator<Item = &'a Record>) -> bool {
     let (mut saved, mut newer) = (HashSet::new(), HashSet::new());
-    for Record { began, is_saved, .. } in records {
+    for Record {
+        began, is_saved, ..
+    } in records
+    {
         let is_unnamed = began.kind == ANSWER && began.place == 0;
         let topics = if *is_saved { &mut saved } else { &mut newer };
         topics.insert((&began.name, is_unnamed.then(|| began.input())));

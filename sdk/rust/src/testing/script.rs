@@ -35,7 +35,11 @@ impl<T: Clone> InOrder<T> {
 
     pub fn next(&mut self, name: &str) -> Option<T> {
         let values = self.0.get_mut(name)?;
-        if values.len() > 1 { values.pop_front() } else { values.front().cloned() }
+        if values.len() > 1 {
+            values.pop_front()
+        } else {
+            values.front().cloned()
+        }
     }
 }
 
@@ -44,5 +48,9 @@ pub(super) fn address_key(text: &str) -> String {
     if let Some(description) = capability_headers(text).get(CAPABILITY) {
         return address_key(description);
     }
-    if text.contains(['~', '@']) { public_address(text).into() } else { address_of(text) }
+    if text.contains(['~', '@']) {
+        public_address(text).into()
+    } else {
+        address_of(text)
+    }
 }

@@ -67,10 +67,22 @@ pub(super) struct StandIn {
 
 impl StandIn {
     pub fn new(input: Payload, script: Script) -> Self {
-        let data = input.bytes().unwrap_or_else(|failure| panic!("{failure}")).to_vec();
-        let headers = Headers::from_iter((!input.kind.is_empty()).then(|| (TYPE.into(), input.kind.into())));
-        let task = StoredTask { next_message: (data.clone(), headers.clone()), ..StoredTask::default() };
-        Self { script, input: (data, headers), tasks: vec![task], ..Self::default() }
+        let data = input
+            .bytes()
+            .unwrap_or_else(|failure| panic!("{failure}"))
+            .to_vec();
+        let headers =
+            Headers::from_iter((!input.kind.is_empty()).then(|| (TYPE.into(), input.kind.into())));
+        let task = StoredTask {
+            next_message: (data.clone(), headers.clone()),
+            ..StoredTask::default()
+        };
+        Self {
+            script,
+            input: (data, headers),
+            tasks: vec![task],
+            ..Self::default()
+        }
     }
 
     /// The server for the next run. It sets the event at the end of this run.
@@ -78,7 +90,10 @@ impl StandIn {
         stand_in.lock().unwrap().is_delivered = false;
         let (stand_in, has_ended) = (stand_in.clone(), has_ended.clone());
         Box::new(move |subject, headers, payload| {
-            let (mut stand_in, fields) = (stand_in.lock().unwrap(), serde_json::from_slice(payload).unwrap_or(Value::Null));
+            let (mut stand_in, fields) = (
+                stand_in.lock().unwrap(),
+                serde_json::from_slice(payload).unwrap_or(Value::Null),
+            );
             let (command, target) = split_subject(subject);
             let response = match command {
                 "MSG.ACK" if has_ended.happened() => Response::Reply(json!({})), // the worker stops
@@ -114,16 +129,28 @@ impl StandIn {
             return None;
         }
         if let Some(name) = &self.script.cancel_at {
-            return Some(Err(format!("the task is {} without reaching {name:?}", self.outcome.state)));
+            return Some(Err(format!(
+                "the task is {} without reaching {name:?}",
+                self.outcome.state
+            )));
         }
         let mut rows = self.tasks.iter().map(|task| StoredStep::all_in(&task.rows));
-        let (steps, cleanup) = (rows.next().unwrap_or_default(), rows.next().unwrap_or_default());
-        Some(Ok(Outcome { steps, cleanup, ..take(&mut self.outcome) }))
+        let (steps, cleanup) = (
+            rows.next().unwrap_or_default(),
+            rows.next().unwrap_or_default(),
+        );
+        Some(Ok(Outcome {
+            steps,
+            cleanup,
+            ..take(&mut self.outcome)
+        }))
     }
 
     /// The one that runs.
     fn task(&mut self) -> &mut StoredTask {
-        self.tasks.last_mut().expect("there is always the first task")
+        self.tasks
+            .last_mut()
+            .expect("there is always the first task")
     }
 
     fn now_ms(&self) -> i64 {
@@ -131,7 +158,8 @@ impl StandIn {
     }
 
     fn jump_to(&mut self, time_ms: i64) {
-        self.outcome.elapsed += Duration::from_millis((time_ms - self.now_ms()).try_into().unwrap_or_default());
+        self.outcome.elapsed +=
+            Duration::from_millis((time_ms - self.now_ms()).try_into().unwrap_or_default());
     }
 
     fn on_problem(&mut self, problem: String) -> Response {
@@ -141,23 +169,39 @@ impl StandIn {
 
     // --- Commands ---------------------------------------------------------------------------------------------------
 
-    fn respond(&mut self, command: &str, target: &str, headers: &Headers, fields: &Value) -> Response {
+    fn respond(
+        &mut self,
+        command: &str,
+        target: &str,
+        headers: &Headers,
+        fields: &Value,
+    ) -> Response {
         let name = target.rsplit('.').next().unwrap_or_default();
-        let child = name.parse().ok().and_then(|index: usize| self.children.get(index));
+        let child = name
+            .parse()
+            .ok()
+            .and_then(|index: usize| self.children.get(index));
         Response::Reply(match (command, child) {
             ("TASK.GET", Some((_, reply))) => reply.clone(),
             ("TASK.STREAM", Some(_)) => json!({"ended": true}),
             ("TASK.GET", None) if fields.get("max_wait_ms").is_some() => return Response::Silence,
-            ("TASK.GET", None) => json!({"snapshot": self.task().snapshot, "steps": self.task().rows.len()}),
+            ("TASK.GET", None) => {
+                json!({"snapshot": self.task().snapshot, "steps": self.task().rows.len()})
+            }
             ("TASK.STEPS", None) => {
                 json!({"steps": self.tasks[usize::from(name != TASK_NAMES[0])].rows, "now_ms": self.now_ms(), "journal": FORMAT})
             }
             ("TASK.SIGNALS", None) => return self.signals(integer(&fields["after"])),
             ("TASK.UPDATE", None) => return self.update(fields, headers.contains_key(OBJECT)),
-            ("TASK.SUBMIT", None) => return self.submit(&text(&fields["key"]), &fields["sends"][0]),
+            ("TASK.SUBMIT", None) => {
+                return self.submit(&text(&fields["key"]), &fields["sends"][0]);
+            }
             ("TASK.EMIT", None) => {
-                self.parts.extend((integer(&fields["number"])..).zip(list(&fields["parts"]).iter().cloned()));
-                self.parts.retain(|(number, _)| *number >= integer(&fields["first"]));
+                self.parts.extend(
+                    (integer(&fields["number"])..).zip(list(&fields["parts"]).iter().cloned()),
+                );
+                self.parts
+                    .retain(|(number, _)| *number >= integer(&fields["first"]));
                 json!({})
             }
             ("MSG.FETCH", _) if self.is_delivered => return Response::Silence,
@@ -201,16 +245,29 @@ impl StandIn {
     }
 
     fn put_part(&mut self, headers: &Headers, part: &[u8]) -> Response {
-        self.objects.insert((headers[OBJECT].clone(), integer(&headers["mq9-part"].as_str().into())), part.into());
+        self.objects.insert(
+            (
+                headers[OBJECT].clone(),
+                integer(&headers["mq9-part"].as_str().into()),
+            ),
+            part.into(),
+        );
         Response::Reply(json!({}))
     }
 
     fn signals(&self, after: i64) -> Response {
-        let newer = (1..).zip(&self.script.signals).filter(|(number, _)| *number > after);
-        let signals =
-            Vec::from_iter(newer.map(|(number, (name, value))| json!({"number": number, "name": name, "value": value})));
+        let newer = (1..)
+            .zip(&self.script.signals)
+            .filter(|(number, _)| *number > after);
+        let signals = Vec::from_iter(newer.map(
+            |(number, (name, value))| json!({"number": number, "name": name, "value": value}),
+        ));
         let reply = json!({"signals": signals, "now_ms": self.now_ms()});
-        if signals.is_empty() { Response::Late(reply) } else { Response::Reply(reply) }
+        if signals.is_empty() {
+            Response::Late(reply)
+        } else {
+            Response::Reply(reply)
+        }
     }
 
     fn submit(&mut self, key: &str, item: &Value) -> Response {
@@ -227,26 +284,45 @@ impl StandIn {
             self.children.push((id, reply));
             self.outcome.subtasks.push((address, payload));
         }
-        let (task, chosen) = (index.to_string(), (item["to"] == "").then_some("chosen.agent"));
-        Response::Reply(json!({"task": task, "node": task, "mail_address": chosen, "duplicate": known.is_some()}))
+        let (task, chosen) = (
+            index.to_string(),
+            (item["to"] == "").then_some("chosen.agent"),
+        );
+        Response::Reply(
+            json!({"task": task, "node": task, "mail_address": chosen, "duplicate": known.is_some()}),
+        )
     }
 
     /// The address and the value of an element of `sends`.
     fn message_in(&self, item: &Value) -> (String, Json) {
         let (address, payload) = (recipient_of(item), text(&item["payload"]));
-        let data = if item["encoding"] == "base64" { BASE64.decode(payload).unwrap_or_default() } else { payload.into() };
-        let value = Decoded::new(&data, &[(TYPE.into(), text(&item["headers"][TYPE]))].into()).into_json();
-        (self.names.get(&address).cloned().unwrap_or(address), Json::plain(value))
+        let data = if item["encoding"] == "base64" {
+            BASE64.decode(payload).unwrap_or_default()
+        } else {
+            payload.into()
+        };
+        let value =
+            Decoded::new(&data, &[(TYPE.into(), text(&item["headers"][TYPE]))].into()).into_json();
+        (
+            self.names.get(&address).cloned().unwrap_or(address),
+            Json::plain(value),
+        )
     }
 
     fn update(&mut self, fields: &Value, has_object: bool) -> Response {
         let (now_ms, rows) = (self.now_ms(), list(&fields["steps"]));
-        let sent = Vec::from_iter(list(&fields["sends"]).iter().map(|item| self.message_in(item)));
+        let sent = Vec::from_iter(
+            list(&fields["sends"])
+                .iter()
+                .map(|item| self.message_in(item)),
+        );
         self.outcome.sent.extend(sent);
         let task = self.task();
         for mut row in rows.iter().cloned() {
-            row["due_ms"] =
-                row["delay_ms"].as_i64().map_or_else(|| integer(&row["at_ms"]), |delay_ms| now_ms + delay_ms).into();
+            row["due_ms"] = row["delay_ms"]
+                .as_i64()
+                .map_or_else(|| integer(&row["at_ms"]), |delay_ms| now_ms + delay_ms)
+                .into();
             (row["number"], row["time_ms"]) = ((task.rows.len() + 1).into(), now_ms.into());
             (row["attempt"], row["object"]) = (task.attempt.into(), has_object.into());
             task.rows.push(row);
@@ -254,7 +330,10 @@ impl StandIn {
         if let Some(snapshot) = fields.get("snapshot") {
             task.snapshot = snapshot.clone();
         }
-        if rows.iter().any(|row| row["kind"] != CALLS && self.is_canceled_at(&text(&row["name"]))) {
+        if rows
+            .iter()
+            .any(|row| row["kind"] != CALLS && self.is_canceled_at(&text(&row["name"])))
+        {
             return self.end("canceled", "");
         }
         match fields["state"].as_str() {
@@ -265,30 +344,50 @@ impl StandIn {
                 }
                 self.end(state, &text(&fields["reason"]))
             }
-            None if fields.get("pause").is_some() => self.on_problem(format!("a replay pauses the task: {}", fields["pause"])),
+            None if fields.get("pause").is_some() => {
+                self.on_problem(format!("a replay pauses the task: {}", fields["pause"]))
+            }
             None if fields.get("wait").is_some() => self.wait(&fields["wait"]),
-            None if self.script.has_crashes && rows.iter().any(|row| row["kind"] == STEP) => Response::End,
-            None => Response::Reply(json!({"last_step": self.task().rows.len(), "now_ms": now_ms, "journal": FORMAT})),
+            None if self.script.has_crashes && rows.iter().any(|row| row["kind"] == STEP) => {
+                Response::End
+            }
+            None => Response::Reply(
+                json!({"last_step": self.task().rows.len(), "now_ms": now_ms, "journal": FORMAT}),
+            ),
         }
     }
 
     // --- The end of a run -------------------------------------------------------------------------------------------
 
     fn is_canceled_at(&mut self, name: &str) -> bool {
-        self.script.cancel_at.take_if(|at| at == name && self.tasks.len() == 1).is_some()
+        self.script
+            .cancel_at
+            .take_if(|at| at == name && self.tasks.len() == 1)
+            .is_some()
     }
 
     fn ask(&mut self, fields: &Value) -> Response {
         let (question, rules) = (&fields["event"], Rules(fields["ask"].clone()));
-        let wording = question.as_str().map_or_else(|| question.to_string(), Into::into);
+        let wording = question
+            .as_str()
+            .map_or_else(|| question.to_string(), Into::into);
         let name = name_of_question(&fields["snapshot"]).unwrap_or(&wording);
         self.outcome.questions.push(Json::plain(question.clone()));
         if self.is_canceled_at(name) {
             return self.end("canceled", "");
         }
-        match self.script.answers.next(name).or_else(|| self.script.answers.next(&wording)) {
-            Some(Some(answer)) if rules.permit(&Decoded::Json(answer.clone())) => self.continue_with_answer(&answer, false),
-            Some(Some(answer)) => self.on_problem(format!("the question {name:?} does not permit the answer {answer}")),
+        match self
+            .script
+            .answers
+            .next(name)
+            .or_else(|| self.script.answers.next(&wording))
+        {
+            Some(Some(answer)) if rules.permit(&Decoded::Json(answer.clone())) => {
+                self.continue_with_answer(&answer, false)
+            }
+            Some(Some(answer)) => self.on_problem(format!(
+                "the question {name:?} does not permit the answer {answer}"
+            )),
             Some(None) => self.wait_in_vain(name, &rules.0, &fields["wait"]),
             None => self.on_problem(format!("it has no `answer` for {name:?}")),
         }
@@ -296,11 +395,18 @@ impl StandIn {
 
     /// The question ends at its deadline, unless a sleep beside it ends earlier.
     fn wait_in_vain(&mut self, name: &str, rules: &Value, wait: &Value) -> Response {
-        let deadline_ms = rules["timeout_ms"].as_i64().map(|timeout_ms| self.now_ms() + timeout_ms);
-        if wait["until_ms"].as_i64().is_some_and(|until_ms| deadline_ms.is_none_or(|deadline_ms| until_ms < deadline_ms)) {
+        let deadline_ms = rules["timeout_ms"]
+            .as_i64()
+            .map(|timeout_ms| self.now_ms() + timeout_ms);
+        if wait["until_ms"]
+            .as_i64()
+            .is_some_and(|until_ms| deadline_ms.is_none_or(|deadline_ms| until_ms < deadline_ms))
+        {
             return self.wait(wait);
         }
-        let Some(deadline_ms) = deadline_ms else { return self.on_problem(format!("the question {name:?} has no timeout")) };
+        let Some(deadline_ms) = deadline_ms else {
+            return self.on_problem(format!("the question {name:?} has no timeout"));
+        };
         self.jump_to(deadline_ms);
         match rules.get("default") {
             Some(default) => self.continue_with_answer(default, true),
@@ -320,10 +426,18 @@ impl StandIn {
         match wait["until_ms"].as_i64() {
             _ if wait.get("children").is_some() => {}
             Some(until_ms) => self.jump_to(until_ms),
-            None => return self.on_problem(format!("it has no further `signal` of the right type for {}", wait["signals"])),
+            None => {
+                return self.on_problem(format!(
+                    "it has no further `signal` of the right type for {}",
+                    wait["signals"]
+                ));
+            }
         }
         self.task().next_message = self.input.clone();
-        self.task().next_message.1.insert(CONTINUED.into(), "true".into());
+        self.task()
+            .next_message
+            .1
+            .insert(CONTINUED.into(), "true".into());
         Response::End
     }
 
@@ -331,9 +445,16 @@ impl StandIn {
         self.task().has_ended = true;
         if self.tasks.len() == 1 {
             (self.outcome.state, self.outcome.reason) = (state.into(), reason.into());
-            self.outcome.output = self.parts.drain(..).map(|(_, part)| Json::plain(part)).collect();
+            self.outcome.output = self
+                .parts
+                .drain(..)
+                .map(|(_, part)| Json::plain(part))
+                .collect();
             if state != "completed" && self.task().rows.iter().any(|row| row["kind"] == CLEANUP) {
-                self.tasks.push(StoredTask { next_message: self.input.clone(), ..StoredTask::default() });
+                self.tasks.push(StoredTask {
+                    next_message: self.input.clone(),
+                    ..StoredTask::default()
+                });
             }
         }
         Response::End
@@ -343,10 +464,16 @@ impl StandIn {
 /// The two tokens of the command, and those behind it.
 fn split_subject(subject: &str) -> (&str, &str) {
     let rest = subject.trim_start_matches("$mq9.AI.");
-    rest.match_indices('.').nth(1).map_or((rest, ""), |(end, _)| (&rest[..end], &rest[end + 1..]))
+    rest.match_indices('.')
+        .nth(1)
+        .map_or((rest, ""), |(end, _)| (&rest[..end], &rest[end + 1..]))
 }
 
 /// The address of an element of `sends`, or the description of its capability.
 fn recipient_of(item: &Value) -> String {
-    text(if item["to"] == "" { &item["headers"][CAPABILITY] } else { &item["to"] })
+    text(if item["to"] == "" {
+        &item["headers"][CAPABILITY]
+    } else {
+        &item["to"]
+    })
 }

@@ -31,7 +31,9 @@ struct Run {
 }
 
 async fn next(subscriber: &mut Subscriber) -> Result<Message, Failure> {
-    Ok(tokio::time::timeout(TIMEOUT, subscriber.next()).await?.ok_or("the subscription ended")?)
+    Ok(tokio::time::timeout(TIMEOUT, subscriber.next())
+        .await?
+        .ok_or("the subscription ended")?)
 }
 
 impl Run {
@@ -44,7 +46,10 @@ impl Run {
     }
 
     async fn publish(&self, name: &str, payload: &'static [u8]) -> Checked {
-        Ok(self.client.publish(self.subject(name), payload.into()).await?)
+        Ok(self
+            .client
+            .publish(self.subject(name), payload.into())
+            .await?)
     }
 
     // --- core --------------------------------------------------------------------------------------------------
@@ -77,8 +82,14 @@ impl Run {
     }
 
     async fn queue(&self) -> Checked {
-        let mut first = self.client.queue_subscribe(self.subject("queue"), "workers".into()).await?;
-        let mut second = self.client.queue_subscribe(self.subject("queue"), "workers".into()).await?;
+        let mut first = self
+            .client
+            .queue_subscribe(self.subject("queue"), "workers".into())
+            .await?;
+        let mut second = self
+            .client
+            .queue_subscribe(self.subject("queue"), "workers".into())
+            .await?;
         for _ in 0..200 {
             self.publish("queue", b"job").await?;
         }
@@ -100,14 +111,22 @@ impl Run {
             for _ in 0..3 {
                 let message = next(&mut service).await?;
                 let payload = [b"re: ", &message.payload[..]].concat();
-                client.publish(message.reply.ok_or("no reply subject")?, payload.into()).await?;
+                client
+                    .publish(message.reply.ok_or("no reply subject")?, payload.into())
+                    .await?;
             }
             Ok::<(), Failure>(())
         };
         let requests = async {
             for payload in ["1", "2", "3"] {
-                let reply = self.client.request(self.subject("service"), payload.into()).await?;
-                want!(String::from_utf8_lossy(&reply.payload), format!("re: {payload}"));
+                let reply = self
+                    .client
+                    .request(self.subject("service"), payload.into())
+                    .await?;
+                want!(
+                    String::from_utf8_lossy(&reply.payload),
+                    format!("re: {payload}")
+                );
             }
             Ok::<(), Failure>(())
         };
@@ -116,7 +135,12 @@ impl Run {
     }
 
     async fn no_responders(&self) -> Checked {
-        let failure = self.client.request(self.subject("nobody"), "".into()).await.err().ok_or("the request received a reply")?;
+        let failure = self
+            .client
+            .request(self.subject("nobody"), "".into())
+            .await
+            .err()
+            .ok_or("the request received a reply")?;
         want!(failure.kind(), RequestErrorKind::NoResponders);
         Ok(())
     }
@@ -127,11 +151,27 @@ impl Run {
         headers.append("Trace", "a");
         headers.append("Trace", "b");
         let reply = self.subject("reply");
-        self.client.publish_with_reply_and_headers(self.subject("headers"), reply.clone(), headers, "x".into()).await?;
+        self.client
+            .publish_with_reply_and_headers(
+                self.subject("headers"),
+                reply.clone(),
+                headers,
+                "x".into(),
+            )
+            .await?;
         let message = next(&mut subscriber).await?;
         let received = message.headers.ok_or("no headers")?;
-        want!(received.get_all("Trace").map(|value| value.to_string()).collect::<Vec<_>>(), ["a", "b"]);
-        want!(message.reply.map(|subject| subject.to_string()), Some(reply));
+        want!(
+            received
+                .get_all("Trace")
+                .map(|value| value.to_string())
+                .collect::<Vec<_>>(),
+            ["a", "b"]
+        );
+        want!(
+            message.reply.map(|subject| subject.to_string()),
+            Some(reply)
+        );
         Ok(())
     }
 
@@ -143,14 +183,21 @@ impl Run {
         }
         next(&mut subscriber).await?;
         next(&mut subscriber).await?;
-        want!(tokio::time::timeout(TIMEOUT, subscriber.next()).await?.is_none(), true);
+        want!(
+            tokio::time::timeout(TIMEOUT, subscriber.next())
+                .await?
+                .is_none(),
+            true
+        );
         Ok(())
     }
 
     async fn large(&self) -> Checked {
         let mut subscriber = self.subscribe("large").await?;
         let size = self.client.server_info().max_payload;
-        self.client.publish(self.subject("large"), vec![0; size].into()).await?;
+        self.client
+            .publish(self.subject("large"), vec![0; size].into())
+            .await?;
         want!(next(&mut subscriber).await?.payload.len(), size);
         Ok(())
     }
@@ -167,7 +214,10 @@ impl Run {
         next(&mut last).await?;
         own.drain().await?;
         let mut received = 0;
-        while tokio::time::timeout(TIMEOUT, subscriber.next()).await?.is_some() {
+        while tokio::time::timeout(TIMEOUT, subscriber.next())
+            .await?
+            .is_some()
+        {
             received += 1;
         }
         want!(received, 50);
@@ -176,14 +226,26 @@ impl Run {
 
     // --- mq9 ---------------------------------------------------------------------------------------------------
 
-    async fn send_request(&self, command: &str, payload: String, headers: HeaderMap) -> Result<Value, Failure> {
-        let request = async_nats::Request::new().payload(payload.into()).headers(headers).timeout(Some(TIMEOUT));
-        let reply = self.client.send_request(format!("$mq9.AI.{command}"), request).await?;
+    async fn send_request(
+        &self,
+        command: &str,
+        payload: String,
+        headers: HeaderMap,
+    ) -> Result<Value, Failure> {
+        let request = async_nats::Request::new()
+            .payload(payload.into())
+            .headers(headers)
+            .timeout(Some(TIMEOUT));
+        let reply = self
+            .client
+            .send_request(format!("$mq9.AI.{command}"), request)
+            .await?;
         Ok(serde_json::from_slice(&reply.payload)?)
     }
 
     async fn call(&self, command: &str, body: Value) -> Result<Value, Failure> {
-        self.send_request(command, body.to_string(), HeaderMap::new()).await
+        self.send_request(command, body.to_string(), HeaderMap::new())
+            .await
     }
 
     async fn on_mailbox(&self, command: &str, body: Value) -> Result<Value, Failure> {
@@ -191,21 +253,38 @@ impl Run {
     }
 
     async fn create(&self) -> Checked {
-        let created = self.call("MAILBOX.CREATE", json!({"name": self.prefix})).await?;
-        want!(json!([created["error"], created["mail_address"], created["is_new"]]), json!(["", self.prefix, true]));
-        let again = self.call("MAILBOX.CREATE", json!({"name": self.prefix})).await?;
-        want!(again["error"], json!(format!("mailbox {} already exists", self.prefix)));
+        let created = self
+            .call("MAILBOX.CREATE", json!({"name": self.prefix}))
+            .await?;
+        want!(
+            json!([created["error"], created["mail_address"], created["is_new"]]),
+            json!(["", self.prefix, true])
+        );
+        let again = self
+            .call("MAILBOX.CREATE", json!({"name": self.prefix}))
+            .await?;
+        want!(
+            again["error"],
+            json!(format!("mailbox {} already exists", self.prefix))
+        );
         want!(again["code"], json!("MAILBOX_EXISTS"));
         Ok(())
     }
 
     async fn send(&self) -> Checked {
         let command = format!("MSG.SEND.{}", self.prefix);
-        want!(self.send_request(&command, "plain".into(), HeaderMap::new()).await?["msg_id"], json!(1));
+        want!(
+            self.send_request(&command, "plain".into(), HeaderMap::new())
+                .await?["msg_id"],
+            json!(1)
+        );
         let mut headers = HeaderMap::new();
         headers.insert("mq9-priority", "urgent");
         headers.insert("Trace", "abc");
-        want!(self.send_request(&command, "hello".into(), headers).await?["msg_id"], json!(2));
+        want!(
+            self.send_request(&command, "hello".into(), headers).await?["msg_id"],
+            json!(2)
+        );
         Ok(())
     }
 
@@ -213,8 +292,18 @@ impl Run {
         let body = json!({"group_name": "g", "deliver": "earliest", "encoding": "text"});
         let reply = self.on_mailbox("MSG.FETCH", body).await?;
         let messages = &reply["messages"];
-        want!(json!([reply["error"], messages[0]["payload"], messages[1]["payload"]]), json!(["", "hello", "plain"]));
-        want!(json!([messages[0]["priority"], messages[0]["headers"]["Trace"]]), json!(["urgent", "abc"]));
+        want!(
+            json!([
+                reply["error"],
+                messages[0]["payload"],
+                messages[1]["payload"]
+            ]),
+            json!(["", "hello", "plain"])
+        );
+        want!(
+            json!([messages[0]["priority"], messages[0]["headers"]["Trace"]]),
+            json!(["urgent", "abc"])
+        );
         Ok(())
     }
 
@@ -222,32 +311,61 @@ impl Run {
         let inbox = self.client.new_inbox();
         let mut subscriber = self.client.subscribe(inbox.clone()).await?;
         let body = json!({"deliver": "earliest", "config": {"stream": true}}).to_string();
-        self.client.publish_with_reply(format!("$mq9.AI.MSG.FETCH.{}", self.prefix), inbox, body.into()).await?;
+        self.client
+            .publish_with_reply(
+                format!("$mq9.AI.MSG.FETCH.{}", self.prefix),
+                inbox,
+                body.into(),
+            )
+            .await?;
         let hello = next(&mut subscriber).await?;
         let plain = next(&mut subscriber).await?;
         let end = next(&mut subscriber).await?;
-        want!([&hello.payload[..], &plain.payload[..]].concat(), b"helloplain");
-        let id = hello.headers.ok_or("no headers")?.get("mq9-msg-id").map(|value| value.to_string());
+        want!(
+            [&hello.payload[..], &plain.payload[..]].concat(),
+            b"helloplain"
+        );
+        let id = hello
+            .headers
+            .ok_or("no headers")?
+            .get("mq9-msg-id")
+            .map(|value| value.to_string());
         want!(id, Some("2".to_string()));
         want!(end.status.map(|status| status.as_u16()), Some(204));
-        let count = end.headers.ok_or("no headers")?.get("mq9-count").map(|value| value.to_string());
+        let count = end
+            .headers
+            .ok_or("no headers")?
+            .get("mq9-count")
+            .map(|value| value.to_string());
         want!(count, Some("2".to_string()));
         Ok(())
     }
 
     async fn ack(&self) -> Checked {
-        want!(self.on_mailbox("MSG.ACK", json!({"group_name": "g", "msg_id": 1})).await?["error"], json!(""));
+        want!(
+            self.on_mailbox("MSG.ACK", json!({"group_name": "g", "msg_id": 1}))
+                .await?["error"],
+            json!("")
+        );
         let body = json!({"group_name": "g", "config": {"max_wait_ms": 1}});
-        want!(self.on_mailbox("MSG.FETCH", body).await?["messages"], json!([]));
+        want!(
+            self.on_mailbox("MSG.FETCH", body).await?["messages"],
+            json!([])
+        );
         Ok(())
     }
 
     async fn query(&self) -> Checked {
         let reply = self.on_mailbox("MSG.QUERY", json!({"limit": 10})).await?;
-        let encoded = [&reply["messages"][0]["payload"], &reply["messages"][1]["payload"]];
+        let encoded = [
+            &reply["messages"][0]["payload"],
+            &reply["messages"][1]["payload"],
+        ];
         let mut payloads = Vec::new();
         for payload in encoded {
-            payloads.push(String::from_utf8(BASE64_STANDARD.decode(payload.as_str().ok_or("no text")?)?)?);
+            payloads.push(String::from_utf8(
+                BASE64_STANDARD.decode(payload.as_str().ok_or("no text")?)?,
+            )?);
         }
         want!(payloads, ["plain", "hello"]);
         Ok(())
@@ -255,9 +373,15 @@ impl Run {
 
     async fn delete(&self) -> Checked {
         let command = format!("MSG.DELETE.{}.1", self.prefix);
-        want!(self.call(&command, Value::Null).await?["deleted"], json!(true));
+        want!(
+            self.call(&command, Value::Null).await?["deleted"],
+            json!(true)
+        );
         let again = self.call(&command, Value::Null).await?;
-        want!(json!([again["error"], again["deleted"]]), json!(["message not found", false]));
+        want!(
+            json!([again["error"], again["deleted"]]),
+            json!(["message not found", false])
+        );
         Ok(())
     }
 
@@ -273,21 +397,35 @@ impl Run {
         let body = json!({"name": self.subject("agent"), "status": "busy"});
         want!(self.call("AGENT.REPORT", body).await?["error"], json!(""));
         let unknown = json!({"name": self.subject("nobody")});
-        want!(self.call("AGENT.REPORT", unknown).await?["error"], json!("agent not found"));
+        want!(
+            self.call("AGENT.REPORT", unknown).await?["error"],
+            json!("agent not found")
+        );
         Ok(())
     }
 
     async fn discover(&self) -> Checked {
-        let reply = self.call("AGENT.DISCOVER", json!({"text": self.prefix})).await?;
+        let reply = self
+            .call("AGENT.DISCOVER", json!({"text": self.prefix}))
+            .await?;
         let first = &reply["agents"][0];
-        want!(json!([reply["error"], first["name"], first["mailbox"]]), json!(["", self.subject("agent"), self.prefix]));
+        want!(
+            json!([reply["error"], first["name"], first["mailbox"]]),
+            json!(["", self.subject("agent"), self.prefix])
+        );
         Ok(())
     }
 
     async fn unregister(&self) -> Checked {
         let body = json!({"name": self.subject("agent")});
-        want!(self.call("AGENT.UNREGISTER", body.clone()).await?["error"], json!(""));
-        want!(self.call("AGENT.UNREGISTER", body).await?["error"], json!("agent not found"));
+        want!(
+            self.call("AGENT.UNREGISTER", body.clone()).await?["error"],
+            json!("")
+        );
+        want!(
+            self.call("AGENT.UNREGISTER", body).await?["error"],
+            json!("agent not found")
+        );
         Ok(())
     }
 }
@@ -305,13 +443,36 @@ macro_rules! run {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Checked {
-    let [_, url, suite, prefix] = <[String; 4]>::try_from(std::env::args().collect::<Vec<_>>()).map_err(|_| "usage")?;
-    let client = async_nats::ConnectOptions::new().name(&prefix).connect(&url).await?;
-    let run = Run { url, prefix, client };
+    let [_, url, suite, prefix] =
+        <[String; 4]>::try_from(std::env::args().collect::<Vec<_>>()).map_err(|_| "usage")?;
+    let client = async_nats::ConnectOptions::new()
+        .name(&prefix)
+        .connect(&url)
+        .await?;
+    let run = Run {
+        url,
+        prefix,
+        client,
+    };
     let failed = if suite == "core" {
-        run!(run, connect, pubsub, wildcards, queue, request, no_responders, headers, unsub_max, large, drain)
+        run!(
+            run,
+            connect,
+            pubsub,
+            wildcards,
+            queue,
+            request,
+            no_responders,
+            headers,
+            unsub_max,
+            large,
+            drain
+        )
     } else {
-        run!(run, create, send, fetch, stream, ack, query, delete, register, report, discover, unregister)
+        run!(
+            run, create, send, fetch, stream, ack, query, delete, register, report, discover,
+            unregister
+        )
     };
     std::process::exit(i32::from(failed > 0));
 }

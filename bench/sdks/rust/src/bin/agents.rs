@@ -38,7 +38,9 @@ impl Caller {
 async fn consume(client: Client, mailbox: String, arrived: UnboundedSender<Vec<u8>>) {
     let mut messages = client.consume(&mailbox).group_name("agents").start();
     while let Some(message) = messages.next().await {
-        arrived.send(message.expect("the consumer runs").payload).expect("the caller runs");
+        arrived
+            .send(message.expect("the consumer runs").payload)
+            .expect("the caller runs");
     }
 }
 
@@ -49,9 +51,19 @@ async fn double(task: RunningTask) -> Result<usize, mq9::Error> {
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = env::args().collect();
-    let (url, is_exchange, name, count) = (&arguments[1], arguments[2] == "exchange", &arguments[3], arguments[4].parse()?);
+    let (url, is_exchange, name, count) = (
+        &arguments[1],
+        arguments[2] == "exchange",
+        &arguments[3],
+        arguments[4].parse()?,
+    );
     let (first, second) = (mq9::connect(url).await?, mq9::connect(url).await?);
-    let _worker = (!is_exchange).then(|| second.work(&format!("{name}.0"), double).concurrency(TOGETHER).start());
+    let _worker = (!is_exchange).then(|| {
+        second
+            .work(&format!("{name}.0"), double)
+            .concurrency(TOGETHER)
+            .start()
+    });
     let mut callers = Vec::new();
     for index in 0..TOGETHER {
         let mailbox = format!("{name}.{}", if is_exchange { index } else { 0 });
@@ -60,12 +72,21 @@ async fn main() -> Result<(), Box<dyn Error>> {
             tokio::spawn(consume(second.clone(), mailbox.clone(), sender));
             receiver
         });
-        callers.push(Caller { client: first.clone(), mailbox, numbers: index..count, arrived });
+        callers.push(Caller {
+            client: first.clone(),
+            mailbox,
+            numbers: index..count,
+            arrived,
+        });
     }
     for line in stdin().lines() {
         line?;
         let running: JoinSet<_> = callers.into_iter().map(Caller::repeat).collect();
-        callers = running.join_all().await.into_iter().collect::<Result<_, _>>()?;
+        callers = running
+            .join_all()
+            .await
+            .into_iter()
+            .collect::<Result<_, _>>()?;
         println!("done");
     }
     Ok(())
