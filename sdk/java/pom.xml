@@ -93,9 +93,10 @@
         <version>2.44.3</version>
         <configuration>
           <java>
-            <palantirJavaFormat>
-              <version>2.50.0</version>
-            </palantirJavaFormat>
+            <googleJavaFormat>
+              <version>1.28.0</version>
+              <style>AOSP</style>
+            </googleJavaFormat>
           </java>
         </configuration>
         <executions>

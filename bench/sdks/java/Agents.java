@@ -24,17 +24,20 @@ class Agents {
     }
 
     /** Starts the consumers. */
-    static Step startExchange(Client sender, Client receiver, String name, ExecutorService threads) {
+    static Step startExchange(
+            Client sender, Client receiver, String name, ExecutorService threads) {
         List<BlockingQueue<String>> arrived = new ArrayList<>();
         for (int loop = 0; loop < TOGETHER; loop++) {
             BlockingQueue<String> queue = new LinkedBlockingQueue<>();
             arrived.add(queue);
-            Consumer messages = receiver.consume(name + "." + loop, new ConsumeOptions().groupName("agents"));
-            threads.execute(() -> {
-                for (Message message : messages) {
-                    queue.add(message.text());
-                }
-            });
+            Consumer messages =
+                    receiver.consume(name + "." + loop, new ConsumeOptions().groupName("agents"));
+            threads.execute(
+                    () -> {
+                        for (Message message : messages) {
+                            queue.add(message.text());
+                        }
+                    });
         }
         return (loop, number) -> {
             sender.send(name + "." + loop, Integer.toString(number));
@@ -49,7 +52,9 @@ class Agents {
                 task -> 2 * task.message().json(Integer.class),
                 new ConsumeOptions().concurrency(TOGETHER));
         return (loop, number) ->
-                check(caller.submit(name + ".0", Integer.toString(number)).result(Integer.class), 2 * number);
+                check(
+                        caller.submit(name + ".0", Integer.toString(number)).result(Integer.class),
+                        2 * number);
     }
 
     static void check(int found, int expected) {
@@ -71,9 +76,10 @@ class Agents {
         ExecutorService threads = Executors.newCachedThreadPool();
         try (Client first = Mq9.connect(args[0]);
                 Client second = Mq9.connect(args[0])) {
-            Step step = args[1].equals("exchange")
-                    ? startExchange(first, second, args[2], threads)
-                    : startTask(first, second, args[2]);
+            Step step =
+                    args[1].equals("exchange")
+                            ? startExchange(first, second, args[2], threads)
+                            : startTask(first, second, args[2]);
             List<Callable<Void>> loops = new ArrayList<>();
             for (int loop = 0; loop < TOGETHER; loop++) {
                 loops.add(repeat(step, loop, Integer.parseInt(args[3])));

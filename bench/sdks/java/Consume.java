@@ -16,7 +16,8 @@ class Consume {
         long started = 0;
         int handled = 0;
         try (Client client = Mq9.connect(url);
-                Consumer messages = client.consume(mailbox, new ConsumeOptions().groupName(group))) {
+                Consumer messages =
+                        client.consume(mailbox, new ConsumeOptions().groupName(group))) {
             for (Message message : messages) {
                 if (handled == 0) {
                     started = System.nanoTime();
@@ -31,11 +32,13 @@ class Consume {
         }
     }
 
-    static long consumeJetStream(String url, String stream, String group, int count) throws Exception {
-        ConsumerConfiguration config = ConsumerConfiguration.builder()
-                .durable(group)
-                .ackPolicy(AckPolicy.Explicit)
-                .build();
+    static long consumeJetStream(String url, String stream, String group, int count)
+            throws Exception {
+        ConsumerConfiguration config =
+                ConsumerConfiguration.builder()
+                        .durable(group)
+                        .ackPolicy(AckPolicy.Explicit)
+                        .build();
         try (Connection client = Nats.connect(url);
                 IterableConsumer messages =
                         client.getStreamContext(stream).createOrUpdateConsumer(config).iterate()) {
@@ -58,9 +61,10 @@ class Consume {
 
     public static void main(String[] args) throws Exception {
         int count = Integer.parseInt(args[4]);
-        long elapsed = args[1].equals("mq9")
-                ? consumeMq9(args[0], args[2], args[3], count)
-                : consumeJetStream(args[0], args[2], args[3], count);
+        long elapsed =
+                args[1].equals("mq9")
+                        ? consumeMq9(args[0], args[2], args[3], count)
+                        : consumeJetStream(args[0], args[2], args[3], count);
         System.out.println(elapsed / 1e9);
     }
 }

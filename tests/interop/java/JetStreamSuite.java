@@ -1,4 +1,5 @@
-// Uses a bucket, an object store and a pull consumer with the official Java client. Prints what it reads.
+// Uses a bucket, an object store and a pull consumer with the official Java client. Prints what it
+// reads.
 //
 //     java -cp ... JetStreamSuite.java URL NAME
 
@@ -29,19 +30,27 @@ public final class JetStreamSuite {
     private static final Duration TIMEOUT = Duration.ofSeconds(30);
 
     private static void bucket(Connection nc, String name) throws Exception {
-        nc.keyValueManagement().create(KeyValueConfiguration.builder().name(name).maxHistoryPerKey(5).build());
+        nc.keyValueManagement()
+                .create(KeyValueConfiguration.builder().name(name).maxHistoryPerKey(5).build());
         KeyValue kv = nc.keyValue(name);
         long first = kv.create("plan", "one".getBytes(UTF_8));
         BlockingQueue<String> watched = new LinkedBlockingQueue<>();
-        kv.watchAll(new KeyValueWatcher() {
-            @Override
-            public void watch(KeyValueEntry entry) {
-                watched.add("watch " + entry.getKey() + " " + entry.getRevision() + " " + entry.getValueAsString());
-            }
+        kv.watchAll(
+                new KeyValueWatcher() {
+                    @Override
+                    public void watch(KeyValueEntry entry) {
+                        watched.add(
+                                "watch "
+                                        + entry.getKey()
+                                        + " "
+                                        + entry.getRevision()
+                                        + " "
+                                        + entry.getValueAsString());
+                    }
 
-            @Override
-            public void endOfData() {}
-        });
+                    @Override
+                    public void endOfData() {}
+                });
         System.out.println(watched.take());
         kv.update("plan", "two", first);
         System.out.println(watched.take());
@@ -64,23 +73,36 @@ public final class JetStreamSuite {
     }
 
     private static void pull(Connection nc, String name) throws Exception {
-        nc.jetStreamManagement().addStream(StreamConfiguration.builder().name(name).subjects(name + ".*").build());
+        nc.jetStreamManagement()
+                .addStream(StreamConfiguration.builder().name(name).subjects(name + ".*").build());
         for (String text : List.of("a", "b")) {
             nc.jetStream().publish(name + "." + text, text.getBytes(UTF_8));
         }
         ConsumerContext consumer =
-                nc.getStreamContext(name).createOrUpdateConsumer(ConsumerConfiguration.builder().durable("workers").build());
+                nc.getStreamContext(name)
+                        .createOrUpdateConsumer(
+                                ConsumerConfiguration.builder().durable("workers").build());
         for (int count = 0; count < 2; count++) {
             Message message = consumer.next(TIMEOUT);
-            System.out.println("pull " + new String(message.getData(), UTF_8) + " " + message.metaData().pendingCount());
+            System.out.println(
+                    "pull "
+                            + new String(message.getData(), UTF_8)
+                            + " "
+                            + message.metaData().pendingCount());
             message.ackSync(TIMEOUT);
         }
-        System.out.println("acknowledged " + consumer.getConsumerInfo().getAckFloor().getStreamSequence());
+        System.out.println(
+                "acknowledged " + consumer.getConsumerInfo().getAckFloor().getStreamSequence());
     }
 
     public static void main(String[] arguments) throws Exception {
         // The time limit for connecting is also that of JetStream requests.
-        try (Connection nc = Nats.connect(new Options.Builder().server(arguments[0]).connectionTimeout(TIMEOUT).build())) {
+        try (Connection nc =
+                Nats.connect(
+                        new Options.Builder()
+                                .server(arguments[0])
+                                .connectionTimeout(TIMEOUT)
+                                .build())) {
             bucket(nc, arguments[1]);
             object(nc, arguments[1]);
             pull(nc, arguments[1]);

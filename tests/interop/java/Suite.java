@@ -1,4 +1,5 @@
-// Tests a server with the official Java client (jnats). Prints `ok NAME` or `not ok NAME: reason` for each
+// Tests a server with the official Java client (jnats). Prints `ok NAME` or `not ok NAME: reason`
+// for each
 // check.
 //
 //     java -cp ... Suite URL core|mq9 PREFIX
@@ -70,14 +71,21 @@ public final class Suite {
         return message;
     }
 
-    // --- core ---------------------------------------------------------------------------------------------------
+    // --- core
+    // ---------------------------------------------------------------------------------------------------
 
     private List<Named> core() {
         return List.of(
-            new Named("connect", this::connect), new Named("pubsub", this::pubsub), new Named("wildcards", this::wildcards),
-            new Named("queue", this::queue), new Named("request", this::request),
-            new Named("no_responders", this::noResponders), new Named("headers", this::headers),
-            new Named("unsub_max", this::unsubMax), new Named("large", this::large), new Named("drain", this::drain));
+                new Named("connect", this::connect),
+                new Named("pubsub", this::pubsub),
+                new Named("wildcards", this::wildcards),
+                new Named("queue", this::queue),
+                new Named("request", this::request),
+                new Named("no_responders", this::noResponders),
+                new Named("headers", this::headers),
+                new Named("unsub_max", this::unsubMax),
+                new Named("large", this::large),
+                new Named("drain", this::drain));
     }
 
     private void connect() throws Exception {
@@ -111,14 +119,18 @@ public final class Suite {
         }
         nc.flush(TIMEOUT);
         want(first.getPendingMessageCount() + second.getPendingMessageCount(), (long) count);
-        want(Math.min(first.getPendingMessageCount(), second.getPendingMessageCount()) >= count / 4, true);
+        want(
+                Math.min(first.getPendingMessageCount(), second.getPendingMessageCount())
+                        >= count / 4,
+                true);
         first.unsubscribe();
         second.unsubscribe();
     }
 
     private void request() throws Exception {
-        Dispatcher service = nc.createDispatcher(message ->
-            nc.publish(message.getReplyTo(), bytes("re: " + text(message))));
+        Dispatcher service =
+                nc.createDispatcher(
+                        message -> nc.publish(message.getReplyTo(), bytes("re: " + text(message))));
         service.subscribe(subject("service"));
         for (String payload : List.of("1", "2", "3")) {
             want(text(nc.request(subject("service"), bytes(payload), TIMEOUT)), "re: " + payload);
@@ -140,7 +152,13 @@ public final class Suite {
     private void headers() throws Exception {
         Subscription subscription = nc.subscribe(subject("headers"));
         Headers sent = new Headers().add("Trace", "a", "b");
-        nc.publish(NatsMessage.builder().subject(subject("headers")).replyTo(subject("reply")).headers(sent).data("x").build());
+        nc.publish(
+                NatsMessage.builder()
+                        .subject(subject("headers"))
+                        .replyTo(subject("reply"))
+                        .headers(sent)
+                        .data("x")
+                        .build());
         Message received = next(subscription);
         want(received.getHeaders().get("Trace"), List.of("a", "b"));
         want(received.getReplyTo(), subject("reply"));
@@ -176,18 +194,32 @@ public final class Suite {
         want(received.get(), 50);
     }
 
-    // --- mq9 ----------------------------------------------------------------------------------------------------
+    // --- mq9
+    // ----------------------------------------------------------------------------------------------------
 
     private List<Named> mq9() {
         return List.of(
-            new Named("create", this::create), new Named("send", this::send), new Named("fetch", this::fetch),
-            new Named("stream", this::stream), new Named("ack", this::ack), new Named("query", this::query),
-            new Named("delete", this::delete), new Named("register", this::register), new Named("report", this::report),
-            new Named("discover", this::discover), new Named("unregister", this::unregister));
+                new Named("create", this::create),
+                new Named("send", this::send),
+                new Named("fetch", this::fetch),
+                new Named("stream", this::stream),
+                new Named("ack", this::ack),
+                new Named("query", this::query),
+                new Named("delete", this::delete),
+                new Named("register", this::register),
+                new Named("report", this::report),
+                new Named("discover", this::discover),
+                new Named("unregister", this::unregister));
     }
 
-    private Map<String, JsonValue> call(String command, String body, Headers headers) throws Exception {
-        Message request = NatsMessage.builder().subject("$mq9.AI." + command).headers(headers).data(body).build();
+    private Map<String, JsonValue> call(String command, String body, Headers headers)
+            throws Exception {
+        Message request =
+                NatsMessage.builder()
+                        .subject("$mq9.AI." + command)
+                        .headers(headers)
+                        .data(body)
+                        .build();
         Message reply = nc.request(request, TIMEOUT);
         want(reply != null, true);
         return JsonParser.parse(reply.getData()).map;
@@ -222,7 +254,9 @@ public final class Suite {
 
     private void fetch() throws Exception {
         Map<String, JsonValue> reply =
-            call("MSG.FETCH." + prefix, "{'group_name':'g','deliver':'earliest','encoding':'text'}");
+                call(
+                        "MSG.FETCH." + prefix,
+                        "{'group_name':'g','deliver':'earliest','encoding':'text'}");
         want(error(reply) + payload(reply, 0) + payload(reply, 1), "helloplain");
         Map<String, JsonValue> first = reply.get("messages").array.get(0).map;
         want(first.get("priority").string, "urgent");
@@ -232,7 +266,10 @@ public final class Suite {
     private void stream() throws Exception {
         String inbox = nc.createInbox();
         Subscription subscription = nc.subscribe(inbox);
-        nc.publish("$mq9.AI.MSG.FETCH." + prefix, inbox, bytes("{\"deliver\":\"earliest\",\"config\":{\"stream\":true}}"));
+        nc.publish(
+                "$mq9.AI.MSG.FETCH." + prefix,
+                inbox,
+                bytes("{\"deliver\":\"earliest\",\"config\":{\"stream\":true}}"));
         Message hello = next(subscription);
         want(text(hello) + text(next(subscription)), "helloplain");
         want(hello.getHeaders().getFirst("mq9-msg-id"), "2");
@@ -243,7 +280,8 @@ public final class Suite {
 
     private void ack() throws Exception {
         want(error(call("MSG.ACK." + prefix, "{'group_name':'g','msg_id':1}")), "");
-        Map<String, JsonValue> rest = call("MSG.FETCH." + prefix, "{'group_name':'g','config':{'max_wait_ms':1}}");
+        Map<String, JsonValue> rest =
+                call("MSG.FETCH." + prefix, "{'group_name':'g','config':{'max_wait_ms':1}}");
         want(rest.get("messages").array.size(), 0);
     }
 
@@ -283,7 +321,8 @@ public final class Suite {
         want(error(call("AGENT.UNREGISTER", "{'name':'PREFIX.agent'}")), "agent not found");
     }
 
-    // --- Running ------------------------------------------------------------------------------------------------
+    // --- Running
+    // ------------------------------------------------------------------------------------------------
 
     private static boolean passes(Named named) {
         try {

@@ -10,10 +10,13 @@ import java.util.List;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.LinkedBlockingQueue;
 
-/** The usual patterns with the Java client. test_patterns.py describes the arguments and the output. */
+/**
+ * The usual patterns with the Java client. test_patterns.py describes the arguments and the output.
+ */
 public record Patterns(Channel out, Connection receiver, String name) {
     public static void main(String[] arguments) throws Exception {
-        try (var sender = connect(arguments[0]); var receiver = connect(arguments[1])) {
+        try (var sender = connect(arguments[0]);
+                var receiver = connect(arguments[1])) {
             new Patterns(sender.createChannel(), receiver, arguments[2]).run();
         }
     }
@@ -24,7 +27,8 @@ public record Patterns(Channel out, Connection receiver, String name) {
         return factory.newConnection();
     }
 
-    static BlockingQueue<Delivery> consume(Channel channel, String queue, boolean noAck) throws Exception {
+    static BlockingQueue<Delivery> consume(Channel channel, String queue, boolean noAck)
+            throws Exception {
         var inbox = new LinkedBlockingQueue<Delivery>();
         channel.basicConsume(queue, noAck, (tag, message) -> inbox.add(message), tag -> {});
         return inbox;
@@ -48,12 +52,16 @@ public record Patterns(Channel out, Connection receiver, String name) {
     void hello() throws Exception {
         var queue = declare("_hello", false);
         out.basicPublish("", queue, null, "world".getBytes());
-        System.out.println("hello " + new String(consume(receiver.createChannel(), queue, true).take().getBody()));
+        System.out.println(
+                "hello "
+                        + new String(
+                                consume(receiver.createChannel(), queue, true).take().getBody()));
     }
 
     void work() throws Exception {
         var queue = declare("_work", true);
-        for (var body : List.of("1", "2", "3")) out.basicPublish("", queue, PERSISTENT_TEXT_PLAIN, body.getBytes());
+        for (var body : List.of("1", "2", "3"))
+            out.basicPublish("", queue, PERSISTENT_TEXT_PLAIN, body.getBytes());
         Channel stuck = receiver.createChannel(), busy = receiver.createChannel();
         stuck.basicQos(1);
         busy.basicQos(1);
@@ -63,7 +71,8 @@ public record Patterns(Channel out, Connection receiver, String name) {
             if (number == 2) stuck.close();
             var job = inbox.take();
             busy.basicAck(job.getEnvelope().getDeliveryTag(), false);
-            System.out.println("work " + new String(job.getBody()) + " " + job.getEnvelope().isRedeliver());
+            System.out.println(
+                    "work " + new String(job.getBody()) + " " + job.getEnvelope().isRedeliver());
         }
     }
 
@@ -82,7 +91,8 @@ public record Patterns(Channel out, Connection receiver, String name) {
         }
         for (var inbox : inboxes) {
             String line = kind, key;
-            while (!(key = inbox.take().getEnvelope().getRoutingKey()).equals("end")) line += " " + key;
+            while (!(key = inbox.take().getEnvelope().getRoutingKey()).equals("end"))
+                line += " " + key;
             System.out.println(line);
         }
     }
@@ -90,22 +100,35 @@ public record Patterns(Channel out, Connection receiver, String name) {
     void rpc(String replyTo) throws Exception {
         var queue = declare("_rpc", false);
         var replies = consume(out, replyTo, true);
-        out.basicPublish("", queue, new BasicProperties.Builder().replyTo(replyTo).correlationId("7").build(), "ping".getBytes());
+        out.basicPublish(
+                "",
+                queue,
+                new BasicProperties.Builder().replyTo(replyTo).correlationId("7").build(),
+                "ping".getBytes());
         try (var server = receiver.createChannel()) {
             var asked = consume(server, queue, false).take();
-            var properties = new BasicProperties.Builder().correlationId(asked.getProperties().getCorrelationId()).build();
+            var properties =
+                    new BasicProperties.Builder()
+                            .correlationId(asked.getProperties().getCorrelationId())
+                            .build();
             var answer = new String(asked.getBody()).toUpperCase();
-            server.basicPublish("", asked.getProperties().getReplyTo(), properties, answer.getBytes());
+            server.basicPublish(
+                    "", asked.getProperties().getReplyTo(), properties, answer.getBytes());
             server.basicAck(asked.getEnvelope().getDeliveryTag(), false);
         }
         var reply = replies.take();
-        System.out.println("rpc " + reply.getProperties().getCorrelationId() + " " + new String(reply.getBody()));
+        System.out.println(
+                "rpc "
+                        + reply.getProperties().getCorrelationId()
+                        + " "
+                        + new String(reply.getBody()));
     }
 
     void confirms() throws Exception {
         var queue = declare("_confirms", true);
         out.confirmSelect();
-        for (int number = 0; number < 100; number++) out.basicPublish("", queue, PERSISTENT_TEXT_PLAIN, "order".getBytes());
+        for (int number = 0; number < 100; number++)
+            out.basicPublish("", queue, PERSISTENT_TEXT_PLAIN, "order".getBytes());
         out.waitForConfirmsOrDie();
         System.out.println("confirmed " + out.queueDelete(queue).getMessageCount());
         out.addReturnListener(message -> System.out.println("returned " + message.getReplyCode()));

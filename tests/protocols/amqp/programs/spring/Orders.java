@@ -11,7 +11,10 @@ import org.springframework.amqp.rabbit.core.RabbitTemplate;
 import org.springframework.amqp.rabbit.listener.SimpleMessageListenerContainer;
 import org.springframework.amqp.rabbit.retry.RepublishMessageRecoverer;
 
-/** Listeners with transacted channels. The first one rolls back once, and the second one uses up its retries. */
+/**
+ * Listeners with transacted channels. The first one rolls back once, and the second one uses up its
+ * retries.
+ */
 public class Orders {
     static final int WAIT_MS = 30_000;
     static CachingConnectionFactory sending, receiving;
@@ -25,24 +28,30 @@ public class Orders {
         RabbitTemplate sender = transacted(sending), worker = transacted(receiving);
 
         AtomicInteger runs = new AtomicInteger();
-        listen("spring.orders", order -> {
-            worker.convertAndSend("spring.bills", "bill " + runs.incrementAndGet());
-            if (runs.get() == 1) throw new IllegalStateException("roll back");
-        });
+        listen(
+                "spring.orders",
+                order -> {
+                    worker.convertAndSend("spring.bills", "bill " + runs.incrementAndGet());
+                    if (runs.get() == 1) throw new IllegalStateException("roll back");
+                });
         sender.convertAndSend("spring.orders", "order");
         System.out.println(sender.receiveAndConvert("spring.bills", WAIT_MS));
 
         AtomicInteger attempts = new AtomicInteger();
-        Advice retries = RetryInterceptorBuilder.stateless()
-                .maxRetries(2)
-                .backOffOptions(1, 1, 1)
-                .recoverer(new RepublishMessageRecoverer(worker, "", "spring.errors").includeStackTrace(true))
-                .build();
+        Advice retries =
+                RetryInterceptorBuilder.stateless()
+                        .maxRetries(2)
+                        .backOffOptions(1, 1, 1)
+                        .recoverer(
+                                new RepublishMessageRecoverer(worker, "", "spring.errors")
+                                        .includeStackTrace(true))
+                        .build();
         listen("spring.wrong", order -> failAtDepth(attempts.incrementAndGet() * 300), retries);
         sender.convertAndSend("spring.wrong", "order");
         Message failed = sender.receive("spring.errors", WAIT_MS);
         Object trace = failed.getMessageProperties().getHeader("x-exception-stacktrace");
-        System.out.println("attempts " + attempts + ", long trace " + (trace.toString().length() > 30_000));
+        System.out.println(
+                "attempts " + attempts + ", long trace " + (trace.toString().length() > 30_000));
         System.exit(0);
     }
 

@@ -7,8 +7,8 @@ import java.util.stream.Stream;
 /** What happened to the messages of an acknowledgement, as in docs/reference/protocol.md. */
 public final class AckOptions extends Options<AckOptions> {
     /**
-     * What happened to the messages: {@code done} (the default), {@code retry}, {@code release}, {@code dead} or
-     * {@code working}.
+     * What happened to the messages: {@code done} (the default), {@code retry}, {@code release},
+     * {@code dead} or {@code working}.
      */
     public AckOptions outcome(String outcome) {
         return set("outcome", outcome.equals("done") ? null : outcome);

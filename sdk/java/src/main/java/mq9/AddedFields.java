@@ -7,8 +7,9 @@ import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
 
 /**
- * Values that belong to public records, and are not components of them: another component would break the record patterns of
- * programs. A value stays as long as its record. A WeakHashMap does not fit, because equal records can have different values.
+ * Values that belong to public records, and are not components of them: another component would
+ * break the record patterns of programs. A value stays as long as its record. A WeakHashMap does
+ * not fit, because equal records can have different values.
  */
 final class AddedFields<R extends Record, V> {
     private static final class Key extends WeakReference<Object> {
@@ -27,7 +28,8 @@ final class AddedFields<R extends Record, V> {
         @Override
         public boolean equals(Object other) {
             Object owner = get();
-            return this == other || owner != null && other instanceof Key key && key.refersTo(owner);
+            return this == other
+                    || owner != null && other instanceof Key key && key.refersTo(owner);
         }
     }
 
@@ -55,7 +57,8 @@ final class AddedFields<R extends Record, V> {
         try {
             return values.getOrDefault(new Key(owner, null), preset);
         } finally {
-            Reference.reachabilityFence(owner); // otherwise the record could be collected during the search
+            Reference.reachabilityFence(
+                    owner); // otherwise the record could be collected during the search
         }
     }
 }

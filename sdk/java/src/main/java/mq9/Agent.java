@@ -12,13 +12,14 @@ import java.util.function.Function;
 /**
  * A registered agent. {@link Client#agent} creates it.
  *
- * <p>Several programs can run the same agent, and share its messages. The broker tracks each of them as an <i>instance</i>:
- * the agent has the card of the newest one, and ends with the last one.
+ * <p>Several programs can run the same agent, and share its messages. The broker tracks each of
+ * them as an <i>instance</i>: the agent has the card of the newest one, and ends with the last one.
  */
 public final class Agent implements AutoCloseable {
     private static final int TTL_S = 86_400; // an agent that stays away for a day is removed
 
-    volatile String leaseId = ""; // of the lease to which the broker has attached it; empty with an older broker
+    volatile String leaseId =
+            ""; // of the lease to which the broker has attached it; empty with an older broker
     volatile boolean isReportDue; // the broker may lack its latest report
     volatile boolean isUnavailable; // its latest report says that its last worker has failed
 
@@ -31,7 +32,8 @@ public final class Agent implements AutoCloseable {
     private final Map<String, Object> lastReport = new ConcurrentHashMap<>();
     private final String instance = Wire.randomHex(8);
     private final Event closing = new Event();
-    private final ReentrantLock registration = new ReentrantLock(); // no REGISTER may follow the UNREGISTER
+    private final ReentrantLock registration =
+            new ReentrantLock(); // no REGISTER may follow the UNREGISTER
     private volatile boolean isTracked; // older brokers know no instances
     private volatile boolean hasWarned;
 
@@ -43,9 +45,15 @@ public final class Agent implements AutoCloseable {
         this.client = client;
         this.name = name;
         this.settings = options.get("settings", new MailboxSettings());
-        this.mailbox = new AgentMailbox(client, name, options.get("mailbox", ""), key.isEmpty() ? AgentKey.own() : key);
+        this.mailbox =
+                new AgentMailbox(
+                        client,
+                        name,
+                        options.get("mailbox", ""),
+                        key.isEmpty() ? AgentKey.own() : key);
         this.card = new LinkedHashMap<>(options.get("card", Map.<String, Object>of()));
-        this.card.putAll(Map.of("name", name, "heartbeat", Heartbeats.INTERVAL.toSeconds(), "ttl", TTL_S));
+        this.card.putAll(
+                Map.of("name", name, "heartbeat", Heartbeats.INTERVAL.toSeconds(), "ttl", TTL_S));
         if (!description.isEmpty()) {
             this.card.put("description", description);
         }
@@ -60,7 +68,10 @@ public final class Agent implements AutoCloseable {
         return name;
     }
 
-    /** The address of its mailbox. Other programs can only send to it. The program that runs the agent can also read it. */
+    /**
+     * The address of its mailbox. Other programs can only send to it. The program that runs the
+     * agent can also read it.
+     */
     public String address() {
         return Wire.publicAddress(address);
     }
@@ -70,7 +81,10 @@ public final class Agent implements AutoCloseable {
         return work(function, new ConsumeOptions());
     }
 
-    /** Runs the function for each message of the agent, in the background. {@link Consumer#join} waits for the end. */
+    /**
+     * Runs the function for each message of the agent, in the background. {@link Consumer#join}
+     * waits for the end.
+     */
     public Consumer work(WorkFunction function, ConsumeOptions options) {
         return client.work(address, function, options);
     }
@@ -82,7 +96,8 @@ public final class Agent implements AutoCloseable {
         if (!settings.fields.isEmpty()) {
             client.mailboxUpdate(address, settings);
         }
-        Map<String, Object> entry = new LinkedHashMap<>(card); // reported fields would invalidate its signature
+        Map<String, Object> entry =
+                new LinkedHashMap<>(card); // reported fields would invalidate its signature
         entry.put("mailbox", address);
         Fields reply;
         try {
@@ -97,28 +112,42 @@ public final class Agent implements AutoCloseable {
         }
     }
 
-    /** Sends a REGISTER or a REPORT, which also attaches the agent to the lease, unless it has stopped. */
+    /**
+     * Sends a REGISTER or a REPORT, which also attaches the agent to the lease, unless it has
+     * stopped.
+     */
     private Fields attach(Function<Map<String, String>, Fields> sendWithHeaders) {
         String lease = client.heartbeats.leaseId;
-        Fields reply = sendWithHeaders.apply(closing.isSet() ? Map.of() : Map.of("mq9-lease", lease));
+        Fields reply =
+                sendWithHeaders.apply(closing.isSet() ? Map.of() : Map.of("mq9-lease", lease));
         leaseId = reply.flag("leased") ? lease : "";
         return reply;
     }
 
     /** Whether no other instance has registered. An older broker would unregister it too. */
     private boolean isOnlyInstance() {
-        String pattern = name.endsWith("*") ? name + "*" : name; // a star at the end stands for any text
+        String pattern =
+                name.endsWith("*") ? name + "*" : name; // a star at the end stands for any text
         return client.call("AGENT.DISCOVER", Map.of("name", pattern)).list("agents").stream()
-                .anyMatch(agent -> agent.number("revision") == 1
-                        && instance.equals(agent.map().get("instance")));
+                .anyMatch(
+                        agent ->
+                                agent.number("revision") == 1
+                                        && instance.equals(agent.map().get("instance")));
     }
 
-    /** Copies of one program share an agent on purpose. Two different ones probably have the same name by accident. */
+    /**
+     * Copies of one program share an agent on purpose. Two different ones probably have the same
+     * name by accident.
+     */
     private void warnOf(String program) {
         if (!hasWarned) {
             hasWarned = true;
             String effect =
-                    "the program " + program + " also runs the agent " + name + ", and gets a part of its messages";
+                    "the program "
+                            + program
+                            + " also runs the agent "
+                            + name
+                            + ", and gets a part of its messages";
             Connection.log(effect + ": different agents need different names", null);
         }
     }
@@ -129,7 +158,10 @@ public final class Agent implements AutoCloseable {
         return command.substring(command.lastIndexOf('/') + 1);
     }
 
-    /** Tells the registry the state of the agent, for example {@code status}. The fields stay until they are replaced. */
+    /**
+     * Tells the registry the state of the agent, for example {@code status}. The fields stay until
+     * they are replaced.
+     */
     public void report(Map<String, ?> fields) {
         lastReport.putAll(fields);
         registration.lock();
@@ -162,7 +194,10 @@ public final class Agent implements AutoCloseable {
         return Map.of("name", name, "mailbox", address, "instance", instance);
     }
 
-    /** Ends the heartbeats, and unregisters the agent if no other program runs it. The client calls this too. */
+    /**
+     * Ends the heartbeats, and unregisters the agent if no other program runs it. The client calls
+     * this too.
+     */
     @Override
     public void close() {
         if (closing.isSet()) {

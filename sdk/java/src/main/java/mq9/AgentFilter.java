@@ -9,10 +9,14 @@ public final class AgentFilter extends Options<AgentFilter> {
         return set("tags", List.of(tags));
     }
 
-    /** From 0 to 1. If no agent fits so well, the call fails with {@code NO_AGENT}. 0 accepts any similar agent. */
+    /**
+     * From 0 to 1. If no agent fits so well, the call fails with {@code NO_AGENT}. 0 accepts any
+     * similar agent.
+     */
     public AgentFilter minConfidence(double threshold) {
         if (Double.isNaN(threshold) || threshold < 0 || threshold > 1) {
-            throw Mq9Exception.invalidRequest("minConfidence must be a number from 0 to 1; it is " + threshold);
+            throw Mq9Exception.invalidRequest(
+                    "minConfidence must be a number from 0 to 1; it is " + threshold);
         }
         return set("min_confidence", threshold);
     }

@@ -16,20 +16,28 @@ import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.atomic.AtomicBoolean;
 
-/** The agent key: programs with the same key run the same agents, and nobody else reads their mail. */
+/**
+ * The agent key: programs with the same key run the same agents, and nobody else reads their mail.
+ */
 final class AgentKey {
     static final String VARIABLE = "MQ9_AGENT_KEY";
 
-    /** File systems in memory, and the layers of containers: their files end with the machine or the container. */
-    private static final Set<String> TEMPORARY = Set.of("aufs", "fuse-overlayfs", "overlay", "ramfs", "tmpfs");
+    /**
+     * File systems in memory, and the layers of containers: their files end with the machine or the
+     * container.
+     */
+    private static final Set<String> TEMPORARY =
+            Set.of("aufs", "fuse-overlayfs", "overlay", "ramfs", "tmpfs");
 
-    private static final AtomicBoolean HAS_WARNED = new AtomicBoolean(); // one warning is enough for a program
+    private static final AtomicBoolean HAS_WARNED =
+            new AtomicBoolean(); // one warning is enough for a program
 
     private AgentKey() {}
 
     /**
-     * The key in the environment, or in the file that all programs of a user share. Creates this file. Without a file that
-     * outlives the program, the key is empty. A file that exists and cannot be read is an error.
+     * The key in the environment, or in the file that all programs of a user share. Creates this
+     * file. Without a file that outlives the program, the key is empty. A file that exists and
+     * cannot be read is an error.
      */
     static String own() {
         String key = environment(VARIABLE);
@@ -39,7 +47,8 @@ final class AgentKey {
             if (HAS_WARNED.compareAndSet(false, true)) {
                 String effect =
                         "the mailboxes of new agents have no owner, so every client can read them, because there is no "
-                                + "agent key. Set " + VARIABLE
+                                + "agent key. Set "
+                                + VARIABLE
                                 + " to the same secret text for all programs that run these agents";
                 Connection.log(effect, failure);
             }
@@ -60,10 +69,15 @@ final class AgentKey {
 
     private static Path file() {
         String settings = environment("XDG_CONFIG_HOME");
-        String home = environment("HOME"); // Java may know another one, and clients in other languages use this one
-        Path folder = settings.isEmpty()
-                ? Path.of(home.isEmpty() ? System.getProperty("user.home") : home, ".config")
-                : Path.of(settings);
+        String home =
+                environment(
+                        "HOME"); // Java may know another one, and clients in other languages use
+        // this one
+        Path folder =
+                settings.isEmpty()
+                        ? Path.of(
+                                home.isEmpty() ? System.getProperty("user.home") : home, ".config")
+                        : Path.of(settings);
         return folder.resolve("mq9").resolve("agent-key");
     }
 
@@ -109,11 +123,13 @@ final class AgentKey {
         Files.createDirectories(file.getParent());
         Path draft = file.resolveSibling(file.getFileName() + "." + Wire.randomHex(8));
         boolean isPosix = file.getFileSystem().supportedFileAttributeViews().contains("posix");
-        FileAttribute<?>[] onlyForOwner = isPosix
-                ? new FileAttribute<?>[] {
-                    PosixFilePermissions.asFileAttribute(PosixFilePermissions.fromString("rw-------"))
-                }
-                : new FileAttribute<?>[0];
+        FileAttribute<?>[] onlyForOwner =
+                isPosix
+                        ? new FileAttribute<?>[] {
+                            PosixFilePermissions.asFileAttribute(
+                                    PosixFilePermissions.fromString("rw-------"))
+                        }
+                        : new FileAttribute<?>[0];
         try {
             Files.createFile(draft, onlyForOwner);
             byte[] line = (Wire.randomHex(32) + "\n").getBytes(StandardCharsets.UTF_8);
@@ -126,7 +142,10 @@ final class AgentKey {
         }
     }
 
-    /** Whether a folder, which may not exist yet, ends with the container or the machine. Only Linux says so. */
+    /**
+     * Whether a folder, which may not exist yet, ends with the container or the machine. Only Linux
+     * says so.
+     */
     private static boolean isTemporary(Path folder) throws IOException {
         Path mounts = Path.of("/proc/self/mountinfo");
         if (!Files.isReadable(mounts)) {
@@ -135,7 +154,8 @@ final class AgentKey {
         Map<Path, String> kinds = new HashMap<>();
         for (String mount : Files.readAllLines(mounts)) {
             String[] parts = mount.split(" - ", 2);
-            kinds.put(Path.of(parts[0].split(" ")[4].replace("\\040", " ")), parts[1].split(" ")[0]);
+            kinds.put(
+                    Path.of(parts[0].split(" ")[4].replace("\\040", " ")), parts[1].split(" ")[0]);
         }
         Path existing = folder.toAbsolutePath().normalize();
         while (!Files.exists(existing)) { // a folder that does not exist is no mount

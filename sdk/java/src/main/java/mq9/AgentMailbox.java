@@ -7,12 +7,16 @@ import java.util.stream.IntStream;
 
 /** Finds or creates the mailbox of an agent. */
 final class AgentMailbox {
-    /** With these pauses, a message fails after 64 minutes: another service can be unavailable for an hour. */
+    /**
+     * With these pauses, a message fails after 64 minutes: another service can be unavailable for
+     * an hour.
+     */
     private static final int MAX_DELIVER = 20;
 
-    private static final Duration[] RETRY_DELAY = IntStream.of(1, 2, 5, 10, 30, 60, 120, 300) // the last one repeats
-            .mapToObj(Duration::ofSeconds)
-            .toArray(Duration[]::new);
+    private static final Duration[] RETRY_DELAY =
+            IntStream.of(1, 2, 5, 10, 30, 60, 120, 300) // the last one repeats
+                    .mapToObj(Duration::ofSeconds)
+                    .toArray(Duration[]::new);
 
     private final Client client;
     private final String name;
@@ -28,7 +32,10 @@ final class AgentMailbox {
         this.key = key;
     }
 
-    /** The mailbox for the messages that an agent could not process. A private one has the same owner token. */
+    /**
+     * The mailbox for the messages that an agent could not process. A private one has the same
+     * owner token.
+     */
     static String deadLetterAddress(String address) {
         String target = Wire.publicAddress(address);
         String dead = target + ".dead";
@@ -41,7 +48,10 @@ final class AgentMailbox {
     /** Opens the mailbox of the agent, or creates it. Returns its complete address. */
     String open() {
         String first = chosen.isEmpty() ? AgentNames.addressOf(name) : chosen;
-        String own = chosen.isEmpty() ? AgentNames.hashedAddress(name) : chosen; // nobody else would choose it
+        String own =
+                chosen.isEmpty()
+                        ? AgentNames.hashedAddress(name)
+                        : chosen; // nobody else would choose it
         String found = find(first, own);
         if (!found.isEmpty()) {
             warnIfPublic(found);
@@ -52,8 +62,12 @@ final class AgentMailbox {
         } catch (Mq9Exception.AlreadyExists existing) {
             throw new Mq9Exception.Forbidden(
                     "FORBIDDEN",
-                    "not allowed: the mailbox of the agent \"" + name + "\" belongs to another agent key ("
-                            + existing.text() + "); set " + AgentKey.VARIABLE
+                    "not allowed: the mailbox of the agent \""
+                            + name
+                            + "\" belongs to another agent key ("
+                            + existing.text()
+                            + "); set "
+                            + AgentKey.VARIABLE
                             + " to the key of the program that has created it");
         }
     }
@@ -65,7 +79,8 @@ final class AgentMailbox {
             if (own.equals(first)) {
                 throw forbidden;
             }
-            return create(withToken(own)); // the permission to manage an agent includes its own address
+            return create(
+                    withToken(own)); // the permission to manage an agent includes its own address
         }
     }
 
@@ -85,7 +100,8 @@ final class AgentMailbox {
         }
         String earlier = chosen.isEmpty() ? AgentNames.earlierAddress(name) : "";
         MailboxInfo info = earlier.isEmpty() ? null : info(earlier);
-        boolean isEarlier = info != null && isOwn(info) && info.deadLetter().equals(earlier + ".dead");
+        boolean isEarlier =
+                info != null && isOwn(info) && info.deadLetter().equals(earlier + ".dead");
         return isEarlier ? earlier : "";
     }
 
@@ -107,21 +123,28 @@ final class AgentMailbox {
     }
 
     private String create(String address) {
-        MailboxOptions options = new MailboxOptions()
-                .existOk(true)
-                .maxDeliver(MAX_DELIVER)
-                .retryDelay(RETRY_DELAY)
-                .deadLetter(deadLetterAddress(address))
-                .agent(chosen.isEmpty() ? name : "");
+        MailboxOptions options =
+                new MailboxOptions()
+                        .existOk(true)
+                        .maxDeliver(MAX_DELIVER)
+                        .retryDelay(RETRY_DELAY)
+                        .deadLetter(deadLetterAddress(address))
+                        .agent(chosen.isEmpty() ? name : "");
         return client.mailboxCreate(address, options).address();
     }
 
     private void warnIfPublic(String address) {
         if (!key.isEmpty() && !address.contains("~") && !client.connection.needsCredentials()) {
-            String effect = "every client can read the mailbox " + address + " of the agent " + name
-                    + ", because it has no owner";
+            String effect =
+                    "every client can read the mailbox "
+                            + address
+                            + " of the agent "
+                            + name
+                            + ", because it has no owner";
             Connection.log(
-                    effect + ". To make it private, remove it when it is empty, and start the agent again", null);
+                    effect
+                            + ". To make it private, remove it when it is empty, and start the agent again",
+                    null);
         }
     }
 }

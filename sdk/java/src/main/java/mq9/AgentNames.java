@@ -10,8 +10,8 @@ import javax.crypto.Mac;
 import javax.crypto.spec.SecretKeySpec;
 
 /**
- * The address of an agent, and the owner token of its mailbox. Both follow from its name, in the same way in all clients
- * and in the broker.
+ * The address of an agent, and the owner token of its mailbox. Both follow from its name, in the
+ * same way in all clients and in the broker.
  */
 final class AgentNames {
     static final int ADDRESS_BYTES_MAX = 128;
@@ -20,17 +20,23 @@ final class AgentNames {
     private static final String BASE32 = "abcdefghijklmnopqrstuvwxyz234567";
 
     private static final Pattern ADDRESS = Pattern.compile("[a-z0-9]+(?:\\.[a-z0-9]+)*");
-    // Languages differ in what they call a space, so this list is complete: the spaces of Unicode, and the byte-order
+    // Languages differ in what they call a space, so this list is complete: the spaces of Unicode,
+    // and the byte-order
     // mark.
-    private static final Pattern SPACES = Pattern.compile(
-            "[\\t-\\r \\x85\\xa0\\u1680\\u2000-\\u200a\\u2028\\u2029" + "\\u202f\\u205f\\u3000\\ufeff]+");
+    private static final Pattern SPACES =
+            Pattern.compile(
+                    "[\\t-\\r \\x85\\xa0\\u1680\\u2000-\\u200a\\u2028\\u2029"
+                            + "\\u202f\\u205f\\u3000\\ufeff]+");
     private static final Pattern ACCENTS = Pattern.compile("[\\u0300-\\u036f]");
     private static final Pattern UPPER = Pattern.compile("[A-Z]");
     private static final Pattern UNREADABLE = Pattern.compile("[^a-z0-9]+");
 
     private AgentNames() {}
 
-    /** The name without what people cannot see: spaces at its ends, repeated spaces, and two ways to write one accent. */
+    /**
+     * The name without what people cannot see: spaces at its ends, repeated spaces, and two ways to
+     * write one accent.
+     */
     static String clean(String name) {
         String words = SPACES.matcher(name).replaceAll(" ").replaceAll("^ | $", "");
         return Normalizer.normalize(words, Normalizer.Form.NFC);
@@ -39,12 +45,14 @@ final class AgentNames {
     /** The address of the agent with this name. Different names have different addresses. */
     static String addressOf(String name) {
         String clean = clean(name);
-        boolean isAddress =
-                clean.length() <= ADDRESS_BYTES_MAX && ADDRESS.matcher(clean).matches();
+        boolean isAddress = clean.length() <= ADDRESS_BYTES_MAX && ADDRESS.matcher(clean).matches();
         return isAddress ? clean : hashedAddress(clean);
     }
 
-    /** The address that earlier releases have made from the name. Different names can have the same one. */
+    /**
+     * The address that earlier releases have made from the name. Different names can have the same
+     * one.
+     */
     static String earlierAddress(String name) {
         return shortened(name.toLowerCase(Locale.ROOT), ADDRESS_BYTES_MAX);
     }
@@ -52,10 +60,11 @@ final class AgentNames {
     /** An address that belongs to this name only: nobody else would choose it. */
     static String hashedAddress(String name) {
         String clean = clean(name);
-        String letters = ACCENTS.matcher(Normalizer.normalize(clean, Normalizer.Form.NFKD))
-                .replaceAll("");
+        String letters =
+                ACCENTS.matcher(Normalizer.normalize(clean, Normalizer.Form.NFKD)).replaceAll("");
         String lower =
-                UPPER.matcher(letters).replaceAll(letter -> letter.group().toLowerCase(Locale.ROOT));
+                UPPER.matcher(letters)
+                        .replaceAll(letter -> letter.group().toLowerCase(Locale.ROOT));
         String readable = shortened(lower, READABLE_CHARS_MAX);
         return (readable.isEmpty() ? "agent" : readable) + "." + hash(clean);
     }
@@ -76,7 +85,10 @@ final class AgentNames {
         return text.toString();
     }
 
-    /** The owner token of the mailbox at this address, for the programs that know the key of the agent. */
+    /**
+     * The owner token of the mailbox at this address, for the programs that know the key of the
+     * agent.
+     */
     static String ownerToken(String key, String address) {
         try {
             Mac mac = Mac.getInstance("HmacSHA256");

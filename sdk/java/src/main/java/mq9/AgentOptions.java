@@ -15,14 +15,18 @@ public final class AgentOptions extends Options<AgentOptions> {
     }
 
     /**
-     * The agent key: only programs with the same key can run the agent and read its mailbox. By default, it is in the
-     * environment variable MQ9_AGENT_KEY, or in a file that all programs of this user on this machine share.
+     * The agent key: only programs with the same key can run the agent and read its mailbox. By
+     * default, it is in the environment variable MQ9_AGENT_KEY, or in a file that all programs of
+     * this user on this machine share.
      */
     public AgentOptions key(String key) {
         return set("key", key);
     }
 
-    /** The limits of its mailbox, for example {@code keyLimit}. Each start sets them, and keeps the other settings. */
+    /**
+     * The limits of its mailbox, for example {@code keyLimit}. Each start sets them, and keeps the
+     * other settings.
+     */
     public AgentOptions settings(MailboxSettings settings) {
         return set("settings", settings);
     }

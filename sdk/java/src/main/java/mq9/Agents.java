@@ -13,7 +13,9 @@ import java.util.Map;
 public record Agents(List<Map<String, Object>> agents, long total) {
     /** Whether a broker or another cluster did not reply in time, so that agents can be missing. */
     public boolean partial() {
-        return agents instanceof PartialList; // another component would break the record patterns of programs
+        return agents
+                instanceof
+                PartialList; // another component would break the record patterns of programs
     }
 
     /** The same page, marked as partial. */

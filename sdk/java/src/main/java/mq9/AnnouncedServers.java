@@ -1,8 +1,14 @@
 package mq9;
 
-/** Whether the client uses the addresses that brokers announce: for failover, and to move to the broker of its mailboxes. */
+/**
+ * Whether the client uses the addresses that brokers announce: for failover, and to move to the
+ * broker of its mailboxes.
+ */
 public enum AnnouncedServers {
-    /** Only if the configured address leads directly to a broker, without a load balancer or a tunnel. */
+    /**
+     * Only if the configured address leads directly to a broker, without a load balancer or a
+     * tunnel.
+     */
     AUTO,
     /** Always. */
     FOLLOW,

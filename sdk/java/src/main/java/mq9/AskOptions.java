@@ -11,23 +11,27 @@ import java.util.Objects;
 
 /** Which answers a question accepts, and how long it waits. */
 public final class AskOptions extends Options<AskOptions> {
-    private static final Map<String, List<Class<?>>> TYPES = Map.of(
-            "boolean",
-            List.of(Boolean.class, boolean.class),
-            "integer",
-            List.of(Long.class, long.class, Integer.class, int.class, BigInteger.class),
-            "number",
-            List.of(Double.class, double.class, Float.class, float.class, BigDecimal.class),
-            "string",
-            List.of(String.class),
-            "object",
-            List.of(Map.class),
-            "array",
-            List.of(List.class));
+    private static final Map<String, List<Class<?>>> TYPES =
+            Map.of(
+                    "boolean",
+                    List.of(Boolean.class, boolean.class),
+                    "integer",
+                    List.of(Long.class, long.class, Integer.class, int.class, BigInteger.class),
+                    "number",
+                    List.of(Double.class, double.class, Float.class, float.class, BigDecimal.class),
+                    "string",
+                    List.of(String.class),
+                    "object",
+                    List.of(Map.class),
+                    "array",
+                    List.of(List.class));
 
     String name; // or null. The broker does not get it as a rule
 
-    /** Names the question, so that a later run finds its answer also if the wording differs. The run then stores steps. */
+    /**
+     * Names the question, so that a later run finds its answer also if the wording differs. The run
+     * then stores steps.
+     */
     public AskOptions name(String text) {
         name = text;
         return this;
@@ -39,8 +43,8 @@ public final class AskOptions extends Options<AskOptions> {
     }
 
     /**
-     * The type of the answer: boolean, integer, number, string, object or array. Without choices, a simple class in {@code ask}
-     * sets it.
+     * The type of the answer: boolean, integer, number, string, object or array. Without choices, a
+     * simple class in {@code ask} sets it.
      */
     public AskOptions type(String name) {
         return set("type", name);
@@ -60,11 +64,12 @@ public final class AskOptions extends Options<AskOptions> {
     /** A copy with the type that the function expects. */
     AskOptions expecting(Type type) {
         AskOptions copy = new AskOptions();
-        TYPES.forEach((name, classes) -> {
-            if (classes.contains(type) && !fields.containsKey("choices")) {
-                copy.type(name);
-            }
-        });
+        TYPES.forEach(
+                (name, classes) -> {
+                    if (classes.contains(type) && !fields.containsKey("choices")) {
+                        copy.type(name);
+                    }
+                });
         copy.fields.putAll(fields);
         return copy.name(name);
     }
@@ -72,7 +77,8 @@ public final class AskOptions extends Options<AskOptions> {
     /** What the broker gets. Of a sealed task, it may know only the time. */
     Map<String, Object> forBroker(boolean isSealed) {
         if (fields.containsKey("default") && (isSealed || !fields.containsKey("timeout_ms"))) {
-            throw Mq9Exception.invalidRequest("a default answer needs a timeout, and a task that is not sealed");
+            throw Mq9Exception.invalidRequest(
+                    "a default answer needs a timeout, and a task that is not sealed");
         }
         Map<String, Object> shown = new LinkedHashMap<>(fields);
         shown.keySet().removeIf(name -> isSealed && !name.equals("timeout_ms"));
@@ -84,14 +90,19 @@ public final class AskOptions extends Options<AskOptions> {
         String type = get("type", "");
         List<?> choices = get("choices", null);
         Object value = whole(answer);
-        boolean hasType = type.equals("number") && value instanceof Number
-                || !TYPES.containsKey(type)
-                || TYPES.get(type).stream().anyMatch(each -> each.isInstance(value));
-        return hasType && (choices == null || choices.stream().anyMatch(each -> Objects.equals(whole(each), value)));
+        boolean hasType =
+                type.equals("number") && value instanceof Number
+                        || !TYPES.containsKey(type)
+                        || TYPES.get(type).stream().anyMatch(each -> each.isInstance(value));
+        return hasType
+                && (choices == null
+                        || choices.stream().anyMatch(each -> Objects.equals(whole(each), value)));
     }
 
     /** In JSON, 2.0 and 2 are the same number. */
     private static Object whole(Object value) {
-        return value instanceof Double number && number == number.longValue() ? (Object) number.longValue() : value;
+        return value instanceof Double number && number == number.longValue()
+                ? (Object) number.longValue()
+                : value;
     }
 }

@@ -10,9 +10,13 @@ import java.util.concurrent.ThreadLocalRandom;
 import mq9.Mq9Exception.TaskFailed;
 import mq9.Snapshot.Asked;
 
-/** A question of a function: it gets a stored answer, or ends the run. {@link Snapshot} says how the answer reaches the next run. */
+/**
+ * A question of a function: it gets a stored answer, or ends the run. {@link Snapshot} says how the
+ * answer reaches the next run.
+ */
 final class Asking {
-    private static final long REF_MAX = 1L << 48; // JSON keeps such a number exactly in every language
+    private static final long REF_MAX =
+            1L << 48; // JSON keeps such a number exactly in every language
     private static final String FITS = "fits"; // the run that has stored the answer has accepted it
 
     private final Run run;
@@ -52,8 +56,11 @@ final class Asking {
     }
 
     private Call newCall() {
-        Call call = run.describe(
-                Row.ANSWER, options.name == null ? CallNames.QUESTION : options.name, CallNames.input(question));
+        Call call =
+                run.describe(
+                        Row.ANSWER,
+                        options.name == null ? CallNames.QUESTION : options.name,
+                        CallNames.input(question));
         call.isPlaced = options.name != null;
         call.isExact = options.name == null;
         call.isBlind = true; // equal words can concern different things
@@ -105,21 +112,28 @@ final class Asking {
         return label.key().equals(began.key) || label.equals(unnamed) || hasItsPlace;
     }
 
-    /** For a function that has saved before it became durable, and does not skip the question. Null in a loop, which asks again. */
+    /**
+     * For a function that has saved before it became durable, and does not skip the question. Null
+     * in a loop, which asks again.
+     */
     private Fields savedAnswer() {
-        List<Asked> saved =
-                snapshot.answered.stream().filter(each -> each.isSaved).toList();
-        Asked asked = saved.stream()
-                .filter(each -> !each.isUsed && each.row.label.equals(unnamed))
-                .findFirst()
-                .orElse(null);
+        List<Asked> saved = snapshot.answered.stream().filter(each -> each.isSaved).toList();
+        Asked asked =
+                saved.stream()
+                        .filter(each -> !each.isUsed && each.row.label.equals(unnamed))
+                        .findFirst()
+                        .orElse(null);
         if (asked == null || options.name != null) {
             return null;
         }
         Set<String> newer = new HashSet<>();
         run.store.rows.values().forEach(row -> newer.add(inputOf(row)));
-        snapshot.answered.stream().filter(each -> !each.isSaved).forEach(each -> newer.add(inputOf(each.row)));
-        boolean isLoop = newer.isEmpty() || saved.stream().anyMatch(each -> newer.contains(inputOf(each.row)));
+        snapshot.answered.stream()
+                .filter(each -> !each.isSaved)
+                .forEach(each -> newer.add(inputOf(each.row)));
+        boolean isLoop =
+                newer.isEmpty()
+                        || saved.stream().anyMatch(each -> newer.contains(inputOf(each.row)));
         if (snapshot.isRead && (isLoop || run.dispatcher.with(replay -> replay.position != 0))) {
             return null;
         }
@@ -161,7 +175,9 @@ final class Asking {
             Event.sleep(Waits.SETTLE); // a branch beside this one may begin with a step
             boolean followsResults =
                     run.writer.queue.stream().anyMatch(each -> each.row().kind.equals(Row.RESULT));
-            if (followsResults || !opened.branch.scope.isEmpty()) { // only a journal can tell whose answer it is
+            if (followsResults
+                    || !opened.branch.scope
+                            .isEmpty()) { // only a journal can tell whose answer it is
                 run.becomeDurable();
             }
         }
@@ -174,7 +190,8 @@ final class Asking {
     private Asked newQuestion(OpenCall opened) {
         boolean isDurable = run.waits.isDurable();
         // The record of a run that is not durable has no marks unless it needs them.
-        long ref = isDurable ? ThreadLocalRandom.current().nextLong(1, REF_MAX) : snapshot.nextRef();
+        long ref =
+                isDurable ? ThreadLocalRandom.current().nextLong(1, REF_MAX) : snapshot.nextRef();
         Asked asked = new Asked(question, opened.label().referring(Row.ANSWER, ref));
         asked.rules = rules;
         asked.call = isDurable ? opened.call.record.began.id : 0;
@@ -182,7 +199,10 @@ final class Asking {
         if (isDurable && rules.get("timeout_ms") instanceof Long timeoutMs) {
             long nowMs = run.store.nowMs();
             boolean hasDeadline = asked.isOpen && snapshot.interrupted.untilMs != 0;
-            asked.untilMs = Math.min(nowMs + timeoutMs, hasDeadline ? snapshot.interrupted.untilMs : Long.MAX_VALUE);
+            asked.untilMs =
+                    Math.min(
+                            nowMs + timeoutMs,
+                            hasDeadline ? snapshot.interrupted.untilMs : Long.MAX_VALUE);
             rules.put("timeout_ms", Math.max(asked.untilMs - nowMs, 1));
         }
         return asked;

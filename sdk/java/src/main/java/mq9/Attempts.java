@@ -11,8 +11,9 @@ import java.util.function.Supplier;
 /**
  * The attempts of one call.
  *
- * <p>A call has one deadline. Until then, the client retries an attempt that fails because the broker cannot answer at
- * the moment. Retries are safe: SEND has an mq9-msg-id, and repeating another command changes nothing.
+ * <p>A call has one deadline. Until then, the client retries an attempt that fails because the
+ * broker cannot answer at the moment. Retries are safe: SEND has an mq9-msg-id, and repeating
+ * another command changes nothing.
  */
 final class Attempts {
     /** The deadline has passed during an attempt. */
@@ -29,12 +30,19 @@ final class Attempts {
 
     private final Duration timeout;
     private final long end;
+
     /** Attempts that were sent and got no response: the caller cannot know their effect. */
     int responsesLost;
+
     /** The latest attempt may have ended the connection. */
     boolean isSuspect;
-    /** The end of the reply subject. It is the same for all attempts, so that the broker recognizes a repeated FETCH. */
+
+    /**
+     * The end of the reply subject. It is the same for all attempts, so that the broker recognizes
+     * a repeated FETCH.
+     */
     final String token;
+
     /** The caller gets UnavailableError at once, because the same request would fail again. */
     boolean isRejectionFinal;
 
@@ -55,9 +63,9 @@ final class Attempts {
     }
 
     /**
-     * Returns the result of the first successful attempt, or throws the first error that a retry cannot fix. At the
-     * deadline, throws RequestTimeout if the client waited for a response, otherwise the error that prevented the
-     * request.
+     * Returns the result of the first successful attempt, or throws the first error that a retry
+     * cannot fix. At the deadline, throws RequestTimeout if the client waited for a response,
+     * otherwise the error that prevented the request.
      */
     <T> T run(Supplier<T> attempt) {
         Backoff pauses = new Backoff();
@@ -80,8 +88,12 @@ final class Attempts {
             boolean isLast = pause.compareTo(remaining()) >= 0;
             if (!isLast) {
                 Event.sleep(pause);
-                // The reply would be late, and RequestTimeout would hide why the attempts have failed.
-                isLast = !isLost && remaining().toNanos() < Math.min(timeout.toNanos() / 10, REPLY_NANOS_MAX);
+                // The reply would be late, and RequestTimeout would hide why the attempts have
+                // failed.
+                isLast =
+                        !isLost
+                                && remaining().toNanos()
+                                        < Math.min(timeout.toNanos() / 10, REPLY_NANOS_MAX);
             }
             if (isLast) {
                 Event.sleep(remaining());
@@ -92,7 +104,8 @@ final class Attempts {
 
     private Mq9Exception timedOut() {
         String seconds =
-                String.format(Locale.ROOT, "%.2f", timeout.toMillis() / 1000.0).replaceAll("\\.?0+$", "");
+                String.format(Locale.ROOT, "%.2f", timeout.toMillis() / 1000.0)
+                        .replaceAll("\\.?0+$", "");
         return new Mq9Exception.RequestTimeout("TIMEOUT", "no reply within " + seconds + " s");
     }
 

@@ -4,7 +4,10 @@ import java.time.Duration;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.function.DoubleSupplier;
 
-/** The pauses between attempts: random, between a tenth of a step and the whole step. The steps double. */
+/**
+ * The pauses between attempts: random, between a tenth of a step and the whole step. The steps
+ * double.
+ */
 final class Backoff {
     private static final double FIRST_S = 0.05;
     private static final double MAX_S = 2;

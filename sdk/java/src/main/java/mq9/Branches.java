@@ -11,15 +11,18 @@ import java.util.stream.Stream;
 import mq9.Waits.Activity;
 
 /**
- * The threads of a function, and what they do between its calls. They have no event loop that could settle, so their states say
- * whether they still react to an outcome, work, or wait.
+ * The threads of a function, and what they do between its calls. They have no event loop that could
+ * settle, so their states say whether they still react to an outcome, work, or wait.
  */
 final class Branches {
     private static final long REACTION_NS =
             200_000_000; // a thread that runs for longer does something else, such as IO
     private static final long WAKE_NS = 1_000_000; // a thread that was woken still looks parked
 
-    /** One thread. A foreign one does not come from {@link RunningTask#executor}, and can have several jobs in turn. */
+    /**
+     * One thread. A foreign one does not come from {@link RunningTask#executor}, and can have
+     * several jobs in turn.
+     */
     static final class Branch {
         final long startedNs = System.nanoTime();
         final boolean isForeign;
@@ -61,7 +64,8 @@ final class Branches {
     private final Map<Thread, Branch> others = new ConcurrentHashMap<>();
     private final AtomicInteger starting = new AtomicInteger();
     private volatile boolean hasForked;
-    private volatile long activeNs = System.nanoTime() - WAKE_NS; // when a thread may have woken another one
+    private volatile long activeNs =
+            System.nanoTime() - WAKE_NS; // when a thread may have woken another one
 
     Branches(FunctionCall function) {
         this.function = function;
@@ -70,7 +74,9 @@ final class Branches {
 
     Branch current() {
         Thread thread = Thread.currentThread();
-        return function.runsIn(thread) ? main : others.computeIfAbsent(thread, unknown -> newForeign());
+        return function.runsIn(thread)
+                ? main
+                : others.computeIfAbsent(thread, unknown -> newForeign());
     }
 
     private Branch newForeign() {
@@ -118,11 +124,12 @@ final class Branches {
     private Map<Thread, Branch> outsideCalls() {
         others.keySet().removeIf(thread -> !thread.isAlive());
         Map<Thread, Branch> outside = new HashMap<>();
-        others.forEach((thread, branch) -> {
-            if (!branch.isInCall) {
-                outside.put(thread, branch);
-            }
-        });
+        others.forEach(
+                (thread, branch) -> {
+                    if (!branch.isInCall) {
+                        outside.put(thread, branch);
+                    }
+                });
         if (!main.isInCall) {
             outside.put(function.thread(), main);
         }
@@ -136,17 +143,19 @@ final class Branches {
         }
         long nowNs = System.nanoTime();
         Map<Thread, Branch> outside = outsideCalls();
-        outside.forEach((thread, branch) -> {
-            Thread.State state = thread.getState();
-            boolean isRunning = state == Thread.State.RUNNABLE || state == Thread.State.BLOCKED;
-            if (!isRunning || branch.runningSinceNs == 0) {
-                branch.runningSinceNs = isRunning ? nowNs : 0;
-            }
-            long startNs = branch.isForeign ? branch.sinceNs : branch.runningSinceNs;
-            if (isRunning && nowNs - startNs < REACTION_NS) {
-                activeNs = nowNs;
-            }
-        });
+        outside.forEach(
+                (thread, branch) -> {
+                    Thread.State state = thread.getState();
+                    boolean isRunning =
+                            state == Thread.State.RUNNABLE || state == Thread.State.BLOCKED;
+                    if (!isRunning || branch.runningSinceNs == 0) {
+                        branch.runningSinceNs = isRunning ? nowNs : 0;
+                    }
+                    long startNs = branch.isForeign ? branch.sinceNs : branch.runningSinceNs;
+                    if (isRunning && nowNs - startNs < REACTION_NS) {
+                        activeNs = nowNs;
+                    }
+                });
         return !outside.isEmpty() && nowNs - activeNs < WAKE_NS;
     }
 
@@ -154,7 +163,8 @@ final class Branches {
         boolean isStarting = starting.get() > 0;
         Map<Thread, Branch> outside = outsideCalls();
         if (isStarting
-                || outside.entrySet().stream().anyMatch(each -> !each.getValue().isForeign && isBusy(each.getKey()))) {
+                || outside.entrySet().stream()
+                        .anyMatch(each -> !each.getValue().isForeign && isBusy(each.getKey()))) {
             return Activity.BUSY;
         }
         return outside.isEmpty() ? Activity.BLOCKED : Activity.UNKNOWN;
@@ -163,16 +173,17 @@ final class Branches {
     /** It computes, reads a socket, sleeps, or waits in the HTTP client of the JDK. */
     private static boolean isBusy(Thread thread) {
         Thread.State state = thread.getState();
-        boolean isSleeping = state == Thread.State.TIMED_WAITING && LockSupport.getBlocker(thread) == null;
+        boolean isSleeping =
+                state == Thread.State.TIMED_WAITING && LockSupport.getBlocker(thread) == null;
         return state == Thread.State.RUNNABLE
                 || isSleeping
-                || Stream.of(thread.getStackTrace()).anyMatch(frame -> "java.net.http".equals(frame.getModuleName()));
+                || Stream.of(thread.getStackTrace())
+                        .anyMatch(frame -> "java.net.http".equals(frame.getModuleName()));
     }
 
     /** See {@link Replay#stall}. A pool has a queue, which nobody can see. */
     Boolean hasHidden() {
-        long foreign =
-                others.values().stream().filter(branch -> branch.isForeign).count();
+        long foreign = others.values().stream().filter(branch -> branch.isForeign).count();
         if (foreign > 1 || hasQueued()) {
             return true;
         }
@@ -186,6 +197,8 @@ final class Branches {
     private static boolean isQueued(Thread thread) {
         Object blocker = LockSupport.getBlocker(thread);
         Class<?> owner = blocker == null ? null : blocker.getClass().getNestHost();
-        return owner == Semaphore.class || owner == ReentrantLock.class || thread.getState() == Thread.State.BLOCKED;
+        return owner == Semaphore.class
+                || owner == ReentrantLock.class
+                || thread.getState() == Thread.State.BLOCKED;
     }
 }

@@ -21,9 +21,16 @@ public record BulkResult(long total, long done, long failed, List<Failure> failu
     public record Failure(String task, String code, String error) {}
 
     static BulkResult from(String idPrefix, Fields reply) {
-        List<Failure> failures = reply.list("failures").stream()
-                .map(each -> new Failure(idPrefix + each.text("task"), each.text("code"), each.text("error")))
-                .toList();
-        return new BulkResult(reply.number("total"), reply.number("done"), reply.number("failed"), failures);
+        List<Failure> failures =
+                reply.list("failures").stream()
+                        .map(
+                                each ->
+                                        new Failure(
+                                                idPrefix + each.text("task"),
+                                                each.text("code"),
+                                                each.text("error")))
+                        .toList();
+        return new BulkResult(
+                reply.number("total"), reply.number("done"), reply.number("failed"), failures);
     }
 }

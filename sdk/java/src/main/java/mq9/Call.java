@@ -7,7 +7,8 @@ final class Call {
     final String input; // a digest, which includes the branch scope
     long cause; // names the last outcome that its branch has received
     String shape = ""; // a digest of the field names in the input
-    String hint = ""; // a digest of what else tells it from equal calls, such as the duration of a sleep
+    String hint =
+            ""; // a digest of what else tells it from equal calls, such as the duration of a sleep
     long lateMs; // not 0: something other than an outcome has woken its branch, after this time
     boolean isMain; // the function itself makes it, and no branch
     boolean isBlind; // nothing but its name describes it
@@ -33,7 +34,10 @@ final class Call {
     }
 
     boolean hasError() {
-        return record != null && record.dropped == null && record.ended != null && record.ended.isError;
+        return record != null
+                && record.dropped == null
+                && record.ended != null
+                && record.ended.isError;
     }
 
     JournalEvent began(long id, long after) {

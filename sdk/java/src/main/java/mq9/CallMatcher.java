@@ -11,16 +11,22 @@ import java.util.Map;
 import java.util.Set;
 import java.util.stream.Stream;
 
-/** Decides which recorded call a call of this run is. No IO. A method returns null if it finds no record. */
+/**
+ * Decides which recorded call a call of this run is. No IO. A method returns null if it finds no
+ * record.
+ */
 final class CallMatcher {
-    final List<Recorded> passedOver = new ArrayList<>(); // a call like each of them has run as a new one
+    final List<Recorded> passedOver =
+            new ArrayList<>(); // a call like each of them has run as a new one
     boolean hasReadSnapshot;
     private final Journal journal;
-    private final Map<List<Object>, Set<Recorded>> free = new HashMap<>(); // that no call has claimed
+    private final Map<List<Object>, Set<Recorded>> free =
+            new HashMap<>(); // that no call has claimed
     private final Map<List<Object>, Long> counts = new HashMap<>();
     private final Set<List<Object>> used = new HashSet<>(); // keys and places
     private final Map<List<Object>, Integer> sizes = new HashMap<>(); // by kind and name
-    private final Map<List<Object>, Recorded> guessed = new HashMap<>(); // by what their own call would look like
+    private final Map<List<Object>, Recorded> guessed =
+            new HashMap<>(); // by what their own call would look like
     private boolean startsFromTop;
 
     CallMatcher(Journal journal) {
@@ -35,7 +41,10 @@ final class CallMatcher {
         }
     }
 
-    /** Whether a call can belong to a saved record. If a newer one has the same name, a loop skips the saved one. */
+    /**
+     * Whether a call can belong to a saved record. If a newer one has the same name, a loop skips
+     * the saved one.
+     */
     private static boolean mayStartFromTop(List<Recorded> records) {
         Set<List<String>> saved = new HashSet<>();
         Set<List<String>> newer = new HashSet<>();
@@ -43,7 +52,8 @@ final class CallMatcher {
         return !newer.isEmpty() && Collections.disjoint(saved, newer);
     }
 
-    // --- Keys -------------------------------------------------------------------------------------------------------
+    // --- Keys
+    // -------------------------------------------------------------------------------------------------------
 
     /** Gives a call its key and its place. */
     void count(Call call) {
@@ -78,7 +88,8 @@ final class CallMatcher {
         return counts.merge(key("name", call), 1L, Long::sum);
     }
 
-    // --- The index --------------------------------------------------------------------------------------------------
+    // --- The index
+    // --------------------------------------------------------------------------------------------------
 
     private static List<Object> key(String index, Call call, Object... values) {
         return List.of(index, call.kind, call.name, List.of(values));
@@ -113,7 +124,9 @@ final class CallMatcher {
         }
         if (record.isByName || began.key.equals(input)) {
             List<Object> byKey = key("key", record, began.key);
-            return began.place == 0 ? List.of(byKey) : List.of(byKey, key("place", record, began.place));
+            return began.place == 0
+                    ? List.of(byKey)
+                    : List.of(byKey, key("place", record, began.place));
         }
         return List.of(
                 key("cause", record, input, cause(began.cause)),
@@ -123,8 +136,11 @@ final class CallMatcher {
     }
 
     private void index(Recorded record) {
-        keysOf(record).forEach(key -> free.computeIfAbsent(key, missing -> new LinkedHashSet<>())
-                .add(record));
+        keysOf(record)
+                .forEach(
+                        key ->
+                                free.computeIfAbsent(key, missing -> new LinkedHashSet<>())
+                                        .add(record));
     }
 
     void remove(Recorded record) {
@@ -154,7 +170,8 @@ final class CallMatcher {
         return null;
     }
 
-    // --- Matches ----------------------------------------------------------------------------------------------------
+    // --- Matches
+    // ----------------------------------------------------------------------------------------------------
 
     /** Whether the function may still pass the calls before its snapshot. */
     boolean usesSaved() {
@@ -167,22 +184,34 @@ final class CallMatcher {
         return usesSaved() ? first(key("saved", call, call.input), byKey) : first(byKey);
     }
 
-    /** The record that belongs to a call without doubt. Throws a Mismatch if another call has taken it. */
+    /**
+     * The record that belongs to a call without doubt. Throws a Mismatch if another call has taken
+     * it.
+     */
     Recorded exact(Call call) {
         if (free.isEmpty()) {
             return null;
         }
         Recorded record = null;
         if (usesSaved()) {
-            record = first(key("saved", call, call.input, call.cause), key("saved", call, call.input));
+            record =
+                    first(
+                            key("saved", call, call.input, call.cause),
+                            key("saved", call, call.input));
         }
         if (record == null) {
-            record = first(key("key", call, call.key), key("key", call, call.input + ".0"), identityWithHint(call));
+            record =
+                    first(
+                            key("key", call, call.key),
+                            key("key", call, call.input + ".0"),
+                            identityWithHint(call));
         }
         if (record == null && (call.isMain || !journal.isTimed)) {
             record = first(identity(call));
         }
-        Recorded taken = guessed.getOrDefault(identityWithHint(call), guessed.get(key("input", call, call.input)));
+        Recorded taken =
+                guessed.getOrDefault(
+                        identityWithHint(call), guessed.get(key("input", call, call.input)));
         if (record == null && taken != null) {
             throw new Mismatch(Mismatch.Code.TAKEN, taken, call);
         }
@@ -197,13 +226,14 @@ final class CallMatcher {
         return call.mayChange() && first(key("name", call)) != null;
     }
 
-    /** A record that differs only in its cause or its hint. For {@code hidden}, see {@link Replay#stall}. */
+    /**
+     * A record that differs only in its cause or its hint. For {@code hidden}, see {@link
+     * Replay#stall}.
+     */
     Recorded sameInput(Call call, Boolean hidden) {
         List<Object> equal = key("input", call, call.input);
-        List<Recorded> records = all(equal)
-                .filter(each -> each.began.hint.equals(call.hint))
-                .limit(2)
-                .toList();
+        List<Recorded> records =
+                all(equal).filter(each -> each.began.hint.equals(call.hint)).limit(2).toList();
         if (Boolean.TRUE.equals(hidden) && journal.isTimed && (call.isBlind || records.isEmpty())) {
             return null;
         }
@@ -215,7 +245,9 @@ final class CallMatcher {
             return guess(withCause);
         }
         records = records.isEmpty() ? all(equal).limit(2).toList() : records;
-        if (records.size() > 1 && !call.kind.equals(Row.SLEEP) && areConcurrent(records.get(0), records.get(1))) {
+        if (records.size() > 1
+                && !call.kind.equals(Row.SLEEP)
+                && areConcurrent(records.get(0), records.get(1))) {
             throw new Mismatch(Mismatch.Code.AMBIGUOUS, records.get(0), call);
         }
         return records.isEmpty() ? null : guess(records.get(0));
@@ -240,10 +272,15 @@ final class CallMatcher {
         if (record == null && call.mayChange()) {
             record = first(key("name", call));
         }
-        return record != null && record.began.isMain ? record : first(key("place", call, call.place));
+        return record != null && record.began.isMain
+                ? record
+                : first(key("place", call, call.place));
     }
 
-    /** The only record that a call with a changed input can be. Throws a Mismatch if there are several. */
+    /**
+     * The only record that a call with a changed input can be. Throws a Mismatch if there are
+     * several.
+     */
     Recorded similar(Call call, Collection<Call> held, long position, Boolean hidden) {
         Recorded atPlace = first(key("place", call, call.place));
         if (atPlace != null || !call.mayChange()) {
@@ -251,20 +288,26 @@ final class CallMatcher {
         }
         long cause = cause(call.cause);
         List<Object> topic = key("name", call);
-        List<Recorded> due = all(topic)
-                .filter(each -> each.began.after <= position && !each.input().equals(call.input))
-                .toList();
+        List<Recorded> due =
+                all(topic)
+                        .filter(
+                                each ->
+                                        each.began.after <= position
+                                                && !each.input().equals(call.input))
+                        .toList();
         List<Recorded> withCause =
                 due.stream().filter(each -> cause(each.began.cause) == cause).toList();
         List<Recorded> records = withCause.isEmpty() ? due : withCause;
         if (records.isEmpty() || isOtherItem(call, records, hidden)) {
             return null;
         }
-        long peers = held.stream()
-                .filter(each -> key("name", each).equals(topic))
-                .filter(each -> withCause.isEmpty() || cause(each.cause) == cause)
-                .count();
-        boolean keepsOrder = !call.kind.equals(Row.STEP) && !journal.isTimed && peers == records.size();
+        long peers =
+                held.stream()
+                        .filter(each -> key("name", each).equals(topic))
+                        .filter(each -> withCause.isEmpty() || cause(each.cause) == cause)
+                        .count();
+        boolean keepsOrder =
+                !call.kind.equals(Row.STEP) && !journal.isTimed && peers == records.size();
         if (records.size() + peers > 2 && !keepsOrder) {
             throw new Mismatch(Mismatch.Code.AMBIGUOUS, records.get(0), call);
         }
@@ -273,11 +316,13 @@ final class CallMatcher {
 
     /** Whether a semaphore may have admitted another branch than in the first run. */
     private boolean isOtherItem(Call call, List<Recorded> records, Boolean hidden) {
-        if (!journal.isTimed || records.stream().noneMatch(each -> each.began.shape.equals(call.shape))) {
+        if (!journal.isTimed
+                || records.stream().noneMatch(each -> each.began.shape.equals(call.shape))) {
             return false;
         }
         boolean hasStableInputs = free.get(key("name", call)).size() < sizes.get(key("name", call));
-        return Boolean.TRUE.equals(hidden) || (call.kind.equals(Row.STEP) && (hidden == null || hasStableInputs));
+        return Boolean.TRUE.equals(hidden)
+                || (call.kind.equals(Row.STEP) && (hidden == null || hasStableInputs));
     }
 
     /** A call with another input has taken it. */

@@ -46,7 +46,8 @@ record Capability(String description, String filter) {
     }
 
     /** A message for the field {@code sends}. */
-    static Map<String, Object> sendItem(String recipient, byte[] data, Map<String, String> headers) {
+    static Map<String, Object> sendItem(
+            String recipient, byte[] data, Map<String, String> headers) {
         headers.putAll(headers(recipient));
         Map<String, Object> item = new HashMap<>(Wire.messageFields(data, headers));
         item.put("to", is(recipient) ? "" : recipient);
@@ -62,7 +63,10 @@ record Capability(String description, String filter) {
         return Bytes.utf8(description).length <= NAME_BYTES_MAX ? description : digest(description);
     }
 
-    /** What distinguishes capabilities with the same description, because it selects other agents. Usually empty. */
+    /**
+     * What distinguishes capabilities with the same description, because it selects other agents.
+     * Usually empty.
+     */
     static String selection(String recipient) {
         if (!is(recipient) || of(recipient).filter.isEmpty()) {
             return "";

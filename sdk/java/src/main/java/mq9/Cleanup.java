@@ -8,10 +8,12 @@ import java.util.Map;
 import mq9.Mq9Exception.TaskFailed;
 
 /**
- * The clean-up of a task that was canceled or has failed. The broker opens another task for it, with the same input.
+ * The clean-up of a task that was canceled or has failed. The broker opens another task for it,
+ * with the same input.
  *
- * <p>Its worker first runs the function with the rows of the first task, and lets it do nothing new. So it learns what the function
- * has passed to {@code onAbort}. Then it runs these functions as steps of the second task, the last one first.
+ * <p>Its worker first runs the function with the rows of the first task, and lets it do nothing
+ * new. So it learns what the function has passed to {@code onAbort}. Then it runs these functions
+ * as steps of the second task, the last one first.
  */
 final class Cleanup implements Waits.Ending {
     static final String HEADER = "mq9-cleanup"; // names the first task
@@ -28,11 +30,12 @@ final class Cleanup implements Waits.Ending {
     /** The replay begins at the top, unless a snapshot has freed rows before an {@code onAbort}. */
     static Cleanup of(RunningTask task, String name, WorkFunction function) {
         StepStore store = new StepStore(task.link, name).load();
-        Fields start = store.all(Row.CLEANUP).stream()
-                .map(store::value)
-                .filter(value -> value.has("floor"))
-                .findFirst()
-                .orElse(new Fields(Map.of()));
+        Fields start =
+                store.all(Row.CLEANUP).stream()
+                        .map(store::value)
+                        .filter(value -> value.has("floor"))
+                        .findFirst()
+                        .orElse(new Fields(Map.of()));
         task.snapshot.value = start.map().get("snapshot");
         return new Cleanup(task, store, start.number("floor"), function);
     }
@@ -45,22 +48,34 @@ final class Cleanup implements Waits.Ending {
         call.isPlaced = true;
         call.isBlind = false; // it has no outcome that could go to another call
         run.cleanups.add(plan);
-        run.perform(call, opened -> {
-            if (opened.isNew && run.isCollecting) {
-                opened.end(null);
-            } else if (opened.isNew) {
-                opened.beginNewWork();
-                boolean hasFreed = run.floor != 0 && run.store.rows.size() < run.store.lastNumber();
-                opened.end(opened.label()
-                        .row(
-                                Row.CLEANUP,
-                                hasFreed ? Map.of("floor", run.floor, "snapshot", run.task.snapshot.json) : null));
-            }
-            return null;
-        });
+        run.perform(
+                call,
+                opened -> {
+                    if (opened.isNew && run.isCollecting) {
+                        opened.end(null);
+                    } else if (opened.isNew) {
+                        opened.beginNewWork();
+                        boolean hasFreed =
+                                run.floor != 0 && run.store.rows.size() < run.store.lastNumber();
+                        opened.end(
+                                opened.label()
+                                        .row(
+                                                Row.CLEANUP,
+                                                hasFreed
+                                                        ? Map.of(
+                                                                "floor",
+                                                                run.floor,
+                                                                "snapshot",
+                                                                run.task.snapshot.json)
+                                                        : null));
+                    }
+                    return null;
+                });
     }
 
-    /** The task has ended under its worker. Its clean-up must not overtake a step that still runs. */
+    /**
+     * The task has ended under its worker. Its clean-up must not overtake a step that still runs.
+     */
     static void hold(Run run, Lease lease) {
         long renewalNs = System.nanoTime();
         while (!run.link.ended.isSet() || run.waits.hasSteps()) {
@@ -75,7 +90,13 @@ final class Cleanup implements Waits.Ending {
 
     private static void reportStopping(TaskLink link, Lease lease, boolean isStopping) {
         Map<String, Object> body =
-                Map.of("fence", lease.fence, "stopping", isStopping, "ack_wait_ms", lease.length.toMillis());
+                Map.of(
+                        "fence",
+                        lease.fence,
+                        "stopping",
+                        isStopping,
+                        "ack_wait_ms",
+                        lease.length.toMillis());
         try {
             link.client.call("TASK.UPDATE", body, lease.mailAddress, link.name());
         } catch (Mq9Exception failure) {
@@ -83,7 +104,10 @@ final class Cleanup implements Waits.Ending {
         }
     }
 
-    /** Runs the steps. One that has failed for good does not stop the others. Throws TaskFailed unless all have ended well. */
+    /**
+     * Runs the steps. One that has failed for good does not stop the others. Throws TaskFailed
+     * unless all have ended well.
+     */
     void run(Run own) {
         Mismatch mismatch = collect();
         if (!missing().isEmpty() && mismatch != null) {
@@ -99,7 +123,8 @@ final class Cleanup implements Waits.Ending {
         Collections.reverse(plans);
         List<String> problems = new ArrayList<>();
         for (Step.Plan plan : plans) {
-            own.branches.current().last = null; // it is no reaction to a failed one, which a retry must repeat
+            own.branches.current().last =
+                    null; // it is no reaction to a failed one, which a retry must repeat
             try {
                 new Step(own, plan, Object.class).result();
             } catch (TaskFailed failure) {
@@ -107,14 +132,20 @@ final class Cleanup implements Waits.Ending {
             }
         }
         for (String name : missing()) {
-            problems.add("the function has not reached `onAbort` for " + name + ": its code has changed");
+            problems.add(
+                    "the function has not reached `onAbort` for "
+                            + name
+                            + ": its code has changed");
         }
         if (!problems.isEmpty()) {
             throw new TaskFailed("the clean-up is not complete: " + String.join("; ", problems));
         }
     }
 
-    /** Runs the function until it ends, or needs something that its task has not stored. Returns why it would pause, or null. */
+    /**
+     * Runs the function until it ends, or needs something that its task has not stored. Returns why
+     * it would pause, or null.
+     */
     Mismatch collect() {
         collecting.waits.becomeDurable();
         collecting.function.run();
@@ -127,10 +158,16 @@ final class Cleanup implements Waits.Ending {
     }
 
     private List<String> missing() {
-        return collecting.dispatcher.with(replay -> replay.journal.records.stream()
-                .filter(record -> record.began.kind.equals(Row.CLEANUP) && record.ended != null && !record.isClaimed)
-                .map(record -> record.began.name)
-                .toList());
+        return collecting.dispatcher.with(
+                replay ->
+                        replay.journal.records.stream()
+                                .filter(
+                                        record ->
+                                                record.began.kind.equals(Row.CLEANUP)
+                                                        && record.ended != null
+                                                        && !record.isClaimed)
+                                .map(record -> record.began.name)
+                                .toList());
     }
 
     /** A run that collects a clean-up only ends. */

@@ -25,14 +25,18 @@ import java.util.concurrent.locks.ReentrantLock;
  * }
  * }</pre>
  *
- * <p>{@link #drain} at the end of the block says that the program has succeeded. After an exception, only {@link #close}
- * runs, and the groups get the unfinished messages again.
+ * <p>{@link #drain} at the end of the block says that the program has succeeded. After an
+ * exception, only {@link #close} runs, and the groups get the unfinished messages again.
  */
 public final class Client extends Commands implements AutoCloseable {
     static final String DEFAULT_GROUP = "default";
 
     private static final Duration DRAIN_TIMEOUT = Duration.ofSeconds(30);
-    /** A broker that does not respond must not delay {@code close} until the deadlines of the requests. */
+
+    /**
+     * A broker that does not respond must not delay {@code close} until the deadlines of the
+     * requests.
+     */
     private static final Duration CLOSE_TIMEOUT = Duration.ofSeconds(4);
 
     private static final int INBOXES_MAX =
@@ -45,10 +49,17 @@ public final class Client extends Commands implements AutoCloseable {
     private final Set<Consumer> consumers = ConcurrentHashMap.newKeySet();
     private final AtomicBoolean isDraining = new AtomicBoolean();
     private final ReentrantLock inboxesLock = new ReentrantLock();
-    private final Map<InboxKey, Inbox> inboxes = new LinkedHashMap<>(16, 0.75f, true); // the latest use last
+    private final Map<InboxKey, Inbox> inboxes =
+            new LinkedHashMap<>(16, 0.75f, true); // the latest use last
 
     Client(Connection connection, Duration timeout, Sealer sealer) {
-        super(connection, timeout, new Wire.IdSource(), new AtomicBoolean(), OwnAgents.of(connection.where), sealer);
+        super(
+                connection,
+                timeout,
+                new Wire.IdSource(),
+                new AtomicBoolean(),
+                OwnAgents.of(connection.where),
+                sealer);
     }
 
     /** The next message of a mailbox. Waits until one arrives. */
@@ -57,11 +68,12 @@ public final class Client extends Commands implements AutoCloseable {
     }
 
     /**
-     * The next message of a mailbox for a group. Waits until one arrives, or until the time has passed; null means no
-     * limit.
+     * The next message of a mailbox for a group. Waits until one arrives, or until the time has
+     * passed; null means no limit.
      *
-     * <p>The next call for the same mailbox acknowledges the message, and so does {@link #drain}. If the program fails
-     * before, the group gets the message again. After SIGTERM, the program ends at the next call.
+     * <p>The next call for the same mailbox acknowledges the message, and so does {@link #drain}.
+     * If the program fails before, the group gets the message again. After SIGTERM, the program
+     * ends at the next call.
      *
      * @throws Mq9Exception.RequestTimeout if no message arrives
      */
@@ -72,10 +84,15 @@ public final class Client extends Commands implements AutoCloseable {
     /** The same with options. */
     public Message receive(String mailAddress, ReceiveOptions options) {
         String groupName = options.get("group_name", DEFAULT_GROUP);
-        return receive(mailAddress, groupName, options.get("timeout", null), options.get("sealed_only", false));
+        return receive(
+                mailAddress,
+                groupName,
+                options.get("timeout", null),
+                options.get("sealed_only", false));
     }
 
-    private Message receive(String mailAddress, String groupName, Duration timeout, boolean isSealedOnly) {
+    private Message receive(
+            String mailAddress, String groupName, Duration timeout, boolean isSealedOnly) {
         if (isSealedOnly) {
             sealer.ownKey();
         }
@@ -83,8 +100,10 @@ public final class Client extends Commands implements AutoCloseable {
         Inbox oldest = null;
         inboxesLock.lock();
         try {
-            inbox = inboxes.computeIfAbsent(
-                    new InboxKey(mailAddress, groupName), key -> new Inbox(this, mailAddress, groupName));
+            inbox =
+                    inboxes.computeIfAbsent(
+                            new InboxKey(mailAddress, groupName),
+                            key -> new Inbox(this, mailAddress, groupName));
             if (inboxes.size() > INBOXES_MAX) {
                 oldest = inboxes.remove(inboxes.keySet().iterator().next());
             }
@@ -112,7 +131,10 @@ public final class Client extends Commands implements AutoCloseable {
         return work(mailAddress, function, new ConsumeOptions());
     }
 
-    /** Runs the function for each message, in the background. {@link Consumer#join} waits for the end. */
+    /**
+     * Runs the function for each message, in the background. {@link Consumer#join} waits for the
+     * end.
+     */
     public Consumer work(String mailAddress, WorkFunction function, ConsumeOptions options) {
         Consumer consumer = new Consumer(this, mailAddress, options, function);
         consumer.start();
@@ -145,22 +167,24 @@ public final class Client extends Commands implements AutoCloseable {
     }
 
     /**
-     * The same. The card contains more fields for the registry, for example {@code tags}, or {@code mailbox} for another
-     * address than the one that is made from the name.
+     * The same. The card contains more fields for the registry, for example {@code tags}, or {@code
+     * mailbox} for another address than the one that is made from the name.
      */
     public Agent agent(String name, String description, Map<String, ?> card) {
         Object mailbox = card.get("mailbox");
         return agent(
-                name, description, new AgentOptions().card(card).mailbox(mailbox == null ? "" : mailbox.toString()));
+                name,
+                description,
+                new AgentOptions().card(card).mailbox(mailbox == null ? "" : mailbox.toString()));
     }
 
     /**
-     * Runs an agent: creates its mailbox, registers it, so that others can find and contact it, and sends heartbeats. The
-     * agent is unregistered when it or the client closes.
+     * Runs an agent: creates its mailbox, registers it, so that others can find and contact it, and
+     * sends heartbeats. The agent is unregistered when it or the client closes.
      *
-     * <p>The name is a text for people. The address of the mailbox follows from it: {@code weather.forecast} for
-     * "weather.forecast", and {@code payment.agent.6ukutjwg} for "Payment Agent". Only programs with the same key can run the
-     * agent and read its mailbox.
+     * <p>The name is a text for people. The address of the mailbox follows from it: {@code
+     * weather.forecast} for "weather.forecast", and {@code payment.agent.6ukutjwg} for "Payment
+     * Agent". Only programs with the same key can run the agent and read its mailbox.
      */
     public Agent agent(String name, String description, AgentOptions options) {
         Agent agent = new Agent(this, name, description, options);
@@ -171,9 +195,10 @@ public final class Client extends Commands implements AutoCloseable {
     /**
      * Finishes the running work, then closes. Call this at the end of the program.
      *
-     * <p>Consumers handle the message that they have started, acknowledge what is handled, and return the rest to the
-     * group. Running calls get their replies, and new calls are rejected. After 30 s, the client closes in any case. If the
-     * function of a worker calls this, the client closes when the function has ended.
+     * <p>Consumers handle the message that they have started, acknowledge what is handled, and
+     * return the rest to the group. Running calls get their replies, and new calls are rejected.
+     * After 30 s, the client closes in any case. If the function of a worker calls this, the client
+     * closes when the function has ended.
      */
     public void drain() {
         drain(DRAIN_TIMEOUT);
@@ -186,18 +211,23 @@ public final class Client extends Commands implements AutoCloseable {
             return;
         }
         if (!isDraining.compareAndSet(false, true)) {
-            connection.awaitClosed(timeout); // another thread drains, for example when the program gets a signal
+            connection.awaitClosed(
+                    timeout); // another thread drains, for example when the program gets a signal
             return;
         }
         Thread caller = Thread.currentThread();
-        CompletableFuture<Void> finished = CompletableFuture.runAsync(
-                () -> {
-                    Parallel.each(connection.executor, consumers, consumer -> consumer.drain(caller));
-                    closeReaders(true);
-                    isClosing.set(true);
-                    connection.awaitIdle(timeout);
-                },
-                connection.executor);
+        CompletableFuture<Void> finished =
+                CompletableFuture.runAsync(
+                        () -> {
+                            Parallel.each(
+                                    connection.executor,
+                                    consumers,
+                                    consumer -> consumer.drain(caller));
+                            closeReaders(true);
+                            isClosing.set(true);
+                            connection.awaitIdle(timeout);
+                        },
+                        connection.executor);
         try {
             finished.get(timeout.toNanos(), TimeUnit.NANOSECONDS);
         } catch (TimeoutException | ExecutionException failure) {
@@ -209,7 +239,10 @@ public final class Client extends Commands implements AutoCloseable {
         }
     }
 
-    /** Closes now, and returns unacknowledged messages to their groups. Further calls have no effect. */
+    /**
+     * Closes now, and returns unacknowledged messages to their groups. Further calls have no
+     * effect.
+     */
     @Override
     public void close() {
         if (!isClosing.get() && !connection.isClosed()) {
@@ -222,7 +255,10 @@ public final class Client extends Commands implements AutoCloseable {
         connection.close();
     }
 
-    /** Closes everything that reads. The last FETCH of each consumer ends, so that it gets no returned message. */
+    /**
+     * Closes everything that reads. The last FETCH of each consumer ends, so that it gets no
+     * returned message.
+     */
     private void closeReaders(boolean isHandled) {
         List<Inbox> open;
         inboxesLock.lock();

@@ -18,18 +18,34 @@ import java.util.function.Supplier;
 /**
  * One method for each mq9 command.
  *
- * <p>Every call blocks, and has a deadline. Until then, the client retries a request that the broker cannot serve at
- * the moment. If the broker rejects a request, the call throws an {@link Mq9Exception}. If the thread is interrupted,
- * it throws a {@link java.util.concurrent.CancellationException}. Any number of threads can share a client.
+ * <p>Every call blocks, and has a deadline. Until then, the client retries a request that the
+ * broker cannot serve at the moment. If the broker rejects a request, the call throws an {@link
+ * Mq9Exception}. If the thread is interrupted, it throws a {@link
+ * java.util.concurrent.CancellationException}. Any number of threads can share a client.
  */
 public class Commands {
     private static final int ACK_IDS_MAX = 1000; // in one request
-    // A broker may first load its language model, so REGISTER and DISCOVER wait this many more deadlines.
+    // A broker may first load its language model, so REGISTER and DISCOVER wait this many more
+    // deadlines.
     private static final int MODEL_WAITS = 3;
-    private static final Set<String> REMOVALS = Set.of(
-            "MAILBOX.REMOVE", "GROUP.REMOVE", "MSG.DELETE", "AGENT.UNREGISTER", "SCHEDULE.REMOVE", "WEBHOOK.REMOVE");
+    private static final Set<String> REMOVALS =
+            Set.of(
+                    "MAILBOX.REMOVE",
+                    "GROUP.REMOVE",
+                    "MSG.DELETE",
+                    "AGENT.UNREGISTER",
+                    "SCHEDULE.REMOVE",
+                    "WEBHOOK.REMOVE");
     private static final Set<String> FETCH_CONFIG =
-            Set.of("num_msgs", "max_wait_ms", "ack_wait_ms", "hold", "fence", "worker", "journal", "version");
+            Set.of(
+                    "num_msgs",
+                    "max_wait_ms",
+                    "ack_wait_ms",
+                    "hold",
+                    "fence",
+                    "worker",
+                    "journal",
+                    "version");
 
     final Connection connection;
     final Duration timeout;
@@ -85,21 +101,33 @@ public class Commands {
     }
 
     /** Sends a command. {@code wait} is added to the deadline. */
-    final Fields call(Duration wait, String msgId, String command, Map<String, ?> body, String... tokens) {
-        return callWith(wait, msgId == null ? Map.of() : Map.of("mq9-msg-id", msgId), command, body, tokens);
+    final Fields call(
+            Duration wait, String msgId, String command, Map<String, ?> body, String... tokens) {
+        return callWith(
+                wait,
+                msgId == null ? Map.of() : Map.of("mq9-msg-id", msgId),
+                command,
+                body,
+                tokens);
     }
 
     /** The same with any headers. */
     final Fields callWith(
-            Duration wait, Map<String, String> headers, String command, Map<String, ?> body, String... tokens) {
+            Duration wait,
+            Map<String, String> headers,
+            String command,
+            Map<String, ?> body,
+            String... tokens) {
         if (tokens.length == 0) {
             return callOnce(wait, headers, command, body);
         }
-        return atMailbox(tokens[0], address -> {
-            String[] resolved = tokens.clone();
-            resolved[0] = address;
-            return callOnce(wait, headers, command, names.inFields(body), resolved);
-        });
+        return atMailbox(
+                tokens[0],
+                address -> {
+                    String[] resolved = tokens.clone();
+                    resolved[0] = address;
+                    return callOnce(wait, headers, command, names.inFields(body), resolved);
+                });
     }
 
     /** Runs a command for the mailbox that an address or the name of an agent means. */
@@ -108,8 +136,8 @@ public class Commands {
     }
 
     /**
-     * Runs a command for the owner of a mailbox. If the mailbox does not seem to exist, tries the agent key: it may belong to
-     * an agent that another program of this user runs.
+     * Runs a command for the owner of a mailbox. If the mailbox does not seem to exist, tries the
+     * agent key: it may belong to an agent that another program of this user runs.
      */
     private <T> T withAgentKey(String address, Supplier<T> command) {
         try {
@@ -142,14 +170,20 @@ public class Commands {
     }
 
     private Fields callOnce(
-            Duration wait, Map<String, String> headers, String command, Map<String, ?> body, String... tokens) {
+            Duration wait,
+            Map<String, String> headers,
+            String command,
+            Map<String, ?> body,
+            String... tokens) {
         String subject = Wire.subject(command, ownAgents.complete(tokens));
         Attempts attempts = attempts(wait);
         byte[] payload = Wire.body(body);
         try {
-            return attempts.run(() -> Wire.decode(connection.request(attempts, subject, payload, headers)));
+            return attempts.run(
+                    () -> Wire.decode(connection.request(attempts, subject, payload, headers)));
         } catch (Mq9Exception.NotFound missing) {
-            // If an earlier attempt lost its response, that attempt has removed the object. For an object in a mailbox,
+            // If an earlier attempt lost its response, that attempt has removed the object. For an
+            // object in a mailbox,
             // a missing mailbox does not count: the address can be wrong.
             boolean isMailbox = missing.code().equals("MAILBOX_NOT_FOUND");
             if (isMailbox) {
@@ -161,7 +195,9 @@ public class Commands {
                 throw missing;
             }
             boolean wasIncomplete = isMailbox && opensWithKey(tokens[0]);
-            return wasIncomplete ? callOnce(wait, headers, command, body, tokens) : new Fields(Map.of());
+            return wasIncomplete
+                    ? callOnce(wait, headers, command, body, tokens)
+                    : new Fields(Map.of());
         } catch (Mq9Exception.AlreadyExists existing) {
             if (attempts.responsesLost == 0) {
                 throw existing;
@@ -173,7 +209,8 @@ public class Commands {
     }
 
     /**
-     * Sends a command that has no method of its own, for example {@code command("TASK.DELETE", Map.of(), address, id)}.
+     * Sends a command that has no method of its own, for example {@code command("TASK.DELETE",
+     * Map.of(), address, id)}.
      *
      * @return the fields of the reply
      */
@@ -181,7 +218,8 @@ public class Commands {
         return call(name, fields, tokens).map();
     }
 
-    // --- Mailboxes --------------------------------------------------------------------------------------------------
+    // --- Mailboxes
+    // --------------------------------------------------------------------------------------------------
 
     /** Creates a private mailbox: only clients that know the complete address can read it. */
     public Mailbox mailboxCreate() {
@@ -189,9 +227,11 @@ public class Commands {
     }
 
     /**
-     * Creates a mailbox. Without a name, it is private: give {@code sendAddress()} to clients that may only send.
+     * Creates a mailbox. Without a name, it is private: give {@code sendAddress()} to clients that
+     * may only send.
      *
-     * @throws Mq9Exception.AlreadyExists if the mailbox exists, except with {@code existOk} or {@code isPublic}
+     * @throws Mq9Exception.AlreadyExists if the mailbox exists, except with {@code existOk} or
+     *     {@code isPublic}
      */
     public Mailbox mailboxCreate(String name, MailboxOptions options) {
         Map<String, Object> body = new LinkedHashMap<>(Map.of("ttl", 0));
@@ -206,14 +246,18 @@ public class Commands {
         }
         boolean isNew = !reply.has("is_new") || reply.flag("is_new");
         Duration ttl = Duration.ofSeconds(reply.number("ttl"));
-        return new Mailbox(address, Wire.publicAddress(address), isNew, ttl, reply.time("expires_at"));
+        return new Mailbox(
+                address, Wire.publicAddress(address), isNew, ttl, reply.time("expires_at"));
     }
 
-    /** The mailboxes in order of their addresses: the public ones, or all if the server allows it. */
+    /**
+     * The mailboxes in order of their addresses: the public ones, or all if the server allows it.
+     */
     public Page<MailboxInfo> mailboxList(ListOptions options) {
         Fields reply = call("MAILBOX.LS", options.fields);
         return new Page<>(
-                reply.list("mailboxes").stream().map(MailboxInfo::from).toList(), reply.text("next"));
+                reply.list("mailboxes").stream().map(MailboxInfo::from).toList(),
+                reply.text("next"));
     }
 
     /** The settings, sizes and consumer groups of one mailbox. */
@@ -223,10 +267,14 @@ public class Commands {
 
     /** The same, without the agent key. */
     final MailboxInfo exactMailboxInfo(String mailAddress) {
-        return MailboxInfo.from(callOnce(Duration.ZERO, Map.of(), "MAILBOX.INFO", Map.of(), mailAddress));
+        return MailboxInfo.from(
+                callOnce(Duration.ZERO, Map.of(), "MAILBOX.INFO", Map.of(), mailAddress));
     }
 
-    /** Changes these settings of a mailbox, and keeps the others. Returns what {@link #mailboxInfo} returns. */
+    /**
+     * Changes these settings of a mailbox, and keeps the others. Returns what {@link #mailboxInfo}
+     * returns.
+     */
     public MailboxInfo mailboxUpdate(String mailAddress, MailboxSettings settings) {
         return MailboxInfo.from(call("MAILBOX.UPDATE", settings.fields, mailAddress));
     }
@@ -236,12 +284,16 @@ public class Commands {
         call("MAILBOX.REMOVE", Map.of(), mailAddress);
     }
 
-    /** Removes a consumer group that nobody needs. The mailbox then stores no messages for it any more. */
+    /**
+     * Removes a consumer group that nobody needs. The mailbox then stores no messages for it any
+     * more.
+     */
     public void groupRemove(String mailAddress, String groupName) {
         call("GROUP.REMOVE", Map.of("group_name", groupName), mailAddress);
     }
 
-    // --- Messages ---------------------------------------------------------------------------------------------------
+    // --- Messages
+    // ---------------------------------------------------------------------------------------------------
 
     /** Stores a message and returns its id once it is durable. */
     public Receipt send(String mailAddress, Object payload) {
@@ -249,14 +301,17 @@ public class Commands {
     }
 
     /**
-     * Stores a message and returns its id once it is durable. The payload is a {@code byte[]}, text, or any value that JSON
-     * can represent: a record, a map, a list, a number, a boolean or null.
+     * Stores a message and returns its id once it is durable. The payload is a {@code byte[]},
+     * text, or any value that JSON can represent: a record, a map, a list, a number, a boolean or
+     * null.
      *
-     * <p>Retries within the call are safe, because every attempt has the same id. To make retries safe across calls and
-     * processes, set {@code msgId}.
+     * <p>Retries within the call are safe, because every attempt has the same id. To make retries
+     * safe across calls and processes, set {@code msgId}.
      */
     public Receipt send(String mailAddress, Object payload, SendOptions options) {
-        return Receipt.from(names.with(mailAddress, address -> post(address, payload, options, Map.of(), null)));
+        return Receipt.from(
+                names.with(
+                        mailAddress, address -> post(address, payload, options, Map.of(), null)));
     }
 
     /** Stores a message with the content of a file. */
@@ -265,11 +320,12 @@ public class Commands {
     }
 
     /**
-     * Stores a message with the content of a file of up to 4 GiB. Readers use {@link Message#open} or {@link Message#save}.
+     * Stores a message with the content of a file of up to 4 GiB. Readers use {@link Message#open}
+     * or {@link Message#save}.
      *
-     * <p>Content up to half of the setting {@code max_payload} of the broker is an ordinary message. Larger content is sent in
-     * parts, each with the deadline of a call, and the message refers to them. This needs an address in this cluster, or a
-     * capability.
+     * <p>Content up to half of the setting {@code max_payload} of the broker is an ordinary
+     * message. Larger content is sent in parts, each with the deadline of a call, and the message
+     * refers to them. This needs an address in this cluster, or a capability.
      *
      * @throws IOException if the file cannot be read. Then no message is stored.
      */
@@ -285,8 +341,12 @@ public class Commands {
     }
 
     /** The same with options. */
-    public Receipt sendFile(String mailAddress, InputStream content, SendOptions options) throws IOException {
-        return send(mailAddress, payloadOf(new Uploads(this, mailAddress, options, null), content), options);
+    public Receipt sendFile(String mailAddress, InputStream content, SendOptions options)
+            throws IOException {
+        return send(
+                mailAddress,
+                payloadOf(new Uploads(this, mailAddress, options, null), content),
+                options);
     }
 
     /** The content if it fits into a message; otherwise the reference, after the upload. */
@@ -301,8 +361,12 @@ public class Commands {
         return new Values.Encoded(Wire.body(reference.value()), uploads.headers);
     }
 
-    /** The input of a task, after the upload of its files. {@code parent} is null unless it is a subtask. */
-    final Values.Encoded inputOf(String mailAddress, Object payload, SendOptions options, TaskLink parent) {
+    /**
+     * The input of a task, after the upload of its files. {@code parent} is null unless it is a
+     * subtask.
+     */
+    final Values.Encoded inputOf(
+            String mailAddress, Object payload, SendOptions options, TaskLink parent) {
         Uploads uploads = new Uploads(this, mailAddress, options, parent);
         try {
             if (payload instanceof Mq9File file && file.reference == null) {
@@ -322,60 +386,84 @@ public class Commands {
         }
     }
 
-    /** Sends a message with extra headers of the protocol. If it is sealed, {@code head} can replace the usual one. */
-    final Fields post(String mailAddress, Object payload, SendOptions options, Map<String, String> extra, Head head) {
+    /**
+     * Sends a message with extra headers of the protocol. If it is sealed, {@code head} can replace
+     * the usual one.
+     */
+    final Fields post(
+            String mailAddress,
+            Object payload,
+            SendOptions options,
+            Map<String, String> extra,
+            Head head) {
         Map<String, String> headers = names.inHeaders(Wire.sendHeaders(options, ids.next()));
         headers.putAll(extra);
         headers.putAll(Capability.headers(mailAddress));
         String subject = Capability.sendSubject(mailAddress);
         Values.Encoded encoded = Values.encode(payload);
         encoded.addTo(headers);
-        byte[] data = options.recipient == null // a message is sealed once for all attempts
-                ? encoded.data()
-                : sealer.sealMessage(
-                        options.recipient,
-                        head == null ? Head.ofMessage(mailAddress, options) : head,
-                        encoded.data(),
-                        headers);
+        byte[] data =
+                options.recipient == null // a message is sealed once for all attempts
+                        ? encoded.data()
+                        : sealer.sealMessage(
+                                options.recipient,
+                                head == null ? Head.ofMessage(mailAddress, options) : head,
+                                encoded.data(),
+                                headers);
         return request(subject, data, headers);
     }
 
     /** Sends a request that is encoded already. */
     final Fields request(String subject, byte[] data, Map<String, String> headers) {
         boolean needsModel = headers.containsKey(Capability.HEADER);
-        Attempts attempts = attempts(needsModel ? timeout.multipliedBy(MODEL_WAITS) : Duration.ZERO);
-        return attempts.run(() -> Wire.decode(connection.request(attempts, subject, data, headers)));
+        Attempts attempts =
+                attempts(needsModel ? timeout.multipliedBy(MODEL_WAITS) : Duration.ZERO);
+        return attempts.run(
+                () -> Wire.decode(connection.request(attempts, subject, data, headers)));
     }
 
     /**
-     * The next messages, the most urgent first. Waits up to {@code maxWait} (500 ms) for the first message; this time
-     * is added to the deadline.
+     * The next messages, the most urgent first. Waits up to {@code maxWait} (500 ms) for the first
+     * message; this time is added to the deadline.
      *
-     * <p>With a group, the broker leases the messages to this connection until the client acknowledges them ({@link
-     * #ack}), returns them ({@link #nack}), or {@code ackWait} passes.
+     * <p>With a group, the broker leases the messages to this connection until the client
+     * acknowledges them ({@link #ack}), returns them ({@link #nack}), or {@code ackWait} passes.
      */
     public List<Message> fetch(String mailAddress, FetchOptions options) {
         return fetchLeased(mailAddress, options).messages();
     }
 
-    /** The same, and the length of the lease: as requested, or as the mailbox defines it. Older brokers do not say it. */
+    /**
+     * The same, and the length of the lease: as requested, or as the mailbox defines it. Older
+     * brokers do not say it.
+     */
     final Wire.Batch fetchLeased(String mailAddress, FetchOptions options) {
         return atMailbox(mailAddress, address -> fetchOnce(address, options));
     }
 
     private Wire.Batch fetchOnce(String mailAddress, FetchOptions options) {
-        Map<String, Object> body = new LinkedHashMap<>(Map.of("deliver", "earliest", "force_deliver", false));
-        Map<String, Object> config = new LinkedHashMap<>(Map.of("num_msgs", 100, "max_wait_ms", 500L, "stream", false));
-        options.fields.forEach((name, value) -> (FETCH_CONFIG.contains(name) ? config : body).put(name, value));
+        Map<String, Object> body =
+                new LinkedHashMap<>(Map.of("deliver", "earliest", "force_deliver", false));
+        Map<String, Object> config =
+                new LinkedHashMap<>(Map.of("num_msgs", 100, "max_wait_ms", 500L, "stream", false));
+        options.fields.forEach(
+                (name, value) -> (FETCH_CONFIG.contains(name) ? config : body).put(name, value));
         body.put("encoding", "base64");
         body.put("config", config);
         String subject = Wire.subject("MSG.FETCH", ownAgents.complete(mailAddress));
         Attempts attempts = attempts(Duration.ofMillis((Long) config.get("max_wait_ms")));
-        Wire.Batch batch = attempts.run(() -> {
-            // A lost response may have leased messages to this connection. Without hold, the reply contains them again.
-            config.computeIfPresent("hold", (name, hold) -> attempts.responsesLost == 0 && (Boolean) hold);
-            return Wire.messages(connection.request(attempts, subject, Wire.body(body), Map.of()));
-        });
+        Wire.Batch batch =
+                attempts.run(
+                        () -> {
+                            // A lost response may have leased messages to this connection. Without
+                            // hold, the reply contains them again.
+                            config.computeIfPresent(
+                                    "hold",
+                                    (name, hold) -> attempts.responsesLost == 0 && (Boolean) hold);
+                            return Wire.messages(
+                                    connection.request(
+                                            attempts, subject, Wire.body(body), Map.of()));
+                        });
         onFetched(batch.messages(), mailAddress, body.containsKey("group_name"));
         long requestedMs = options.get("ack_wait_ms", batch.lease().toMillis());
         return new Wire.Batch(
@@ -388,7 +476,10 @@ public class Commands {
     final void onFetched(List<Message> messages, String mailAddress, boolean hasGroup) {
         for (Message message : messages) {
             open(message, mailAddress, hasGroup);
-            message.task = message.task.isEmpty() ? "" : Wire.publicAddress(mailAddress) + "/" + message.task;
+            message.task =
+                    message.task.isEmpty()
+                            ? ""
+                            : Wire.publicAddress(mailAddress) + "/" + message.task;
         }
     }
 
@@ -408,13 +499,15 @@ public class Commands {
     }
 
     /**
-     * Acknowledges exactly these messages of a group, or reports another outcome. Returns once this is durable.
+     * Acknowledges exactly these messages of a group, or reports another outcome. Returns once this
+     * is durable.
      *
-     * @throws Mq9Exception.DeliveryLost if the broker delivers some of the messages again. Without a fencing token, it
-     *     has acknowledged the others.
+     * @throws Mq9Exception.DeliveryLost if the broker delivers some of the messages again. Without
+     *     a fencing token, it has acknowledged the others.
      */
     public void ack(String mailAddress, String groupName, List<Long> msgIds, AckOptions options) {
-        Map<String, Object> body = new LinkedHashMap<>(Map.of("group_name", groupName, "mail_address", mailAddress));
+        Map<String, Object> body =
+                new LinkedHashMap<>(Map.of("group_name", groupName, "mail_address", mailAddress));
         if (options != null) {
             body.putAll(options.fields);
             body.put("mode", "single");
@@ -423,7 +516,8 @@ public class Commands {
             body.put("nack", true); // for brokers that do not know `outcome`
         }
         if (body.containsKey("sends") && (msgIds.isEmpty() || msgIds.size() > ACK_IDS_MAX)) {
-            throw Mq9Exception.invalidRequest("an ACK with sends needs 1 to " + ACK_IDS_MAX + " ids");
+            throw Mq9Exception.invalidRequest(
+                    "an ACK with sends needs 1 to " + ACK_IDS_MAX + " ids");
         }
         boolean needsId = body.containsKey("fence") && !"working".equals(body.get("outcome"));
         Mq9Exception lost = null;
@@ -435,12 +529,16 @@ public class Commands {
             }
             try {
                 if (needsId) {
-                    ackIds.withId(body, ids.next(), id -> call(Duration.ZERO, id, "MSG.ACK", body, mailAddress));
+                    ackIds.withId(
+                            body,
+                            ids.next(),
+                            id -> call(Duration.ZERO, id, "MSG.ACK", body, mailAddress));
                 } else {
                     call("MSG.ACK", body, mailAddress);
                 }
             } catch (Mq9Exception.DeliveryLost failure) {
-                lost = failure; // the remaining requests may contain ids that the broker can acknowledge
+                lost = failure; // the remaining requests may contain ids that the broker can
+                // acknowledge
             }
         }
         if (lost != null) {
@@ -457,12 +555,22 @@ public class Commands {
     public List<Message> query(String mailAddress, QueryOptions options) {
         Map<String, Object> body = new LinkedHashMap<>(options.fields);
         body.put("encoding", "base64");
-        List<Message> messages = atMailbox(mailAddress, address -> {
-            String subject = Wire.subject("MSG.QUERY", ownAgents.complete(address));
-            Attempts attempts = attempts(Duration.ZERO);
-            return attempts.run(() -> Wire.messages(connection.request(attempts, subject, Wire.body(body), Map.of())))
-                    .messages();
-        });
+        List<Message> messages =
+                atMailbox(
+                        mailAddress,
+                        address -> {
+                            String subject = Wire.subject("MSG.QUERY", ownAgents.complete(address));
+                            Attempts attempts = attempts(Duration.ZERO);
+                            return attempts.run(
+                                            () ->
+                                                    Wire.messages(
+                                                            connection.request(
+                                                                    attempts,
+                                                                    subject,
+                                                                    Wire.body(body),
+                                                                    Map.of())))
+                                    .messages();
+                        });
         messages.forEach(message -> open(message, names.known(mailAddress), false));
         return messages;
     }
@@ -497,15 +605,22 @@ public class Commands {
                 .timeMs("due_ms");
     }
 
-    private Fields callDelayed(String command, String method, Map<String, ?> body, String mailAddress, String delayId) {
+    private Fields callDelayed(
+            String command,
+            String method,
+            Map<String, ?> body,
+            String mailAddress,
+            String delayId) {
         Wire.checkMailbox(mailAddress, method);
         if (delayId == null || delayId.isEmpty()) {
-            throw Mq9Exception.invalidRequest("this is no delayId: only the receipt of a `send` with `delay` has one");
+            throw Mq9Exception.invalidRequest(
+                    "this is no delayId: only the receipt of a `send` with `delay` has one");
         }
         return call(command, body, mailAddress, delayId);
     }
 
-    // --- Tasks ------------------------------------------------------------------------------------------------------
+    // --- Tasks
+    // ------------------------------------------------------------------------------------------------------
 
     /** Sends a message that opens a task. */
     public Task submit(String mailAddress, Object payload) {
@@ -513,40 +628,64 @@ public class Commands {
     }
 
     /**
-     * Sends a message that opens a task. {@code ttl} is the deadline of the task. With the same {@code msgId}, a caller
-     * that was restarted gets its task again: while it is open, and for one day after its end.
-     * The payload can contain an {@link Mq9File} at any place.
+     * Sends a message that opens a task. {@code ttl} is the deadline of the task. With the same
+     * {@code msgId}, a caller that was restarted gets its task again: while it is open, and for one
+     * day after its end. The payload can contain an {@link Mq9File} at any place.
      */
     public Task submit(String mailAddress, Object payload, SendOptions options) {
         Values.Encoded input = inputOf(mailAddress, payload, options, null);
-        return names.with(mailAddress, address -> {
-            Head head = options.recipient == null ? null : Head.ofMessage(address, options);
-            return submitted(address, post(address, input, options, Map.of("mq9-task", "new"), head), options, head);
-        });
+        return names.with(
+                mailAddress,
+                address -> {
+                    Head head = options.recipient == null ? null : Head.ofMessage(address, options);
+                    return submitted(
+                            address,
+                            post(address, input, options, Map.of("mq9-task", "new"), head),
+                            options,
+                            head);
+                });
     }
 
     /**
-     * Signals the task with the {@link SendOptions#msgId} of the options. If there is none, the same commit submits it.
+     * Signals the task with the {@link SendOptions#msgId} of the options. If there is none, the
+     * same commit submits it.
      *
      * @throws Mq9Exception.TaskEnded if the task has ended, and still has this id
      */
-    public Task signalOrSubmit(String mailAddress, Object payload, TaskSignal signal, SendOptions options) {
+    public Task signalOrSubmit(
+            String mailAddress, Object payload, TaskSignal signal, SendOptions options) {
         if (!options.fields.containsKey("mq9-msg-id")) {
             throw Mq9Exception.invalidRequest("`signalOrSubmit` needs a `msgId`");
         }
         Values.Encoded input = inputOf(mailAddress, payload, options, null);
-        return names.with(mailAddress, address -> {
-            Head head = options.recipient == null ? null : Head.ofMessage(address, options);
-            Sealer.TaskSeal seal = head == null
-                    ? null
-                    : new Sealer.TaskSeal(Wire.publicAddress(address), head.id(), options.recipient);
-            Fields reply = post(
-                    address, input, options, Map.of("mq9-task", "new", "mq9-signal", signal.header(this, seal)), head);
-            if (!reply.has("signal")) {
-                throw TaskSearch.tooOld("store a signal with a task, and has stored only the task");
-            }
-            return submitted(address, reply, options, head);
-        });
+        return names.with(
+                mailAddress,
+                address -> {
+                    Head head = options.recipient == null ? null : Head.ofMessage(address, options);
+                    Sealer.TaskSeal seal =
+                            head == null
+                                    ? null
+                                    : new Sealer.TaskSeal(
+                                            Wire.publicAddress(address),
+                                            head.id(),
+                                            options.recipient);
+                    Fields reply =
+                            post(
+                                    address,
+                                    input,
+                                    options,
+                                    Map.of(
+                                            "mq9-task",
+                                            "new",
+                                            "mq9-signal",
+                                            signal.header(this, seal)),
+                                    head);
+                    if (!reply.has("signal")) {
+                        throw TaskSearch.tooOld(
+                                "store a signal with a task, and has stored only the task");
+                    }
+                    return submitted(address, reply, options, head);
+                });
     }
 
     /** The task in a reply. {@code head} is null for a plain one. */
@@ -565,7 +704,10 @@ public class Commands {
         return submitFile(mailAddress, file, new SendOptions());
     }
 
-    /** The same with the options of {@code submit}. {@link #sendFile(String, Path, SendOptions)} has the rules for the file. */
+    /**
+     * The same with the options of {@code submit}. {@link #sendFile(String, Path, SendOptions)} has
+     * the rules for the file.
+     */
     public Task submitFile(String mailAddress, Path file, SendOptions options) throws IOException {
         try (InputStream content = Upload.open(file)) {
             return submitFile(mailAddress, content, options);
@@ -578,8 +720,12 @@ public class Commands {
     }
 
     /** The same with options. */
-    public Task submitFile(String mailAddress, InputStream content, SendOptions options) throws IOException {
-        return submit(mailAddress, payloadOf(new Uploads(this, mailAddress, options, null), content), options);
+    public Task submitFile(String mailAddress, InputStream content, SendOptions options)
+            throws IOException {
+        return submit(
+                mailAddress,
+                payloadOf(new Uploads(this, mailAddress, options, null), content),
+                options);
     }
 
     /** The task with this id, for example one that another process has submitted. */
@@ -593,11 +739,12 @@ public class Commands {
     }
 
     /**
-     * Opens one task for each of 1 to 100,000 payloads, in a mailbox of this cluster. The options are those of {@code submit},
-     * without {@code key}. Each request has its own deadline.
+     * Opens one task for each of 1 to 100,000 payloads, in a mailbox of this cluster. The options
+     * are those of {@code submit}, without {@code key}. Each request has its own deadline.
      *
-     * <p>With the same {@code msgId} and payloads, a caller that was restarted gets its group again, and the missing tasks are
-     * sent. Without {@code msgId}, a call that fails cancels the tasks that it has sent.
+     * <p>With the same {@code msgId} and payloads, a caller that was restarted gets its group
+     * again, and the missing tasks are sent. Without {@code msgId}, a call that fails cancels the
+     * tasks that it has sent.
      */
     public TaskGroup submitMany(String mailAddress, List<?> payloads, SendOptions options) {
         return new GroupSender(this, mailAddress, payloads, options).submit();
@@ -613,7 +760,10 @@ public class Commands {
         return new TaskSearch(this, mailAddress).list(options);
     }
 
-    /** The task that was submitted with this {@link SendOptions#msgId}. Only its user and the readers of the mailbox find it. */
+    /**
+     * The task that was submitted with this {@link SendOptions#msgId}. Only its user and the
+     * readers of the mailbox find it.
+     */
     public Task findTask(String mailAddress, String msgId) {
         return findTask(mailAddress, msgId, null);
     }
@@ -629,32 +779,36 @@ public class Commands {
     }
 
     /**
-     * Applies {@code retry}, {@code cancel}, {@code resume} or {@code delete} to all tasks that match a filter. After an
-     * interruption, the same call finds the rest.
+     * Applies {@code retry}, {@code cancel}, {@code resume} or {@code delete} to all tasks that
+     * match a filter. After an interruption, the same call finds the rest.
      */
     public BulkResult taskBulk(String mailAddress, String action, TaskListOptions filter) {
         return taskBulk(mailAddress, action, filter, new BulkOptions());
     }
 
     /** The same with a dry run, a rate limit or progress. */
-    public BulkResult taskBulk(String mailAddress, String action, TaskListOptions filter, BulkOptions options) {
+    public BulkResult taskBulk(
+            String mailAddress, String action, TaskListOptions filter, BulkOptions options) {
         return new TaskSearch(this, mailAddress).bulk(action, filter, options);
     }
 
     /**
-     * Replays the open tasks of a mailbox against a function, for example before a release. It executes no step and changes no task,
-     * but the code between the steps runs. Returns a report for each task with steps.
+     * Replays the open tasks of a mailbox against a function, for example before a release. It
+     * executes no step and changes no task, but the code between the steps runs. Returns a report
+     * for each task with steps.
      */
     public List<ReplayReport> checkReplay(String mailAddress, WorkFunction function) {
         return checkReplay(mailAddress, function, false);
     }
 
     /** The same for a worker with {@link ConsumeOptions#strict}. */
-    public List<ReplayReport> checkReplay(String mailAddress, WorkFunction function, boolean isStrict) {
+    public List<ReplayReport> checkReplay(
+            String mailAddress, WorkFunction function, boolean isStrict) {
         return new ReplayCheck(this, names.verify(mailAddress), function, isStrict).run();
     }
 
-    // --- Schedules and webhooks -------------------------------------------------------------------------------------
+    // --- Schedules and webhooks
+    // -------------------------------------------------------------------------------------
 
     /** Lets the broker send a message at the times of a cron expression, in UTC. */
     public Schedule schedule(String mailAddress, String cron, Object payload) {
@@ -662,12 +816,14 @@ public class Commands {
     }
 
     /**
-     * Lets the broker send a message at the times of a cron expression. This needs the address of the owner of the mailbox.
+     * Lets the broker send a message at the times of a cron expression. This needs the address of
+     * the owner of the mailbox.
      *
-     * <p>The same name replaces a schedule. An unchanged one keeps its next time and its pause, so a program can call this at
-     * each start.
+     * <p>The same name replaces a schedule. An unchanged one keeps its next time and its pause, so
+     * a program can call this at each start.
      */
-    public Schedule schedule(String mailAddress, String cron, Object payload, ScheduleOptions options) {
+    public Schedule schedule(
+            String mailAddress, String cron, Object payload, ScheduleOptions options) {
         return setSchedule(mailAddress, Map.of("cron", cron), payload, options);
     }
 
@@ -677,9 +833,11 @@ public class Commands {
     }
 
     /** The same with options. */
-    public Schedule schedule(String mailAddress, Duration every, Object payload, ScheduleOptions options) {
+    public Schedule schedule(
+            String mailAddress, Duration every, Object payload, ScheduleOptions options) {
         if (every.isNegative() || every.isZero()) {
-            throw Mq9Exception.invalidRequest("the time between runs must be above zero; it is " + every);
+            throw Mq9Exception.invalidRequest(
+                    "the time between runs must be above zero; it is " + every);
         }
         return setSchedule(mailAddress, Map.of("every", Wire.seconds(every)), payload, options);
     }
@@ -690,11 +848,13 @@ public class Commands {
     }
 
     /** The same with options. */
-    public Schedule schedule(String mailAddress, Instant at, Object payload, ScheduleOptions options) {
+    public Schedule schedule(
+            String mailAddress, Instant at, Object payload, ScheduleOptions options) {
         return setSchedule(mailAddress, Wire.dueFields(at), payload, options);
     }
 
-    private Schedule setSchedule(String mailAddress, Map<String, ?> times, Object payload, ScheduleOptions options) {
+    private Schedule setSchedule(
+            String mailAddress, Map<String, ?> times, Object payload, ScheduleOptions options) {
         Wire.checkMailbox(mailAddress, "schedule");
         Map<String, Object> body = options.body(payload);
         body.putAll(times);
@@ -706,7 +866,11 @@ public class Commands {
         List<Schedule> schedules = new ArrayList<>();
         String after = "";
         do {
-            Fields reply = call("SCHEDULE.LIST", after.isEmpty() ? Map.of() : Map.of("after", after), mailAddress);
+            Fields reply =
+                    call(
+                            "SCHEDULE.LIST",
+                            after.isEmpty() ? Map.of() : Map.of("after", after),
+                            mailAddress);
             reply.list("schedules").forEach(each -> schedules.add(Schedule.from(each)));
             after = reply.text("next");
         } while (!after.isEmpty());
@@ -734,7 +898,8 @@ public class Commands {
     }
 
     private Schedule setPaused(String mailAddress, String name, boolean isPaused) {
-        Fields reply = call("SCHEDULE.PAUSE", Map.of("name", name, "paused", isPaused), mailAddress);
+        Fields reply =
+                call("SCHEDULE.PAUSE", Map.of("name", name, "paused", isPaused), mailAddress);
         return Schedule.from(reply.object("schedule"));
     }
 
@@ -748,14 +913,18 @@ public class Commands {
         call("SCHEDULE.REMOVE", Map.of("name", name), mailAddress);
     }
 
-    /** Lets the broker call a URL when the mailbox has work. The mailbox keeps its secret, or gets a new one. */
+    /**
+     * Lets the broker call a URL when the mailbox has work. The mailbox keeps its secret, or gets a
+     * new one.
+     */
     public Webhook webhookSet(String mailAddress, String url) {
         return webhookSet(mailAddress, url, null);
     }
 
     /** The same with a secret, which begins with {@code whsec_}. */
     public Webhook webhookSet(String mailAddress, String url, String secret) {
-        Map<String, String> body = secret == null ? Map.of("url", url) : Map.of("url", url, "secret", secret);
+        Map<String, String> body =
+                secret == null ? Map.of("url", url) : Map.of("url", url, "secret", secret);
         return Webhook.from(call("WEBHOOK.SET", body, mailAddress).object("webhook"));
     }
 
@@ -773,11 +942,12 @@ public class Commands {
         call("WEBHOOK.REMOVE", Map.of(), mailAddress);
     }
 
-    // --- Agents and access control ----------------------------------------------------------------------------------
+    // --- Agents and access control
+    // ----------------------------------------------------------------------------------
 
     /**
-     * Registers or replaces an agent. The card has {@code name} or {@code mailbox}, and any fields that describe it. Without
-     * {@code mailbox}, the broker makes the address from the name.
+     * Registers or replaces an agent. The card has {@code name} or {@code mailbox}, and any fields
+     * that describe it. Without {@code mailbox}, the broker makes the address from the name.
      *
      * @return the address to which others send; null if the broker is an older one
      */
@@ -787,10 +957,17 @@ public class Commands {
     }
 
     final Fields register(Map<String, ?> card, Map<String, String> headers) {
-        return callWith(timeout.multipliedBy(MODEL_WAITS), headers, "AGENT.REGISTER", ownAgents.withOwner(card));
+        return callWith(
+                timeout.multipliedBy(MODEL_WAITS),
+                headers,
+                "AGENT.REGISTER",
+                ownAgents.withOwner(card));
     }
 
-    /** Updates the status of an agent, selected by its {@code name} or {@code mailbox}. This also renews its TTL. */
+    /**
+     * Updates the status of an agent, selected by its {@code name} or {@code mailbox}. This also
+     * renews its TTL.
+     */
     public void agentReport(Map<String, ?> report) {
         call("AGENT.REPORT", ownAgents.withOwner(report));
     }
@@ -801,7 +978,8 @@ public class Commands {
     }
 
     /**
-     * A dry run: the agent that would get a request for this description or {@link Mq9#capability} now, and why.
+     * A dry run: the agent that would get a request for this description or {@link Mq9#capability}
+     * now, and why.
      *
      * @throws Mq9Exception.NotFound with the code {@code NO_AGENT} if there is none
      */
@@ -811,7 +989,8 @@ public class Commands {
 
     /** The same for a request in this conversation. */
     public Routing agentRoute(String capability, String session) {
-        return route(Capability.is(capability) ? capability : Mq9.capability(capability), session, null);
+        return route(
+                Capability.is(capability) ? capability : Mq9.capability(capability), session, null);
     }
 
     /** Requests with this {@code routeId} get the same agent. It and the session can be null. */
@@ -822,7 +1001,10 @@ public class Commands {
         return Routing.from(request(Wire.subject("AGENT.ROUTE"), Wire.body(Map.of()), headers));
     }
 
-    /** Agents that can do what the query describes, the best match first. With an empty query: all agents. */
+    /**
+     * Agents that can do what the query describes, the best match first. With an empty query: all
+     * agents.
+     */
     public Agents agentDiscover(String query, DiscoverOptions options) {
         Map<String, Object> body = new LinkedHashMap<>(Map.of("limit", 20, "page", 1));
         body.putAll(options.fields);
@@ -833,11 +1015,18 @@ public class Commands {
         Fields reply = call(timeout.multipliedBy(MODEL_WAITS), null, "AGENT.DISCOVER", body);
         List<Fields> found = reply.list("agents");
         boolean isVerifiedOnly = options.get("verified", false); // older brokers ignore the filter
-        List<Map<String, Object>> agents = found.stream()
-                .map(Fields::map)
-                .filter(agent -> !isVerifiedOnly || Boolean.TRUE.equals(agent.get("verified")))
-                .toList();
-        Agents page = new Agents(agents, agents.size() < found.size() ? agents.size() : reply.number("total"));
+        List<Map<String, Object>> agents =
+                found.stream()
+                        .map(Fields::map)
+                        .filter(
+                                agent ->
+                                        !isVerifiedOnly
+                                                || Boolean.TRUE.equals(agent.get("verified")))
+                        .toList();
+        Agents page =
+                new Agents(
+                        agents,
+                        agents.size() < found.size() ? agents.size() : reply.number("total"));
         return reply.flag("partial") ? page.asPartial() : page;
     }
 
@@ -847,15 +1036,20 @@ public class Commands {
     }
 
     /**
-     * Replaces the access document. {@code previous} is the document that {@link #accessGet} returned before the change.
+     * Replaces the access document. {@code previous} is the document that {@link #accessGet}
+     * returned before the change.
      *
-     * @throws Mq9Exception.UnavailableError if somebody else has changed the document meanwhile. Then read it and repeat
-     *     the change.
+     * @throws Mq9Exception.UnavailableError if somebody else has changed the document meanwhile.
+     *     Then read it and repeat the change.
      */
     public void accessSet(String document, String previous) {
         Attempts attempts = attempts(Duration.ZERO);
         attempts.isRejectionFinal = true; // the same request would fail again
         byte[] body = Wire.body(Map.of("document", document, "previous", previous));
-        attempts.run(() -> Wire.decode(connection.request(attempts, Wire.subject("ACCESS.SET"), body, Map.of())));
+        attempts.run(
+                () ->
+                        Wire.decode(
+                                connection.request(
+                                        attempts, Wire.subject("ACCESS.SET"), body, Map.of())));
     }
 }

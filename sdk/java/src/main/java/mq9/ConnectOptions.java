@@ -6,7 +6,10 @@ import javax.net.ssl.SSLContext;
 
 /** How to connect. */
 public final class ConnectOptions extends Options<ConnectOptions> {
-    /** The deadline of calls; 5 s by default. {@link Commands#withTimeout} changes it for single calls. */
+    /**
+     * The deadline of calls; 5 s by default. {@link Commands#withTimeout} changes it for single
+     * calls.
+     */
     public ConnectOptions timeout(Duration time) {
         return set("timeout", time);
     }
@@ -16,7 +19,9 @@ public final class ConnectOptions extends Options<ConnectOptions> {
         return set("connectTimeout", time);
     }
 
-    /** The number of attempts for each address after the connection is lost; unlimited by default. */
+    /**
+     * The number of attempts for each address after the connection is lost; unlimited by default.
+     */
     public ConnectOptions reconnectAttempts(int count) {
         return set("reconnectAttempts", count);
     }
@@ -27,8 +32,8 @@ public final class ConnectOptions extends Options<ConnectOptions> {
     }
 
     /**
-     * If calls wait and no data arrives for this time, the client checks whether the broker still responds; 2 s by
-     * default.
+     * If calls wait and no data arrives for this time, the client checks whether the broker still
+     * responds; 2 s by default.
      */
     public ConnectOptions silence(Duration time) {
         return set("silence", time);
@@ -54,12 +59,18 @@ public final class ConnectOptions extends Options<ConnectOptions> {
         return set("credentials", path);
     }
 
-    /** The key file of this program for sealed messages, or its content; the environment variable {@code MQ9_KEY} by default. */
+    /**
+     * The key file of this program for sealed messages, or its content; the environment variable
+     * {@code MQ9_KEY} by default.
+     */
     public ConnectOptions key(String pathOrContent) {
         return set("key", pathOrContent);
     }
 
-    /** The list of the public keys of other agents, or its content; the environment variable {@code MQ9_AGENTS} by default. */
+    /**
+     * The list of the public keys of other agents, or its content; the environment variable {@code
+     * MQ9_AGENTS} by default.
+     */
     public ConnectOptions agents(String pathOrContent) {
         return set("agents", pathOrContent);
     }
@@ -69,12 +80,18 @@ public final class ConnectOptions extends Options<ConnectOptions> {
         return set("tls", context);
     }
 
-    /** Requires TLS, and begins its handshake at once. Without this, the client first waits 250 ms for a greeting. */
+    /**
+     * Requires TLS, and begins its handshake at once. Without this, the client first waits 250 ms
+     * for a greeting.
+     */
     public ConnectOptions tlsFirst(boolean isFirst) {
         return set("tlsFirst", isFirst);
     }
 
-    /** Whether the client uses the addresses that brokers announce; {@code MQ9_ANNOUNCED_SERVERS} or {@code AUTO} by default. */
+    /**
+     * Whether the client uses the addresses that brokers announce; {@code MQ9_ANNOUNCED_SERVERS} or
+     * {@code AUTO} by default.
+     */
     public ConnectOptions announcedServers(AnnouncedServers policy) {
         return set("announcedServers", policy);
     }
@@ -84,7 +101,10 @@ public final class ConnectOptions extends Options<ConnectOptions> {
         return set("name", name);
     }
 
-    /** The broker adds this prefix to all addresses and names; {@code MQ9_TENANT} by default. It replaces the inbox prefix. */
+    /**
+     * The broker adds this prefix to all addresses and names; {@code MQ9_TENANT} by default. It
+     * replaces the inbox prefix.
+     */
     public ConnectOptions tenant(String name) {
         return setAlsoEmpty("tenant", name);
     }
@@ -95,8 +115,9 @@ public final class ConnectOptions extends Options<ConnectOptions> {
     }
 
     /**
-     * Runs the functions of workers, and the background work of the client: many tasks that block. By default, these
-     * are daemon threads. On Java 21 and newer, {@code Executors.newVirtualThreadPerTaskExecutor()} is a good choice.
+     * Runs the functions of workers, and the background work of the client: many tasks that block.
+     * By default, these are daemon threads. On Java 21 and newer, {@code
+     * Executors.newVirtualThreadPerTaskExecutor()} is a good choice.
      */
     public ConnectOptions executor(Executor executor) {
         return set("executor", executor);

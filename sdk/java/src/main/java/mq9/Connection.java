@@ -25,43 +25,57 @@ import java.util.regex.Pattern;
 import mq9.FrameReader.Frame;
 
 /**
- * One NATS connection: requests, their replies, and what happens to them when the connection breaks.
+ * One NATS connection: requests, their replies, and what happens to them when the connection
+ * breaks.
  *
- * <p>All replies arrive in one wildcard inbox; a random token in the subject identifies the request. When the
- * connection breaks, every waiting request fails at once, and the {@link Dialer} opens the next {@link Link}.
+ * <p>All replies arrive in one wildcard inbox; a random token in the subject identifies the
+ * request. When the connection breaks, every waiting request fails at once, and the {@link Dialer}
+ * opens the next {@link Link}.
  *
- * <p>A broker of a cluster can suggest another one, which has the mailboxes of this connection. If a login there
- * succeeds, new requests wait, the broker closes the connection after its last reply, and the client continues at the
- * suggested one.
+ * <p>A broker of a cluster can suggest another one, which has the mailboxes of this connection. If
+ * a login there succeeds, new requests wait, the broker closes the connection after its last reply,
+ * and the client continues at the suggested one.
  */
 sealed class Connection implements Link.Events permits SimulatedBroker {
     private static final System.Logger LOGGER = System.getLogger("mq9");
 
-    /** Between two attempts to end a FETCH: it may not wait yet, or be repeated after a reconnect. */
+    /**
+     * Between two attempts to end a FETCH: it may not wait yet, or be repeated after a reconnect.
+     */
     private static final long END_PAUSE_MS = 250;
+
     /** The subjects of the requests that can wait, with their address. */
-    private static final Pattern WAITS = Pattern.compile(
-            "\\$mq9\\.AI\\.(?:MSG\\.FETCH\\.(.+)|(?:TASK\\.GET|TASK\\.STREAM|TASK\\.SIGNALS|TASKGROUP\\.GET)\\.(.+)\\.[^.]+)");
+    private static final Pattern WAITS =
+            Pattern.compile(
+                    "\\$mq9\\.AI\\.(?:MSG\\.FETCH\\.(.+)|(?:TASK\\.GET|TASK\\.STREAM|TASK\\.SIGNALS|TASKGROUP\\.GET)\\.(.+)\\.[^.]+)");
 
     /** The token of the subject that gets the address of a better broker. */
     private static final String SUGGESTION = "move";
-    /** The end of the name of the inbox. It tells the broker that the client can move, and stays on its path. */
+
+    /**
+     * The end of the name of the inbox. It tells the broker that the client can move, and stays on
+     * its path.
+     */
     private static final String INBOX_SUFFIX = "-p-move";
+
     /** Between two suggestions that the client follows. */
     private static final Duration MOVE_PAUSE = Duration.ofMinutes(1);
+
     /** A broker closes a connection that wants to move after one second at the latest. */
     private static final Duration LEAVE_TIMEOUT = Duration.ofSeconds(2);
 
-    private static final long LATE_S = 10; // in a cluster, a message of a window can follow the last reply
+    private static final long LATE_S =
+            10; // in a cluster, a message of a window can follow the last reply
     private static final int SUBJECT_BYTES_MAX = 1024; // four times the longest address
     private static final int HEADERS_BYTES_MAX = 16 * 1024;
     private static final int PAYLOAD_BYTES_MAX = 1024 * 1024; // of a server that does not say it
     // Daemon threads, because a client must not keep a program alive.
-    private static final ThreadFactory THREADS = task -> {
-        Thread thread = new Thread(task, "mq9");
-        thread.setDaemon(true);
-        return thread;
-    };
+    private static final ThreadFactory THREADS =
+            task -> {
+                Thread thread = new Thread(task, "mq9");
+                thread.setDaemon(true);
+                return thread;
+            };
     static final ExecutorService EXECUTOR = Executors.newCachedThreadPool(THREADS);
     static final ScheduledExecutorService TIMER = Executors.newScheduledThreadPool(1, THREADS);
 
@@ -79,8 +93,10 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
     private record Pending(String subject, CompletableFuture<Frame> reply) {}
 
     final Executor executor;
+
     /** The number of connections so far. */
     final AtomicInteger generation = new AtomicInteger(1);
+
     /** See {@link Transfers#inTurn}. */
     final Semaphore partPlaces = new Semaphore(Transfers.CLIENT_PARTS_MAX, true);
 
@@ -111,7 +127,8 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
         } catch (IOException failure) {
             throw failure instanceof Link.Rejected rejected && rejected.isForCredentials()
                     ? forbidden("the server rejected these credentials", failure)
-                    : Mq9Exception.unavailable("cannot connect to " + where + ": " + failure.getMessage());
+                    : Mq9Exception.unavailable(
+                            "cannot connect to " + where + ": " + failure.getMessage());
         }
         EXECUTOR.execute(this::run);
     }
@@ -136,28 +153,35 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
     void awaitIdle(Duration timeout) {
         long endNs = System.nanoTime() + timeout.toNanos();
         do {
-            pending.forEach((token, request) -> {
-                if (request.subject.startsWith(Wire.PREFIX + "MSG.FETCH.")) {
-                    endWait(token, request.subject);
-                }
-            });
+            pending.forEach(
+                    (token, request) -> {
+                        if (request.subject.startsWith(Wire.PREFIX + "MSG.FETCH.")) {
+                            endWait(token, request.subject);
+                        }
+                    });
         } while (!awaitReplies() && endNs - System.nanoTime() > 0);
     }
 
-    /** If this request waits at the broker, it gets its reply at once, and its place there is free. */
+    /**
+     * If this request waits at the broker, it gets its reply at once, and its place there is free.
+     */
     private void endWait(String token, String subject) {
         Matcher found = WAITS.matcher(subject);
         if (found.matches()) {
             String address = found.group(found.group(1) == null ? 2 : 1);
-            publish(Wire.PREFIX + "WAIT.END." + address, null, (inbox + token).getBytes(StandardCharsets.UTF_8));
+            publish(
+                    Wire.PREFIX + "WAIT.END." + address,
+                    null,
+                    (inbox + token).getBytes(StandardCharsets.UTF_8));
         }
     }
 
     /** Returns false if a request has no reply after END_PAUSE_MS. */
     private boolean awaitReplies() {
-        CompletableFuture<?>[] running = pending.values().stream()
-                .map(each -> each.reply.handle((reply, failure) -> null))
-                .toArray(CompletableFuture[]::new);
+        CompletableFuture<?>[] running =
+                pending.values().stream()
+                        .map(each -> each.reply.handle((reply, failure) -> null))
+                        .toArray(CompletableFuture[]::new);
         return CompletableFuture.allOf(running)
                 .thenApply(all -> true)
                 .completeOnTimeout(false, END_PAUSE_MS, TimeUnit.MILLISECONDS)
@@ -166,11 +190,12 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
 
     /** Closes after this time, unless the connection is closed by then. */
     void closeAfter(Duration time) {
-        executor.execute(() -> {
-            if (!ended.await(time)) {
-                close();
-            }
-        });
+        executor.execute(
+                () -> {
+                    if (!ended.await(time)) {
+                        close();
+                    }
+                });
     }
 
     void awaitClosed(Duration timeout) {
@@ -206,19 +231,25 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
     }
 
     static void log(String text, Throwable reason) {
-        LOGGER.log(System.Logger.Level.WARNING, text + (reason == null ? "" : ": " + Wire.describe(reason)));
+        LOGGER.log(
+                System.Logger.Level.WARNING,
+                text + (reason == null ? "" : ": " + Wire.describe(reason)));
     }
 
     /** An error in the code of the program, with its stack trace. */
     static void logFailure(String text, Throwable failure) {
         try {
             LOGGER.log(System.Logger.Level.ERROR, text, failure);
-        } catch (RuntimeException withoutText) { // loggers call methods of the exception, which belongs to the program
+        } catch (
+                RuntimeException
+                        withoutText) { // loggers call methods of the exception, which belongs to
+            // the program
             log(text, failure);
         }
     }
 
-    // --- Links ------------------------------------------------------------------------------------------------------
+    // --- Links
+    // ------------------------------------------------------------------------------------------------------
 
     private void use(Link next) {
         servers.onLogin(next);
@@ -253,7 +284,10 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
         servers.onInfo(link);
     }
 
-    /** Fails the requests that the server has rejected. If it rejects the inbox, no reply can arrive. */
+    /**
+     * Fails the requests that the server has rejected. If it rejects the inbox, no reply can
+     * arrive.
+     */
     @Override
     public void onServerError(String error) {
         String text = error.toLowerCase(Locale.ROOT);
@@ -263,7 +297,8 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
         boolean isForInbox = text.contains(inbox.toLowerCase(Locale.ROOT));
         for (Pending request : pending.values()) {
             if (isForInbox || text.contains('"' + request.subject.toLowerCase(Locale.ROOT) + '"')) {
-                request.reply.completeExceptionally(forbidden("permissions violation for " + request.subject, null));
+                request.reply.completeExceptionally(
+                        forbidden("permissions violation for " + request.subject, null));
             }
         }
         if (isForInbox) {
@@ -299,7 +334,9 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
     private Mq9Exception lostError(Link broken, boolean wasSuspect) {
         String error = broken.rejection;
         String reason = "the connection broke" + (error == null ? "" : ": " + error);
-        return isClosed() ? closedError() : new Mq9Exception.ResponseLost(reason, wasSuspect || error != null);
+        return isClosed()
+                ? closedError()
+                : new Mq9Exception.ResponseLost(reason, wasSuspect || error != null);
     }
 
     private Mq9Exception closedError() {
@@ -307,10 +344,11 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
     }
 
     /**
-     * Detects a broker that disappeared without closing the connection, which TCP reports only after minutes.
+     * Detects a broker that disappeared without closing the connection, which TCP reports only
+     * after minutes.
      *
-     * <p>While requests wait and no data arrives, it sends a PING. Without a PONG, it replaces the connection, and the
-     * client retries the requests.
+     * <p>While requests wait and no data arrives, it sends a PING. Without a PONG, it replaces the
+     * connection, and the client retries the requests.
      */
     private void watch(Link watched) {
         long reads = watched.reads();
@@ -329,18 +367,21 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
         }
     }
 
-    // --- Moving to another broker -----------------------------------------------------------------------------------
+    // --- Moving to another broker
+    // -----------------------------------------------------------------------------------
 
     /** Other clients can publish to the inbox too, so only an announced address counts. */
     private void onSuggestion(String address) {
         Link from = link;
-        servers.announced().thenAccept(announced -> {
-            for (Server server : announced) {
-                if (server.address().equalsIgnoreCase(address) && claimMove()) {
-                    EXECUTOR.execute(() -> move(from, server));
-                }
-            }
-        });
+        servers.announced()
+                .thenAccept(
+                        announced -> {
+                            for (Server server : announced) {
+                                if (server.address().equalsIgnoreCase(address) && claimMove()) {
+                                    EXECUTOR.execute(() -> move(from, server));
+                                }
+                            }
+                        });
     }
 
     private synchronized boolean claimMove() {
@@ -357,7 +398,9 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
         try {
             next = dialer.connect(List.of(server));
         } catch (IOException failure) {
-            LOGGER.log(System.Logger.Level.DEBUG, "cannot move to " + server + ": " + failure.getMessage());
+            LOGGER.log(
+                    System.Logger.Level.DEBUG,
+                    "cannot move to " + server + ": " + failure.getMessage());
             return;
         }
         synchronized (this) {
@@ -368,7 +411,8 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
             successor = next;
             connected.clear();
         }
-        from.write(Frames.publish(Wire.PREFIX + "CONNECTION.MOVE", null, Frames.EMPTY, Frames.EMPTY));
+        from.write(
+                Frames.publish(Wire.PREFIX + "CONNECTION.MOVE", null, Frames.EMPTY, Frames.EMPTY));
         from.lost.await(LEAVE_TIMEOUT);
         from.abort();
     }
@@ -381,7 +425,8 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
         return next;
     }
 
-    // --- Requests ---------------------------------------------------------------------------------------------------
+    // --- Requests
+    // ---------------------------------------------------------------------------------------------------
 
     /** The listener gets the replies to the requests with this token. */
     void listen(String token, Listener listener) {
@@ -393,7 +438,10 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
         TIMER.schedule(() -> listeners.remove(token), LATE_S, TimeUnit.SECONDS);
     }
 
-    /** Publishes without waiting. Without a token, there is no reply. Returns false if the client is not connected. */
+    /**
+     * Publishes without waiting. Without a token, there is no reply. Returns false if the client is
+     * not connected.
+     */
     boolean publish(String subject, String token, byte[] payload) {
         String replyTo = token == null ? null : inbox + token;
         return isConnected() && link.write(Frames.publish(subject, replyTo, Frames.EMPTY, payload));
@@ -411,7 +459,8 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
         long size = (long) payload.length + block.length;
         if (size > maxPayload()) {
             boolean isSend = subject.startsWith(Wire.PREFIX + "MSG.SEND.");
-            String hint = isSend ? "; send larger content as a file, with sendFile or submitFile" : "";
+            String hint =
+                    isSend ? "; send larger content as a file, with sendFile or submitFile" : "";
             throw Mq9Exception.tooLarge(size + " bytes, limit " + maxPayload() + hint);
         }
         String token = attempts.token;
@@ -419,13 +468,17 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
         pending.put(token, request);
         try {
             byte[] frame = Frames.publish(subject, inbox + token, block, payload);
-            boolean isSent = attempts.isSuspect ? writeAlone(attempts, current, frame) : current.write(frame);
+            boolean isSent =
+                    attempts.isSuspect
+                            ? writeAlone(attempts, current, frame)
+                            : current.write(frame);
             if (!isSent) {
                 throw lostError(current, attempts.isSuspect);
             }
             Frame reply = attempts.await(request.reply);
             if (reply.hasNoResponders()) {
-                throw Mq9Exception.unavailable(where + " has no mq9 broker that answers on " + subject);
+                throw Mq9Exception.unavailable(
+                        where + " has no mq9 broker that answers on " + subject);
             }
             return reply.payload();
         } finally {
@@ -437,14 +490,16 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
     }
 
     /**
-     * Sends a request that may have ended the last connection. A server closes it after some errors, for example if a
-     * request exceeds a limit that the client does not know. All requests that were waiting are repeated, each of them alone.
-     * So only the one fails that ends the connection again.
+     * Sends a request that may have ended the last connection. A server closes it after some
+     * errors, for example if a request exceeds a limit that the client does not know. All requests
+     * that were waiting are repeated, each of them alone. So only the one fails that ends the
+     * connection again.
      */
     private boolean writeAlone(Attempts attempts, Link current, byte[] frame) {
         suspects.lock();
         try {
-            // The first PING shows that the server has accepted everything that other calls have sent before.
+            // The first PING shows that the server has accepted everything that other calls have
+            // sent before.
             if (!attempts.await(current.ping()) || !current.write(frame)) {
                 return false;
             }
@@ -462,14 +517,22 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
     private static void checkSizes(String subject, Map<String, String> headers, byte[] block) {
         int length = subject.getBytes(StandardCharsets.UTF_8).length;
         if (length > SUBJECT_BYTES_MAX) {
-            String text = "the subject has " + length + " bytes, and the limit is " + SUBJECT_BYTES_MAX;
+            String text =
+                    "the subject has " + length + " bytes, and the limit is " + SUBJECT_BYTES_MAX;
             throw new Mq9Exception.RequestError("INVALID_ADDRESS", "invalid mail_address: " + text);
         }
         if (block.length > HEADERS_BYTES_MAX) {
-            String name = Collections.max(headers.keySet(), Comparator.comparing(each -> headers.get(each)
-                    .length()));
-            String text = "all headers together have " + block.length + " bytes, and the limit is " + HEADERS_BYTES_MAX;
-            throw new Mq9Exception.RequestError("INVALID_HEADER", "invalid header " + name + ": " + text);
+            String name =
+                    Collections.max(
+                            headers.keySet(),
+                            Comparator.comparing(each -> headers.get(each).length()));
+            String text =
+                    "all headers together have "
+                            + block.length
+                            + " bytes, and the limit is "
+                            + HEADERS_BYTES_MAX;
+            throw new Mq9Exception.RequestError(
+                    "INVALID_HEADER", "invalid header " + name + ": " + text);
         }
     }
 }

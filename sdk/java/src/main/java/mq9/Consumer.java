@@ -16,9 +16,10 @@ import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.locks.ReentrantLock;
 
 /**
- * Reads one mailbox as a member of a consumer group: it fetches ahead, hands out messages, keeps their leases,
- * acknowledges them, and survives reconnects. Delivery is at least once. {@link Client#consume} and {@link Client#work}
- * create it. With a pattern such as {@code jobs.*}, it reads all matching mailboxes. In a loop, they take turns.
+ * Reads one mailbox as a member of a consumer group: it fetches ahead, hands out messages, keeps
+ * their leases, acknowledges them, and survives reconnects. Delivery is at least once. {@link
+ * Client#consume} and {@link Client#work} create it. With a pattern such as {@code jobs.*}, it
+ * reads all matching mailboxes. In a loop, they take turns.
  *
  * <pre>{@code
  * try (Consumer messages = client.consume(address)) {
@@ -26,13 +27,16 @@ import java.util.concurrent.locks.ReentrantLock;
  * }
  * }</pre>
  *
- * <p>The consumer acknowledges a message when the loop requests the next one. After a {@code break} or an exception,
- * {@link #close} returns the current message to the group, unless the program has called {@link Message#ack}.
+ * <p>The consumer acknowledges a message when the loop requests the next one. After a {@code break}
+ * or an exception, {@link #close} returns the current message to the group, unless the program has
+ * called {@link Message#ack}.
  */
 public final class Consumer extends Message.Source implements Iterable<Message>, AutoCloseable {
-    static final Duration WAIT = Duration.ofSeconds(5); // of a FETCH; after it, an idle consumer has a window
+    static final Duration WAIT =
+            Duration.ofSeconds(5); // of a FETCH; after it, an idle consumer has a window
     static final Duration LEASE = Duration.ofSeconds(30);
-    static final Duration LAST_REPLY = Duration.ofSeconds(2); // at the end, for messages that are on their way
+    static final Duration LAST_REPLY =
+            Duration.ofSeconds(2); // at the end, for messages that are on their way
     static final int FETCH_MESSAGES_MAX = 1000;
 
     // Kubernetes kills a container after 30 s, and closing may take some seconds.
@@ -41,6 +45,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     private static final int FETCH_AHEAD_MAX = 250; // with 100, a message costs a fifth more time
     private static final Duration CLOSE_DELAY =
             Duration.ofMillis(100); // a returned message waits until the client closed
+
     /** A message waits this long if the function for its previous attempt has not ended. */
     private static final Duration NEXT_ATTEMPT_DELAY = Duration.ofMillis(200);
 
@@ -55,18 +60,22 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     private final Map<Outcome, List<Long>> unhandled = new HashMap<>();
     private Mq9Exception failure;
     private volatile Thread reader; // has requested the latest message in a loop
-    private boolean isReplyMissing; // of the last FETCH: it may have leased messages to this connection
+    private boolean
+            isReplyMissing; // of the last FETCH: it may have leased messages to this connection
     private volatile Window window; // only the thread that fetches changes it, and the next field
     private int refusedBy; // the connection whose broker has no windows
+
     /** A message wakes only one worker. At the end, each wakes the next one. */
     private final Semaphore hasMessages = new Semaphore(0);
 
     final Event isStopping = new Event();
-    private final Event isFinished = new Event(); // the functions have returned, or the program does not wait for them
+    private final Event isFinished =
+            new Event(); // the functions have returned, or the program does not wait for them
     final Event ended = new Event();
     private final Event fetched = new Event(); // the last FETCH has its response
     private final AtomicBoolean isStarted = new AtomicBoolean();
-    private final ReentrantLock closing = new ReentrantLock(); // a drain and its deadline wait for the same requests
+    private final ReentrantLock closing =
+            new ReentrantLock(); // a drain and its deadline wait for the same requests
     final String mailAddress;
     private String served; // the address for which the heartbeats count it as a worker
     final String groupName;
@@ -76,7 +85,8 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     private final AckSender acks = new AckSender(this);
     private final Workers workers;
     private final Workplace.Release release;
-    private final String version; // random unless it is configured, so that each new worker tries a paused task
+    private final String
+            version; // random unless it is configured, so that each new worker tries a paused task
     private final MailboxPattern pattern; // null for one mailbox
     volatile MailboxPattern loop; // not null for a member in a loop over a pattern
     private final java.util.function.Consumer<Consumer> onStart;
@@ -101,8 +111,12 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         int concurrency = options.get("concurrency", 1);
         int limit = Math.min(options.get("num_msgs", FETCH_AHEAD_MAX), FETCH_MESSAGES_MAX);
         this.inflight = new InflightMessages(limit, concurrency);
-        this.workers = function == null ? null : new Workers(this, function, concurrency, isFinished);
-        this.pattern = MailboxPattern.isPattern(mailAddress) ? new MailboxPattern(this, options, function) : null;
+        this.workers =
+                function == null ? null : new Workers(this, function, concurrency, isFinished);
+        this.pattern =
+                MailboxPattern.isPattern(mailAddress)
+                        ? new MailboxPattern(this, options, function)
+                        : null;
     }
 
     void log(String text, Throwable reason) {
@@ -127,7 +141,10 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         }
     }
 
-    /** The messages for one loop. It ends when the consumer stops, and throws the error that has ended the consumer. */
+    /**
+     * The messages for one loop. It ends when the consumer stops, and throws the error that has
+     * ended the consumer.
+     */
     @Override
     public Iterator<Message> iterator() {
         start();
@@ -166,8 +183,9 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     /**
      * Waits until the consumer has ended, and throws the error that ended it.
      *
-     * <p>A program that only works ends with this call. If it gets SIGTERM meanwhile, for example because its container
-     * stops, the functions finish their current messages first, for up to 20 s.
+     * <p>A program that only works ends with this call. If it gets SIGTERM meanwhile, for example
+     * because its container stops, the functions finish their current messages first, for up to 20
+     * s.
      */
     public void join() {
         Runtime program = Runtime.getRuntime();
@@ -194,27 +212,35 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     /**
      * Finishes the running work, then stops.
      *
-     * <p>The consumer fetches no more messages and returns the buffered ones to the group. It waits until the functions
-     * have finished their current messages, and acknowledges them. A task with steps goes to another worker before its
-     * next step. If a function itself calls this, it does not wait.
+     * <p>The consumer fetches no more messages and returns the buffered ones to the group. It waits
+     * until the functions have finished their current messages, and acknowledges them. A task with
+     * steps goes to another worker before its next step. If a function itself calls this, it does
+     * not wait.
      */
     public void drain() {
         drain(Thread.currentThread());
     }
 
-    /** The same for a thread of the program. If it reads the messages itself, in a loop, it has ended its work. */
+    /**
+     * The same for a thread of the program. If it reads the messages itself, in a loop, it has
+     * ended its work.
+     */
     void drain(Thread caller) {
         stopFetching();
         keeper.locked(() -> addUnhandled("release", inflight.clearBuffer()));
         Thread thread = reader;
         if (workers == null && (thread == null || thread == caller || !thread.isAlive())) {
             close();
-        } else if (Workers.current() != this && (pattern == null || !pattern.contains(Workers.current()))) {
+        } else if (Workers.current() != this
+                && (pattern == null || !pattern.contains(Workers.current()))) {
             awaitEnd();
         }
     }
 
-    /** Stops now: interrupts the functions, acknowledges the handled messages, and returns all others. */
+    /**
+     * Stops now: interrupts the functions, acknowledges the handled messages, and returns all
+     * others.
+     */
     @Override
     public void close() {
         stopFetching();
@@ -230,7 +256,10 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         ended.await();
     }
 
-    /** Stops because the client closes. Returned messages wait until then, so that a waiting FETCH does not get them. */
+    /**
+     * Stops because the client closes. Returned messages wait until then, so that a waiting FETCH
+     * does not get them.
+     */
     void closeWithClient() {
         close();
         if (window != null && client.connection.isConnected()) {
@@ -279,11 +308,14 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         }
         isFinished.await();
         stopFetching();
-        keeper.locked(() -> {
-            addUnhandled("release", inflight.clearBuffer());
-            // A loop may have ended because it failed; then the attempt must count, or the message returns for ever.
-            return addUnhandled(workers == null ? "retry" : "release", inflight.clearUnfinished());
-        });
+        keeper.locked(
+                () -> {
+                    addUnhandled("release", inflight.clearBuffer());
+                    // A loop may have ended because it failed; then the attempt must count, or the
+                    // message returns for ever.
+                    return addUnhandled(
+                            workers == null ? "retry" : "release", inflight.clearUnfinished());
+                });
         if (workers != null) {
             workers.stop();
             client.heartbeats.onWorkerEnded(served, keeper.locked(() -> failure != null));
@@ -292,7 +324,8 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         ended.set();
     }
 
-    // --- Fetching ---------------------------------------------------------------------------------------------------
+    // --- Fetching
+    // ---------------------------------------------------------------------------------------------------
 
     /** Fetches until the consumer stops, then returns the messages that no worker has handled. */
     private void fetchMessages() {
@@ -325,7 +358,8 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     private void fetchUntilStopped() {
         Backoff pauses = new Backoff();
         boolean isFirst = true;
-        boolean isRead = false; // the last FETCH has probably found all messages, or the consumer is idle
+        boolean isRead =
+                false; // the last FETCH has probably found all messages, or the consumer is idle
         while (!isStopping.isSet()) {
             try {
                 if (window != null) {
@@ -339,7 +373,12 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
                     boolean wasIdle = isUntilEmpty && keeper.locked(inflight::isIdle);
                     int found = fetch(count, isFirst);
                     boolean hasAll = found < count || count <= inflight.workers;
-                    isRead = keeper.locked(() -> found == 0 ? inflight.isIdle() : hasAll && takesUnasked());
+                    isRead =
+                            keeper.locked(
+                                    () ->
+                                            found == 0
+                                                    ? inflight.isIdle()
+                                                    : hasAll && takesUnasked());
                     isFirst = false;
                     pauses.reset();
                     if (wasIdle && found == 0 && isEmpty()) {
@@ -362,7 +401,10 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         try {
             return !tags().isEmpty()
                     || client.mailboxInfo(mailAddress).groups().stream()
-                            .noneMatch(group -> group.name().equals(groupName) && group.lag() > group.unacked());
+                            .noneMatch(
+                                    group ->
+                                            group.name().equals(groupName)
+                                                    && group.lag() > group.unacked());
         } catch (Mq9Exception.Forbidden unknown) {
             return true;
         }
@@ -375,7 +417,10 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
                 : Map.of("worker", Workers.name(), "journal", Journal.FORMAT, "version", version);
     }
 
-    /** Other members of the group can have the buffered messages while all workers are busy. The caller holds the lock. */
+    /**
+     * Other members of the group can have the buffered messages while all workers are busy. The
+     * caller holds the lock.
+     */
     private void giveUpWaiting() {
         addUnhandled("release", inflight.stopWaiting(System.nanoTime()));
         addUnhandled("release", inflight.clearSurplus());
@@ -383,11 +428,13 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
 
     /** How many messages to fetch. If that is none, waits until this may have changed. */
     private int awaitRoom() {
-        int count = keeper.locked(() -> {
-            hasRoom.clear();
-            giveUpWaiting();
-            return inflight.fetchSize();
-        });
+        int count =
+                keeper.locked(
+                        () -> {
+                            hasRoom.clear();
+                            giveUpWaiting();
+                            return inflight.fetchSize();
+                        });
         returnUnhandled(Duration.ZERO);
         if (count == 0) {
             awaitChange();
@@ -395,7 +442,10 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         return count;
     }
 
-    /** Until a worker takes a message, the buffered ones have waited too long, or an idle window gets one. */
+    /**
+     * Until a worker takes a message, the buffered ones have waited too long, or an idle window
+     * gets one.
+     */
     private void awaitChange() {
         if (isStopping.isSet()) {
             return;
@@ -418,29 +468,37 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
 
     /** Returns false if this consumer needs ordinary FETCHes. */
     private boolean openWindow() {
-        boolean isPossible = !isUntilEmpty
-                && inflight.workers <= FETCH_MESSAGES_MAX
-                && refusedBy != client.connection.generation.get();
-        Duration lifetime = Duration.ofMillis(Math.max(WAIT.toMillis(), options.get("max_wait_ms", 0L)));
-        return keeper.locked(() -> {
-            if (isPossible && !isStopping.isSet()) {
-                window = new Window(this, inflight.workers, lifetime);
-            }
-            return window != null;
-        });
+        boolean isPossible =
+                !isUntilEmpty
+                        && inflight.workers <= FETCH_MESSAGES_MAX
+                        && refusedBy != client.connection.generation.get();
+        Duration lifetime =
+                Duration.ofMillis(Math.max(WAIT.toMillis(), options.get("max_wait_ms", 0L)));
+        return keeper.locked(
+                () -> {
+                    if (isPossible && !isStopping.isSet()) {
+                        window = new Window(this, inflight.workers, lifetime);
+                    }
+                    return window != null;
+                });
     }
 
-    /** Changes the size of the window and waits, or closes it. It must be closed before messages return, or it gets them again. */
+    /**
+     * Changes the size of the window and waits, or closes it. It must be closed before messages
+     * return, or it gets them again.
+     */
     private void keepWindow() {
-        int size = keeper.locked(() -> {
-            hasRoom.clear();
-            giveUpWaiting();
-            inflight.onFetchSent(); // no reply to an earlier FETCH is on its way
-            if (!unhandled.isEmpty()) {
-                window.isOver = true;
-            }
-            return window.fit();
-        });
+        int size =
+                keeper.locked(
+                        () -> {
+                            hasRoom.clear();
+                            giveUpWaiting();
+                            inflight.onFetchSent(); // no reply to an earlier FETCH is on its way
+                            if (!unhandled.isEmpty()) {
+                                window.isOver = true;
+                            }
+                            return window.fit();
+                        });
         if (size > 0) {
             window.send(size);
         }
@@ -448,7 +506,8 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
             awaitChange();
         } else if (!isStopping.isSet()) {
             window.close();
-            // Not while the workers have messages: a FETCH without hold would end their renewed leases.
+            // Not while the workers have messages: a FETCH without hold would end their renewed
+            // leases.
             isReplyMissing = window.isBroken && keeper.locked(inflight::isIdle);
             refusedBy = window.isRefused ? window.generation : refusedBy;
             window = null;
@@ -457,15 +516,23 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
 
     /** Returns how many messages it has found. */
     private int fetch(int count, boolean isFirst) {
-        keeper.locked(() -> {
-            inflight.onFetchSent();
-            return null;
-        });
+        keeper.locked(
+                () -> {
+                    inflight.onFetchSent();
+                    return null;
+                });
         FetchOptions request = new FetchOptions();
         request.fields.putAll(options.fields);
         request.fields
                 .keySet()
-                .removeAll(List.of("auto_ack", "concurrency", "sealed_only", "until_empty", "version", "strict"));
+                .removeAll(
+                        List.of(
+                                "auto_ack",
+                                "concurrency",
+                                "sealed_only",
+                                "until_empty",
+                                "version",
+                                "strict"));
         request.fields.putAll(identity());
         request.groupName(groupName)
                 .numMsgs(count)
@@ -486,21 +553,32 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         return messages.size();
     }
 
-    /** Messages of a window have arrived. Only those of a broker without windows have no subject for their outcome. */
+    /**
+     * Messages of a window have arrived. Only those of a broker without windows have no subject for
+     * their outcome.
+     */
     void onPushed(Window source, List<Message> messages, String outcome) {
-        boolean isChanged = keeper.locked(() -> take(messages, source.generation, source, outcome)
-                || (!outcome.isEmpty() && source.onTaken(messages.get(0)))
-                || inflight.isUnbuffered);
+        boolean isChanged =
+                keeper.locked(
+                        () ->
+                                take(messages, source.generation, source, outcome)
+                                        || (!outcome.isEmpty() && source.onTaken(messages.get(0)))
+                                        || inflight.isUnbuffered);
         wakeWorkers(messages.size());
         if (isChanged) {
             hasRoom.set();
         }
-        if (isChanged && source.isClosed && isStopping.isSet()) { // the thread that fetches may have ended
+        if (isChanged
+                && source.isClosed
+                && isStopping.isSet()) { // the thread that fetches may have ended
             client.connection.executor.execute(() -> returnUnhandled(Duration.ZERO));
         }
     }
 
-    /** Buffers messages of one lease. Returns whether some must go back to the group. The caller holds the lock. */
+    /**
+     * Buffers messages of one lease. Returns whether some must go back to the group. The caller
+     * holds the lock.
+     */
     private boolean take(List<Message> messages, int generation, Window source, String outcome) {
         long now = System.nanoTime();
         List<Message> taken = new ArrayList<>();
@@ -514,7 +592,14 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         }
         if (!taken.isEmpty()) {
             Lease lease =
-                    new Lease(mailAddress, groupName, ackWait, taken.get(0).fence(), this::onLost, now, generation);
+                    new Lease(
+                            mailAddress,
+                            groupName,
+                            ackWait,
+                            taken.get(0).fence(),
+                            this::onLost,
+                            now,
+                            generation);
             lease.window = source;
             lease.outcome = outcome;
             inflight.add(taken, lease, now).forEach(message -> message.source = this);
@@ -526,7 +611,9 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         return taken.size() < messages.size();
     }
 
-    /** The caller must not hold the lock: each worker needs it first, and would have to sleep again. */
+    /**
+     * The caller must not hold the lock: each worker needs it first, and would have to sleep again.
+     */
     private void wakeWorkers(int count) {
         if (count > 0 && hasMessages.availablePermits() < inflight.workers) {
             hasMessages.release(count);
@@ -544,7 +631,10 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         }
     }
 
-    /** The broker may still count a message that the consumer has forgotten, so it would keep its place in the window. */
+    /**
+     * The broker may still count a message that the consumer has forgotten, so it would keep its
+     * place in the window.
+     */
     private void onDropped() {
         Window open = window;
         if (open != null) {
@@ -556,7 +646,10 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         return new InflightMessages.Returned(message.fence(), message.msgId());
     }
 
-    /** Ends the consumer with an error that a retry cannot fix. A loop throws it, and so does {@code join}. */
+    /**
+     * Ends the consumer with an error that a retry cannot fix. A loop throws it, and so does {@code
+     * join}.
+     */
     void onFailure(Mq9Exception reason) {
         if (isStopping.isSet()) {
             return;
@@ -578,7 +671,10 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         return null;
     }
 
-    /** Returns messages to the group, so that other members do not have to wait until the leases expire. */
+    /**
+     * Returns messages to the group, so that other members do not have to wait until the leases
+     * expire.
+     */
     private void returnUnhandled(Duration delay) {
         while (true) {
             Map.Entry<Outcome, List<Long>> batch = keeper.locked(this::takeUnhandled);
@@ -594,9 +690,11 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
             } catch (Mq9Exception problem) {
                 log("the group gets messages when their lease expires", problem);
             } catch (CancellationException interrupt) { // closeWithClient repeats it
-                keeper.locked(() -> unhandled
-                        .computeIfAbsent(outcome, missing -> new ArrayList<>())
-                        .addAll(ids));
+                keeper.locked(
+                        () ->
+                                unhandled
+                                        .computeIfAbsent(outcome, missing -> new ArrayList<>())
+                                        .addAll(ids));
                 throw interrupt;
             }
         }
@@ -613,7 +711,8 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         return first;
     }
 
-    // --- Handling ---------------------------------------------------------------------------------------------------
+    // --- Handling
+    // ---------------------------------------------------------------------------------------------------
 
     /** The next message, or null at the end. */
     Message next() {
@@ -647,18 +746,20 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
 
     private Message nextBuffered() {
         while (!isStopping.isSet()) {
-            Message message = keeper.locked(() -> {
-                Message buffered = inflight.next(System.nanoTime());
-                while (buffered != null && inflight.isFinished(buffered)) {
-                    inflight.onHandled(buffered, System.nanoTime());
-                    acks.wake();
-                    buffered = inflight.next(System.nanoTime());
-                }
-                if (buffered == null) {
-                    hasMessages.drainPermits();
-                }
-                return buffered;
-            });
+            Message message =
+                    keeper.locked(
+                            () -> {
+                                Message buffered = inflight.next(System.nanoTime());
+                                while (buffered != null && inflight.isFinished(buffered)) {
+                                    inflight.onHandled(buffered, System.nanoTime());
+                                    acks.wake();
+                                    buffered = inflight.next(System.nanoTime());
+                                }
+                                if (buffered == null) {
+                                    hasMessages.drainPermits();
+                                }
+                                return buffered;
+                            });
             onRoom();
             String refusal = message == null ? "" : Sealer.refusal(message, isSealedOnly);
             if (refusal.isEmpty()) {
@@ -703,15 +804,23 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
 
     /** The lease of this attempt, or null if its message is lost or acknowledged. */
     Lease leaseOf(Message message) {
-        return keeper.locked(() -> inflight.isReplaced(message) ? null : inflight.leases.get(message.msgId()));
+        return keeper.locked(
+                () -> inflight.isReplaced(message) ? null : inflight.leases.get(message.msgId()));
     }
 
-    /** The attempt has reached its time limit: its lease needs no more renewals, also if the function ends late. */
+    /**
+     * The attempt has reached its time limit: its lease needs no more renewals, also if the
+     * function ends late.
+     */
     void stopRenewals(Message message) {
-        keeper.locked(() -> {
-            Lease lease = inflight.isReplaced(message) ? null : inflight.leases.get(message.msgId());
-            return lease != null && lease.unfinished.remove(message.msgId());
-        });
+        keeper.locked(
+                () -> {
+                    Lease lease =
+                            inflight.isReplaced(message)
+                                    ? null
+                                    : inflight.leases.get(message.msgId());
+                    return lease != null && lease.unfinished.remove(message.msgId());
+                });
     }
 
     /** The program has finished with a message. */
@@ -719,39 +828,48 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         if (isAutoAck) {
             acks.onHandled(message);
         } else {
-            keeper.locked(() -> {
-                if (!inflight.isReplaced(message)) {
-                    inflight.onKept(message.msgId(), System.nanoTime());
-                }
-                return null;
-            });
+            keeper.locked(
+                    () -> {
+                        if (!inflight.isReplaced(message)) {
+                            inflight.onKept(message.msgId(), System.nanoTime());
+                        }
+                        return null;
+                    });
         }
         onRoom();
     }
 
     /**
-     * The broker knows the outcome of a message, so it needs no acknowledgement. With {@code isDropped}, the program has
-     * only stopped its work, and the broker may deliver the message again.
+     * The broker knows the outcome of a message, so it needs no acknowledgement. With {@code
+     * isDropped}, the program has only stopped its work, and the broker may deliver the message
+     * again.
      */
     void onReported(Message message, boolean isDropped) {
-        Lease lease = keeper.locked(() -> {
-            if (inflight.isReplaced(message)) {
-                return null;
-            }
-            Lease ended = inflight.onReturned(message.msgId(), System.nanoTime());
-            if (!isDropped) {
-                inflight.onAcknowledged(message.msgId());
-            }
-            return ended;
-        });
+        Lease lease =
+                keeper.locked(
+                        () -> {
+                            if (inflight.isReplaced(message)) {
+                                return null;
+                            }
+                            Lease ended = inflight.onReturned(message.msgId(), System.nanoTime());
+                            if (!isDropped) {
+                                inflight.onAcknowledged(message.msgId());
+                            }
+                            return ended;
+                        });
         if (isDropped) {
             onDropped();
         }
         onRoom();
         if (isDropped && lease != null && !lease.fence.equals(message.fence())) {
             // The next attempt has arrived meanwhile, and no worker has got it.
-            keeper.locked(() ->
-                    addUnhandled("release", List.of(new InflightMessages.Returned(lease.fence, message.msgId()))));
+            keeper.locked(
+                    () ->
+                            addUnhandled(
+                                    "release",
+                                    List.of(
+                                            new InflightMessages.Returned(
+                                                    lease.fence, message.msgId()))));
             client.connection.executor.execute(() -> returnUnhandled(Duration.ZERO));
         }
     }
@@ -778,9 +896,12 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
                 return false;
             }
         }
-        CompletableFuture<Boolean> waiter = keeper.locked(() -> inflight.onHandled(message, System.nanoTime())
-                ? acks.waiter(message.msgId())
-                : CompletableFuture.completedFuture(false));
+        CompletableFuture<Boolean> waiter =
+                keeper.locked(
+                        () ->
+                                inflight.onHandled(message, System.nanoTime())
+                                        ? acks.waiter(message.msgId())
+                                        : CompletableFuture.completedFuture(false));
         acks.wake();
         onRoom();
         try {
@@ -799,14 +920,21 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     /** Returns a message to the group; see {@link Message#nack()}. */
     @Override
     void nack(Message message, AckOptions given) {
-        Lease lease = keeper.locked(
-                () -> inflight.isReplaced(message) ? null : inflight.onReturned(message.msgId(), System.nanoTime()));
+        Lease lease =
+                keeper.locked(
+                        () ->
+                                inflight.isReplaced(message)
+                                        ? null
+                                        : inflight.onReturned(message.msgId(), System.nanoTime()));
         onRoom();
         if (lease == null && (message.fence().isEmpty() || ended.isSet())) {
             return;
         }
         // Without a lease, an earlier call may have failed.
-        AckOptions ack = new AckOptions().outcome("retry").fence(lease == null ? message.fence() : lease.fence);
+        AckOptions ack =
+                new AckOptions()
+                        .outcome("retry")
+                        .fence(lease == null ? message.fence() : lease.fence);
         ack.fields.putAll(given.fields);
         try {
             client.ack(mailAddress, groupName, List.of(message.msgId()), ack);

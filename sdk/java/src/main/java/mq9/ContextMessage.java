@@ -3,7 +3,8 @@ package mq9;
 import java.time.Instant;
 
 /**
- * An earlier message of a session: {@link Message#context}. Other agents have written its text, so a prompt must quote it.
+ * An earlier message of a session: {@link Message#context}. Other agents have written its text, so
+ * a prompt must quote it.
  *
  * @param id its id in the mailbox of the session
  * @param time when the broker stored it
@@ -12,4 +13,5 @@ import java.time.Instant;
  * @param cut whether the broker has shortened the text
  * @param summary whether it is the summary of the session
  */
-public record ContextMessage(long id, Instant time, String to, String text, boolean cut, boolean summary) {}
+public record ContextMessage(
+        long id, Instant time, String to, String text, boolean cut, boolean summary) {}

@@ -11,7 +11,10 @@ import java.nio.file.Path;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 
-/** Files with the key of a NATS user: {@code .creds}, as nsc writes them, or only the seed of an nkey. */
+/**
+ * Files with the key of a NATS user: {@code .creds}, as nsc writes them, or only the seed of an
+ * nkey.
+ */
 final class Credentials {
     private static final Pattern SEED = Pattern.compile("(?m)^[\\t ]*(SU[A-Z2-7]{56})[\\t ]*$");
     // `{"` in base64.
@@ -33,13 +36,17 @@ final class Credentials {
         } catch (IllegalArgumentException invalid) {
             // The checksum is wrong.
         }
-        throw Mq9Exception.invalidRequest(path + " contains no seed of a NATS user, which begins with SU");
+        throw Mq9Exception.invalidRequest(
+                path + " contains no seed of a NATS user, which begins with SU");
     }
 
-    /** Keys have only ASCII characters, so this also reads UTF-16 and files with a byte-order mark. */
+    /**
+     * Keys have only ASCII characters, so this also reads UTF-16 and files with a byte-order mark.
+     */
     private static String read(String path) {
         try {
-            String text = new String(Files.readAllBytes(Path.of(path)), StandardCharsets.ISO_8859_1);
+            String text =
+                    new String(Files.readAllBytes(Path.of(path)), StandardCharsets.ISO_8859_1);
             return text.replaceAll("[^\\r\\n\\t -~]", "");
         } catch (IOException | InvalidPathException failure) {
             throw Mq9Exception.invalidRequest("cannot read " + path + ": " + failure);

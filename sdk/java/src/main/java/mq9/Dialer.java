@@ -19,13 +19,18 @@ import java.util.function.BiConsumer;
 /**
  * Opens the links of one connection.
  *
- * <p>Each address has its own loop, so one that is dead or hangs does not delay the others. The loops start in the order of
- * preference, and the client logs in where an acceptable greeting arrives first.
+ * <p>Each address has its own loop, so one that is dead or hangs does not delay the others. The
+ * loops start in the order of preference, and the client logs in where an acceptable greeting
+ * arrives first.
  */
 final class Dialer {
     /** The next address starts when the previous one has failed, or after this time. */
     private static final Duration HEAD_START = Duration.ofMillis(250);
-    /** The part of the timeout for a greeting. With the next dial, a load balancer can select another broker. */
+
+    /**
+     * The part of the timeout for a greeting. With the next dial, a load balancer can select
+     * another broker.
+     */
     private static final int GREETING_PERCENT = 40;
 
     private final Servers servers;
@@ -48,7 +53,10 @@ final class Dialer {
         reconnectAttempts = options.get("reconnectAttempts", -1);
     }
 
-    /** The first link of the client, or that of a move: one attempt for each server, within the timeout. */
+    /**
+     * The first link of the client, or that of a move: one attempt for each server, within the
+     * timeout.
+     */
     Link connect(List<Server> candidates) throws IOException {
         Race race = new Race(false);
         Future<?> deadline = after(timeout, race::expire);
@@ -84,7 +92,9 @@ final class Dialer {
         if (failure instanceof Link.Rejected rejected) {
             return rejected.isForCredentials() ? 3 : 2;
         }
-        return failure instanceof ConnectException || failure instanceof UnknownHostException ? 0 : 1;
+        return failure instanceof ConnectException || failure instanceof UnknownHostException
+                ? 0
+                : 1;
     }
 
     /** The search for one link. */
@@ -100,11 +110,13 @@ final class Dialer {
             this.isReconnect = isReconnect;
         }
 
-        Link run(List<Server> preferred, CompletableFuture<List<Server>> others) throws IOException {
+        Link run(List<Server> preferred, CompletableFuture<List<Server>> others)
+                throws IOException {
             races.add(this);
             try {
                 if (!isClosed) {
-                    CompletableFuture.runAsync(() -> runLoops(preferred, others), Connection.EXECUTOR)
+                    CompletableFuture.runAsync(
+                                    () -> runLoops(preferred, others), Connection.EXECUTOR)
                             .whenComplete((nothing, error) -> expire());
                     ended.await();
                 }
@@ -126,16 +138,21 @@ final class Dialer {
 
         private void runLoops(List<Server> preferred, CompletableFuture<List<Server>> others) {
             BiConsumer<Server, Event> loop =
-                    isReconnect ? this::dialAfterFailures : (server, failed) -> dialWhileSilent(server);
+                    isReconnect
+                            ? this::dialAfterFailures
+                            : (server, failed) -> dialWhileSilent(server);
             CompletableFuture<?> first = startInTurn(preferred, loop);
             List<String> started = preferred.stream().map(Server::address).toList();
-            List<Server> rest = others.join().stream()
-                    .filter(server -> !started.contains(server.address()))
-                    .toList();
+            List<Server> rest =
+                    others.join().stream()
+                            .filter(server -> !started.contains(server.address()))
+                            .toList();
             CompletableFuture.allOf(first, startInTurn(rest, loop)).join();
         }
 
-        /** The work sets its event after a failure. The result completes when all work has ended. */
+        /**
+         * The work sets its event after a failure. The result completes when all work has ended.
+         */
         private <T> CompletableFuture<?> startInTurn(List<T> items, BiConsumer<T, Event> work) {
             List<CompletableFuture<?>> running = new ArrayList<>();
             for (T item : items) {
@@ -143,8 +160,10 @@ final class Dialer {
                     break;
                 }
                 Event failed = new Event();
-                running.add(CompletableFuture.runAsync(() -> work.accept(item, failed), Connection.EXECUTOR)
-                        .whenComplete((nothing, error) -> failed.set()));
+                running.add(
+                        CompletableFuture.runAsync(
+                                        () -> work.accept(item, failed), Connection.EXECUTOR)
+                                .whenComplete((nothing, error) -> failed.set()));
                 failed.await(HEAD_START);
             }
             return CompletableFuture.allOf(running.toArray(CompletableFuture[]::new));
@@ -166,7 +185,8 @@ final class Dialer {
                 dialIps(server).join();
                 failed.set();
                 if (attempt < attempts) {
-                    // Random by 10 %, so that the clients of a restarted broker do not all reconnect at the same time.
+                    // Random by 10 %, so that the clients of a restarted broker do not all
+                    // reconnect at the same time.
                     double factor = ThreadLocalRandom.current().nextDouble(0.9, 1.1);
                     ended.await(Duration.ofNanos((long) (delay.toNanos() * factor)));
                 }
@@ -191,9 +211,12 @@ final class Dialer {
                     greet(link, start);
                     logIn(link);
                 }
-            } catch (IOException | RuntimeException error) { // WebSocket and JSON have unchecked exceptions
+            } catch (IOException
+                    | RuntimeException error) { // WebSocket and JSON have unchecked exceptions
                 IOException cause =
-                        error instanceof IOException checked ? checked : new IOException(error.getMessage(), error);
+                        error instanceof IOException checked
+                                ? checked
+                                : new IOException(error.getMessage(), error);
                 boolean isLate = link.lost.isSet();
                 link.abort();
                 links.remove(link);

@@ -44,7 +44,10 @@ public final class DiscoverOptions extends Options<DiscoverOptions> {
         return set("min_score", score);
     }
 
-    /** Each agent has {@code match}: the skill, the sentence and the words that match; false by default. */
+    /**
+     * Each agent has {@code match}: the skill, the sentence and the words that match; false by
+     * default.
+     */
     public DiscoverOptions explain(boolean value) {
         return set("explain", value);
     }

@@ -16,12 +16,13 @@ import mq9.RowWriter.Write;
 import mq9.Waits.Activity;
 
 /**
- * Connects the {@link Replay} with threads: it wakes each call when that may work, or gets its outcome. Its monitor protects the
- * replay, and nobody waits inside it.
+ * Connects the {@link Replay} with threads: it wakes each call when that may work, or gets its
+ * outcome. Its monitor protects the replay, and nobody waits inside it.
  */
 final class Dispatcher {
     private static final int WARNINGS_MAX = 20; // rows of a task
-    private static final String IN_BRANCH = "branch"; // tells a call from an equal one of the function itself
+    private static final String IN_BRANCH =
+            "branch"; // tells a call from an equal one of the function itself
 
     /** A wait that has ended at this time of the broker. Its row can be null. */
     private record Ready(long timeMs, OpenCall opened, Row row) {}
@@ -30,8 +31,10 @@ final class Dispatcher {
     private final Run run;
     private final Replay replay;
     private final Map<Call, OpenCall> open = new ConcurrentHashMap<>();
-    private final Map<List<Object>, OpenCall> blind = new HashMap<>(); // the latest one with each identity
-    private final Set<OpenCall> looking = new HashSet<>(); // waits that do not know yet whether they have ended
+    private final Map<List<Object>, OpenCall> blind =
+            new HashMap<>(); // the latest one with each identity
+    private final Set<OpenCall> looking =
+            new HashSet<>(); // waits that do not know yet whether they have ended
     private final Queue<Ready> ready = new PriorityQueue<>(Comparator.comparingLong(Ready::timeMs));
     private final Set<Row.Label> warned = new HashSet<>();
     private volatile Mismatch mismatch; // then no call proceeds
@@ -92,15 +95,22 @@ final class Dispatcher {
         }
     }
 
-    // --- For the calls ----------------------------------------------------------------------------------------------
+    // --- For the calls
+    // ----------------------------------------------------------------------------------------------
 
     synchronized void add(OpenCall opened) {
         Call call = opened.call;
-        call.joins = run.branches.isMain(opened.branch) && call.follows != latest && !run.task.isCleanup();
+        call.joins =
+                run.branches.isMain(opened.branch)
+                        && call.follows != latest
+                        && !run.task.isCleanup();
         boolean isQuestion = call.kind.equals(Row.ANSWER); // its text is a better hint
         call.isBlind &= !call.isMain || isQuestion;
         call.hint = call.isMain ? "" : call.hint;
-        call.lateMs = Math.min(call.lateMs, Run.ageMs(stallNs)); // otherwise stalls would double in each run
+        call.lateMs =
+                Math.min(
+                        call.lateMs,
+                        Run.ageMs(stallNs)); // otherwise stalls would double in each run
         if (call.isBlind) { // equal calls are no problem if they follow each other
             call.hint = call.hint.isEmpty() && !isQuestion ? IN_BRANCH : call.hint;
             OpenCall twin = blind.put(replay.matcher.identity(call), opened);
@@ -117,10 +127,14 @@ final class Dispatcher {
         apply(any -> replay.call(call));
     }
 
-    /** The caller continues. If the call has neither an outcome nor a cancellation, a replay does its work again. */
+    /**
+     * The caller continues. If the call has neither an outcome nor a cancellation, a replay does
+     * its work again.
+     */
     synchronized void remove(OpenCall opened, boolean isCanceled) {
         Call call = opened.call;
-        boolean isDropped = isCanceled && replay.open.contains(call) && mismatch == null && !run.waits.isOver();
+        boolean isDropped =
+                isCanceled && replay.open.contains(call) && mismatch == null && !run.waits.isOver();
         boolean isKnown = call.record != null && (isDropped || opened.isDelivered);
         latest = isKnown ? call : latest;
         receiver = receiver == opened ? null : receiver;
@@ -129,11 +143,12 @@ final class Dispatcher {
         looking.remove(opened);
         replay.open.remove(call);
         opened.branch.onReturn(isKnown ? call : opened.branch.last);
-        apply(any -> {
-            if (isDropped) {
-                replay.drop(call, Run.ageMs(run.function.createdNs));
-            }
-        });
+        apply(
+                any -> {
+                    if (isDropped) {
+                        replay.drop(call, Run.ageMs(run.function.createdNs));
+                    }
+                });
     }
 
     /** Stores a row with the events so far. */
@@ -208,17 +223,21 @@ final class Dispatcher {
 
     /** What the function does beside so many waits. */
     synchronized Activity activity(int waitCount) {
-        List<Integer> races = open.values().stream()
-                .map(opened -> opened.raceSize)
-                .filter(size -> size > 0)
-                .toList();
+        List<Integer> races =
+                open.values().stream()
+                        .map(opened -> opened.raceSize)
+                        .filter(size -> size > 0)
+                        .toList();
         if (open.size() > waitCount + races.size()) {
             return Activity.REPLAYING;
         }
-        return races.stream().anyMatch(size -> size > waitCount) ? Activity.BUSY : run.branches.activity();
+        return races.stream().anyMatch(size -> size > waitCount)
+                ? Activity.BUSY
+                : run.branches.activity();
     }
 
-    // --- Decisions --------------------------------------------------------------------------------------------------
+    // --- Decisions
+    // --------------------------------------------------------------------------------------------------
 
     private synchronized void advance() {
         cancelTimer.run();
@@ -245,7 +264,8 @@ final class Dispatcher {
             cancelTimer = run.link.after(1, this::advance);
             return;
         }
-        if (mayEndWait) { // one at a time, so that the loser of a race can be canceled before it takes a signal
+        if (mayEndWait) { // one at a time, so that the loser of a race can be canceled before it
+            // takes a signal
             Ready next = ready.remove();
             endedWait = next.opened;
             end(
@@ -283,8 +303,11 @@ final class Dispatcher {
     private void stallIfDue() {
         Recorded missing = replay.missing();
         long silenceMs = Run.ageMs(newsNs);
-        boolean expectsDrop = replay.open.stream().anyMatch(call -> call.record != null && call.record.dropped != null);
-        boolean isCertain = run.branches.isAlone() && missing != null && missing.began.isMain && !expectsDrop;
+        boolean expectsDrop =
+                replay.open.stream()
+                        .anyMatch(call -> call.record != null && call.record.dropped != null);
+        boolean isCertain =
+                run.branches.isAlone() && missing != null && missing.began.isMain && !expectsDrop;
         // The first run has spent its time in the same queue, which does not move now.
         long skippedMs = run.branches.hasQueued() && !expectsDrop ? 2 * replay.lateMs() : 0;
         boolean isDue = isCertain || silenceMs >= replay.patienceMs() - skippedMs;
@@ -306,7 +329,8 @@ final class Dispatcher {
         if (warned.size() < WARNINGS_MAX && warned.add(row.label)) {
             warnings.add(row.error);
             if (!run.isCollecting) {
-                Connection.log("replay of a task of " + run.link.address() + ": " + row.error, null);
+                Connection.log(
+                        "replay of a task of " + run.link.address() + ": " + row.error, null);
                 write(new Write(row));
             }
         }

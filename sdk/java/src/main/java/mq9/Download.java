@@ -17,11 +17,13 @@ import java.util.Objects;
 import javax.crypto.Cipher;
 
 /**
- * The content of an object as a stream, which requests a few parts ahead. It checks the size and the hash before it returns
- * the last part, so that a reader that stops after the last byte gets the error too.
+ * The content of an object as a stream, which requests a few parts ahead. It checks the size and
+ * the hash before it returns the last part, so that a reader that stops after the last byte gets
+ * the error too.
  */
 final class Download extends InputStream {
-    private static final int LOAD_BYTES_MAX = 256 * 1024 * 1024; // of content that the client decodes for the program
+    private static final int LOAD_BYTES_MAX =
+            256 * 1024 * 1024; // of content that the client decodes for the program
 
     private final Commands client;
     private final ObjectReference reference;
@@ -44,8 +46,13 @@ final class Download extends InputStream {
     /** Throws if the content is too large for {@code load}. */
     static void checkSize(ObjectReference reference, String alternative) {
         if (reference.size() > LOAD_BYTES_MAX) {
-            throw Mq9Exception.tooLarge("the content has " + reference.size() + " bytes, and the client loads up to "
-                    + LOAD_BYTES_MAX + "; read it with " + alternative);
+            throw Mq9Exception.tooLarge(
+                    "the content has "
+                            + reference.size()
+                            + " bytes, and the client loads up to "
+                            + LOAD_BYTES_MAX
+                            + "; read it with "
+                            + alternative);
         }
     }
 
@@ -54,9 +61,13 @@ final class Download extends InputStream {
         checkSize(reference, alternative);
         try (Download download = new Download(client, reference)) {
             byte[] content = {};
-            while (download.advance()) { // the array grows with the parts, because the sender could lie about the size
+            while (download
+                    .advance()) { // the array grows with the parts, because the sender could lie
+                // about the size
                 if (download.size > content.length) {
-                    content = Arrays.copyOf(content, (int) Math.min(reference.size(), 2 * download.size));
+                    content =
+                            Arrays.copyOf(
+                                    content, (int) Math.min(reference.size(), 2 * download.size));
                 }
                 int length = download.part.length;
                 System.arraycopy(download.part, 0, content, (int) download.size - length, length);
@@ -65,12 +76,16 @@ final class Download extends InputStream {
         }
     }
 
-    /** Writes a stream to a file, and closes it. The file is replaced only by complete content that is on the disk. */
+    /**
+     * Writes a stream to a file, and closes it. The file is replaced only by complete content that
+     * is on the disk.
+     */
     static void save(InputStream content, Path file) throws IOException {
         Path temporary = file.resolveSibling(".mq9-" + Wire.randomHex(8) + ".tmp");
         try (content) {
             try (FileChannel output =
-                    FileChannel.open(temporary, StandardOpenOption.CREATE_NEW, StandardOpenOption.WRITE)) {
+                    FileChannel.open(
+                            temporary, StandardOpenOption.CREATE_NEW, StandardOpenOption.WRITE)) {
                 content.transferTo(Channels.newOutputStream(output));
                 output.force(false);
             }
@@ -151,9 +166,13 @@ final class Download extends InputStream {
         digest.update(next);
         boolean isLast = ++received == reference.parts();
         if (size > reference.size() || isLast && size < reference.size()) {
-            throw ObjectReference.damaged("it does not have the " + reference.size() + " bytes of its reference");
+            throw ObjectReference.damaged(
+                    "it does not have the " + reference.size() + " bytes of its reference");
         }
-        if (isLast && !HexFormat.of().formatHex(digest.digest()).equalsIgnoreCase(reference.sha256())) {
+        if (isLast
+                && !HexFormat.of()
+                        .formatHex(digest.digest())
+                        .equalsIgnoreCase(reference.sha256())) {
             throw ObjectReference.damaged("it does not have the SHA-256 of its reference");
         }
         return next;

@@ -21,7 +21,10 @@ import javax.net.ssl.KeyManagerFactory;
 import javax.net.ssl.SSLContext;
 import javax.net.ssl.TrustManagerFactory;
 
-/** Credentials from environment variables. They go only to the servers for which the variables are meant. */
+/**
+ * Credentials from environment variables. They go only to the servers for which the variables are
+ * meant.
+ */
 final class Environment {
     static final String DEFAULT_URL = "nats://127.0.0.1:4222";
 
@@ -40,7 +43,8 @@ final class Environment {
     static String inboxPrefix(ConnectOptions options) {
         String tenant = options.get("tenant", "");
         if (!TENANT.matcher(tenant).matches()) {
-            throw Mq9Exception.invalidRequest("the name of a tenant has 1 to 32 lowercase letters or digits");
+            throw Mq9Exception.invalidRequest(
+                    "the name of a tenant has 1 to 32 lowercase letters or digits");
         }
         String prefix = options.get("inboxPrefix", "_INBOX");
         if (prefix.chars().anyMatch(Character::isWhitespace)) {
@@ -58,7 +62,8 @@ final class Environment {
         try {
             return AnnouncedServers.valueOf(word.toUpperCase(Locale.ROOT));
         } catch (IllegalArgumentException unknown) {
-            throw Mq9Exception.invalidRequest("MQ9_ANNOUNCED_SERVERS must be auto, follow or ignore, not " + word);
+            throw Mq9Exception.invalidRequest(
+                    "MQ9_ANNOUNCED_SERVERS must be auto, follow or ignore, not " + word);
         }
     }
 
@@ -70,10 +75,15 @@ final class Environment {
         ConnectOptions options = new ConnectOptions();
         options.tenant(variable("MQ9_TENANT", ""));
         options.fields.putAll(given.fields);
-        boolean isAnonymous = !servers.contains("@")
-                && Stream.of("token", "user", "password", "credentials").noneMatch(given.fields::containsKey);
+        boolean isAnonymous =
+                !servers.contains("@")
+                        && Stream.of("token", "user", "password", "credentials")
+                                .noneMatch(given.fields::containsKey);
         if (isAnonymous) {
-            String ofNats = contains(variable("NATS_URL", servers), servers) ? variable("NATS_CREDS", "") : "";
+            String ofNats =
+                    contains(variable("NATS_URL", servers), servers)
+                            ? variable("NATS_CREDS", "")
+                            : "";
             options.token(variable("MQ9_TOKEN", ""))
                     .user(variable("MQ9_USER", ""))
                     .password(variable("MQ9_PASSWORD", ""))
@@ -92,7 +102,8 @@ final class Environment {
                     null);
             return options.tls(context);
         } catch (IOException | GeneralSecurityException | IllegalArgumentException failure) {
-            throw Mq9Exception.invalidRequest("cannot use MQ9_TLS_CA, MQ9_TLS_CERT or MQ9_TLS_KEY: " + failure);
+            throw Mq9Exception.invalidRequest(
+                    "cannot use MQ9_TLS_CA, MQ9_TLS_CERT or MQ9_TLS_KEY: " + failure);
         }
     }
 
@@ -113,27 +124,34 @@ final class Environment {
         return server.url().getScheme() + " " + host + " " + server.port();
     }
 
-    private static TrustManagerFactory trust(String file) throws IOException, GeneralSecurityException {
+    private static TrustManagerFactory trust(String file)
+            throws IOException, GeneralSecurityException {
         KeyStore store = emptyStore();
         for (Certificate each : certificates(file)) {
             store.setCertificateEntry("authority" + store.size(), each);
         }
-        TrustManagerFactory factory = TrustManagerFactory.getInstance(TrustManagerFactory.getDefaultAlgorithm());
+        TrustManagerFactory factory =
+                TrustManagerFactory.getInstance(TrustManagerFactory.getDefaultAlgorithm());
         factory.init(store);
         return factory;
     }
 
-    private static KeyManagerFactory identity(String file) throws IOException, GeneralSecurityException {
+    private static KeyManagerFactory identity(String file)
+            throws IOException, GeneralSecurityException {
         Certificate[] chain = certificates(file);
         Matcher text = KEY.matcher(Files.readString(Path.of(variable("MQ9_TLS_KEY", file))));
         if (chain.length == 0 || !text.find()) {
             throw new IOException("Java needs a certificate, and a key in the format PKCS #8");
         }
-        PrivateKey key = KeyFactory.getInstance(chain[0].getPublicKey().getAlgorithm())
-                .generatePrivate(new PKCS8EncodedKeySpec(Base64.getMimeDecoder().decode(text.group(1))));
+        PrivateKey key =
+                KeyFactory.getInstance(chain[0].getPublicKey().getAlgorithm())
+                        .generatePrivate(
+                                new PKCS8EncodedKeySpec(
+                                        Base64.getMimeDecoder().decode(text.group(1))));
         KeyStore store = emptyStore();
         store.setKeyEntry("client", key, new char[0], chain);
-        KeyManagerFactory factory = KeyManagerFactory.getInstance(KeyManagerFactory.getDefaultAlgorithm());
+        KeyManagerFactory factory =
+                KeyManagerFactory.getInstance(KeyManagerFactory.getDefaultAlgorithm());
         factory.init(store, new char[0]);
         return factory;
     }
@@ -144,7 +162,8 @@ final class Environment {
         return store;
     }
 
-    private static Certificate[] certificates(String file) throws IOException, GeneralSecurityException {
+    private static Certificate[] certificates(String file)
+            throws IOException, GeneralSecurityException {
         try (InputStream content = Files.newInputStream(Path.of(file))) {
             return CertificateFactory.getInstance("X.509")
                     .generateCertificates(content)

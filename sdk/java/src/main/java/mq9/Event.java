@@ -6,7 +6,10 @@ import java.util.concurrent.TimeUnit;
 import java.util.concurrent.locks.Condition;
 import java.util.concurrent.locks.ReentrantLock;
 
-/** Something that happens, and that threads can wait for. An interrupt ends a wait with a CancellationException. */
+/**
+ * Something that happens, and that threads can wait for. An interrupt ends a wait with a
+ * CancellationException.
+ */
 final class Event {
     private final ReentrantLock lock = new ReentrantLock();
     private final Condition changed = lock.newCondition();
@@ -68,7 +71,8 @@ final class Event {
     }
 
     static CancellationException interrupted() {
-        Thread.currentThread().interrupt(); // the caller may wait again, and must then stop at once too
+        Thread.currentThread()
+                .interrupt(); // the caller may wait again, and must then stop at once too
         return new CancellationException("the thread was interrupted");
     }
 }

@@ -9,7 +9,8 @@ import java.util.stream.Stream;
 /** What functions and their steps throw. */
 final class Failures {
     /** The exceptions in which the JDK wraps those of a function that uses other threads. */
-    private static final List<Class<?>> WRAPPERS = List.of(CompletionException.class, ExecutionException.class);
+    private static final List<Class<?>> WRAPPERS =
+            List.of(CompletionException.class, ExecutionException.class);
 
     private static final int CAUSES_MAX = 32; // a chain can be a circle
 
@@ -37,7 +38,10 @@ final class Failures {
                 .toList();
     }
 
-    /** Throws an exception unchanged, through code that does not declare it. The public method above this code does. */
+    /**
+     * Throws an exception unchanged, through code that does not declare it. The public method above
+     * this code does.
+     */
     @SuppressWarnings("unchecked")
     static <E extends Throwable> RuntimeException rethrow(Throwable failure) throws E {
         throw (E) failure;

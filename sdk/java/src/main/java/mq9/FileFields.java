@@ -14,7 +14,8 @@ import java.util.Set;
 import java.util.function.Supplier;
 
 /**
- * The files inside one value. In JSON, each one is an {@link ObjectReference}, and a header lists them for the broker.
+ * The files inside one value. In JSON, each one is an {@link ObjectReference}, and a header lists
+ * them for the broker.
  *
  * <p>Gson gives its adapters no context, so they find it in a variable of the thread.
  */
@@ -25,26 +26,30 @@ final class FileFields {
     private static final ThreadLocal<FileFields> WRITING = new ThreadLocal<>();
     private static final ThreadLocal<Commands> READING = new ThreadLocal<>();
 
-    static final TypeAdapter<Mq9File> ADAPTER = new TypeAdapter<>() {
-        @Override
-        public void write(JsonWriter writer, Mq9File file) throws IOException {
-            if (WRITING.get() == null) {
-                throw new IllegalArgumentException("only the input and the result of a task can contain a file");
-            }
-            writer.value(WRITING.get().marks.computeIfAbsent(file, each -> Wire.randomHex(16)));
-        }
+    static final TypeAdapter<Mq9File> ADAPTER =
+            new TypeAdapter<>() {
+                @Override
+                public void write(JsonWriter writer, Mq9File file) throws IOException {
+                    if (WRITING.get() == null) {
+                        throw new IllegalArgumentException(
+                                "only the input and the result of a task can contain a file");
+                    }
+                    writer.value(
+                            WRITING.get().marks.computeIfAbsent(file, each -> Wire.randomHex(16)));
+                }
 
-        @Override
-        public Mq9File read(JsonReader reader) {
-            Object value = Json.parse(JsonParser.parseReader(reader).toString());
-            if (READING.get() == null || !ObjectReference.isReference(value)) {
-                throw new JsonParseException("expected a file at " + reader.getPath());
-            }
-            return Mq9File.stored(READING.get(), value);
-        }
-    };
+                @Override
+                public Mq9File read(JsonReader reader) {
+                    Object value = Json.parse(JsonParser.parseReader(reader).toString());
+                    if (READING.get() == null || !ObjectReference.isReference(value)) {
+                        throw new JsonParseException("expected a file at " + reader.getPath());
+                    }
+                    return Mq9File.stored(READING.get(), value);
+                }
+            };
 
-    private final Map<Mq9File, String> marks = new LinkedHashMap<>(); // stand for the files until they are stored
+    private final Map<Mq9File, String> marks =
+            new LinkedHashMap<>(); // stand for the files until they are stored
 
     /** Runs a conversion to JSON, in which files are permitted. */
     <T> T collect(Supplier<T> write) {
@@ -55,10 +60,15 @@ final class FileFields {
         return marks.isEmpty();
     }
 
-    /** Uploads the collected files if necessary, and adds the header. Returns the JSON with their references. */
-    String store(String json, Supplier<Upload> uploads, Map<String, String> headers) throws IOException {
+    /**
+     * Uploads the collected files if necessary, and adds the header. Returns the JSON with their
+     * references.
+     */
+    String store(String json, Supplier<Upload> uploads, Map<String, String> headers)
+            throws IOException {
         if (marks.size() > FILES_MAX) {
-            throw Mq9Exception.invalidRequest("a value can contain up to " + FILES_MAX + " files, not " + marks.size());
+            throw Mq9Exception.invalidRequest(
+                    "a value can contain up to " + FILES_MAX + " files, not " + marks.size());
         }
         Set<String> entries = new LinkedHashSet<>();
         String complete = json;

@@ -22,7 +22,9 @@ final class FrameReader {
      */
     record Frame(String verb, String argument, String replyTo, byte[] content, int headerBytes) {
         byte[] payload() {
-            return headerBytes == 0 ? content : Arrays.copyOfRange(content, headerBytes, content.length);
+            return headerBytes == 0
+                    ? content
+                    : Arrays.copyOfRange(content, headerBytes, content.length);
         }
 
         /** Whether the server says that nobody has subscribed to the subject of the request. */
@@ -50,8 +52,8 @@ final class FrameReader {
         String verb = words.hasMoreTokens() ? words.nextToken().toUpperCase(Locale.ROOT) : "";
         return switch (verb) {
             case "MSG", "HMSG" -> readMessage(words, verb.equals("HMSG"));
-            case "PING", "PONG", "INFO", "+OK", "-ERR" -> new Frame(
-                    verb, line.substring(verb.length()).trim(), null, Frames.EMPTY, 0);
+            case "PING", "PONG", "INFO", "+OK", "-ERR" ->
+                    new Frame(verb, line.substring(verb.length()).trim(), null, Frames.EMPTY, 0);
             default -> throw new IOException(NOT_NATS);
         };
     }

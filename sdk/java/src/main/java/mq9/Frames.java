@@ -33,9 +33,10 @@ final class Frames {
     static byte[] publish(String subject, String replyTo, byte[] headerBlock, byte[] payload) {
         String subjects = replyTo == null ? subject : subject + " " + replyTo;
         int size = headerBlock.length + payload.length;
-        byte[] start = headerBlock.length == 0
-                ? line("PUB " + subjects + " " + size)
-                : line("HPUB " + subjects + " " + headerBlock.length + " " + size);
+        byte[] start =
+                headerBlock.length == 0
+                        ? line("PUB " + subjects + " " + size)
+                        : line("HPUB " + subjects + " " + headerBlock.length + " " + size);
         return ByteBuffer.allocate(start.length + size + END.length)
                 .put(start)
                 .put(headerBlock)

@@ -6,24 +6,30 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Executor;
 import java.util.concurrent.FutureTask;
 
-/** One call of the function of the program, with the threads that it has got from {@link RunningTask#executor}. */
+/**
+ * One call of the function of the program, with the threads that it has got from {@link
+ * RunningTask#executor}.
+ */
 final class FunctionCall {
     final long createdNs = System.nanoTime();
     private final FutureTask<Void> call;
     private final Set<Thread> branches = ConcurrentHashMap.newKeySet();
     private volatile Thread thread;
-    private boolean isOver; // the monitor protects it, so that no interrupt reaches a thread after its branch
+    private boolean
+            isOver; // the monitor protects it, so that no interrupt reaches a thread after its
+    // branch
     private Object result;
     private Throwable failure;
 
     FunctionCall(Callable<Object> function) {
-        Runnable body = () -> {
-            try {
-                result = function.call();
-            } catch (Throwable thrown) { // an ExecutionException would call its toString
-                failure = thrown;
-            }
-        };
+        Runnable body =
+                () -> {
+                    try {
+                        result = function.call();
+                    } catch (Throwable thrown) { // an ExecutionException would call its toString
+                        failure = thrown;
+                    }
+                };
         call = new FutureTask<>(body, null);
     }
 
@@ -52,16 +58,17 @@ final class FunctionCall {
     }
 
     void startBranch(Executor executor, Runnable branch) {
-        executor.execute(() -> {
-            onBranchStarted();
-            try {
-                branch.run();
-            } catch (Waits.Suspended ended) {
-                // The thread must not print the end of a run as an uncaught error.
-            } finally {
-                onBranchEnded();
-            }
-        });
+        executor.execute(
+                () -> {
+                    onBranchStarted();
+                    try {
+                        branch.run();
+                    } catch (Waits.Suspended ended) {
+                        // The thread must not print the end of a run as an uncaught error.
+                    } finally {
+                        onBranchEnded();
+                    }
+                });
     }
 
     /** A late branch runs too, because its future would otherwise never complete. */

@@ -24,7 +24,10 @@ abstract class GroupOptions<T extends GroupOptions<T>> extends StartOptions<T> {
         return set("force_deliver", value);
     }
 
-    /** Another member gets the messages of a program that does not respond for this time; 30 s by default. */
+    /**
+     * Another member gets the messages of a program that does not respond for this time; 30 s by
+     * default.
+     */
     public T ackWait(Duration time) {
         return set("ack_wait_ms", Wire.millis(time));
     }

@@ -7,13 +7,16 @@ import java.util.List;
 import java.util.Map;
 
 /**
- * One call of {@link Commands#submitMany}. The constructor throws the errors that need no broker, so nothing is sent then.
+ * One call of {@link Commands#submitMany}. The constructor throws the errors that need no broker,
+ * so nothing is sent then.
  *
- * <p>The broker knows each task of a group by its index. So a caller can send all tasks again, and only the missing ones are new.
+ * <p>The broker knows each task of a group by its index. So a caller can send all tasks again, and
+ * only the missing ones are new.
  */
 final class GroupSender {
     static final int TASKS_MAX = 100_000; // the limit of the broker
-    private static final int BATCH_BYTES_MAX = 4 * 1024 * 1024; // so that the last reply arrives in time
+    private static final int BATCH_BYTES_MAX =
+            4 * 1024 * 1024; // so that the last reply arrives in time
 
     private final Commands client;
     private String address; // can be the name of an agent, or a capability, until the group exists
@@ -37,7 +40,10 @@ final class GroupSender {
         for (Object payload : payloads) {
             messages.add(TaskGroup.withIndex(messages.size(), () -> Values.encode(payload)));
         }
-        data(0, new LinkedHashMap<>(common)); // throws NO_KEY, and the errors for options that exclude sealFor
+        data(
+                0,
+                new LinkedHashMap<>(
+                        common)); // throws NO_KEY, and the errors for options that exclude sealFor
     }
 
     private static void check(String address, List<?> payloads, SendOptions options) {
@@ -46,10 +52,12 @@ final class GroupSender {
                     "`submitMany` needs a mailbox of this cluster: use `submit` for each task");
         }
         if (options.fields.containsKey("mq9-key")) {
-            throw Mq9Exception.invalidRequest("`submitMany` has no `key`: each task would replace the one before it");
+            throw Mq9Exception.invalidRequest(
+                    "`submitMany` has no `key`: each task would replace the one before it");
         }
         if (payloads.isEmpty() || payloads.size() > TASKS_MAX) {
-            throw Mq9Exception.invalidRequest("a group has 1 to " + TASKS_MAX + " tasks, not " + payloads.size());
+            throw Mq9Exception.invalidRequest(
+                    "a group has 1 to " + TASKS_MAX + " tasks, not " + payloads.size());
         }
     }
 
@@ -57,17 +65,23 @@ final class GroupSender {
     TaskGroup submit() {
         String createId = msgId.isEmpty() ? client.ids.next() : msgId;
         if (capability != null) { // a group has one agent
-            address = client.route(capability, common.get("mq9-session"), createId)
-                    .mailAddress();
+            address = client.route(capability, common.get("mq9-session"), createId).mailAddress();
             common.put(Capability.ROUTE_ID, createId);
         }
         Fields reply =
-                client.call(Duration.ZERO, createId, "TASKGROUP.CREATE", Map.of("count", messages.size()), address);
+                client.call(
+                        Duration.ZERO,
+                        createId,
+                        "TASKGROUP.CREATE",
+                        Map.of("count", messages.size()),
+                        address);
         address = client.names.known(address);
         client.names.inHeaders(common);
         String name = reply.text("group");
         String keyId = recipient == null ? null : client.sealer.recipient(recipient).id;
-        TaskGroup group = new TaskGroup(client, new TaskId(Wire.publicAddress(address), name, keyId, sealedId));
+        TaskGroup group =
+                new TaskGroup(
+                        client, new TaskId(Wire.publicAddress(address), name, keyId, sealedId));
         if (reply.flag("duplicate")) {
             TaskGroupStatus status = group.status();
             if (status.canceled() || status.sent() == status.count()) {
@@ -107,7 +121,9 @@ final class GroupSender {
                 batch.add(next++);
             }
             Parallel.map(
-                    client.connection.executor, batch, index -> TaskGroup.withIndex(index, () -> send(group, index)));
+                    client.connection.executor,
+                    batch,
+                    index -> TaskGroup.withIndex(index, () -> send(group, index)));
         }
     }
 
@@ -115,8 +131,15 @@ final class GroupSender {
         Map<String, String> headers = new LinkedHashMap<>(common);
         byte[] data = data(index, headers);
         headers.putAll(
-                Map.of("mq9-msg-id", client.ids.next(), "mq9-task", "new", "mq9-task-group", group + "." + index));
-        return client.request(Capability.sendSubject(capability == null ? address : capability), data, headers);
+                Map.of(
+                        "mq9-msg-id",
+                        client.ids.next(),
+                        "mq9-task",
+                        "new",
+                        "mq9-task-group",
+                        group + "." + index));
+        return client.request(
+                Capability.sendSubject(capability == null ? address : capability), data, headers);
     }
 
     /** The payload of a task for the broker. Adds the headers that describe it. */

@@ -4,7 +4,10 @@ import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 
-/** Gives a task back to the broker, with what it waits for. Or it is paused, or goes to another worker. */
+/**
+ * Gives a task back to the broker, with what it waits for. Or it is paused, or goes to another
+ * worker.
+ */
 record HandOver(RunningTask task, Snapshot snapshot) implements Waits.Ending {
     @Override
     public void handOver(List<Wait> waits) {
@@ -25,19 +28,20 @@ record HandOver(RunningTask task, Snapshot snapshot) implements Waits.Ending {
         Wait asking = Wait.firstQuestion(waits);
         boolean isDurable = run.waits.isDurable();
         List<Sends.Unsent> unsent = run.sends.unsent();
-        Map<String, Object> body =
-                Send.request(unsent.stream().map(Sends.Unsent::send).toList());
+        Map<String, Object> body = Send.request(unsent.stream().map(Sends.Unsent::send).toList());
         if (isDurable) {
-            body.put(
-                    "steps",
-                    unsent.stream().map(each -> run.store.item(each.row())).toList());
+            body.put("steps", unsent.stream().map(each -> run.store.item(each.row())).toList());
             body.put("wait", Wait.fields(waits, asking != null));
         }
         if (asking != null) {
             Snapshot.Asked asked = asking.question;
             asked.call = run.store.isUnordered() ? 0 : asked.call;
             body.put("ask", asked.rules);
-            body.put("question_key", asked.call == 0 || run.link.isSealed() ? "" : run.store.round + "." + asked.call);
+            body.put(
+                    "question_key",
+                    asked.call == 0 || run.link.isSealed()
+                            ? ""
+                            : run.store.round + "." + asked.call);
         }
         Fields.removeEmpty(body);
         if (asking != null) {
@@ -45,7 +49,9 @@ record HandOver(RunningTask task, Snapshot snapshot) implements Waits.Ending {
             body.put("event", asking.question.question);
         }
         if (asking != null || snapshot.isRecord) {
-            body.put("snapshot", snapshot.forNextRun(asking == null ? null : asking.question, isDurable));
+            body.put(
+                    "snapshot",
+                    snapshot.forNextRun(asking == null ? null : asking.question, isDurable));
         }
         task.flushOutput();
         run.link.update(body, Map.of());

@@ -14,10 +14,20 @@ import java.util.Map;
  * @param hasFiles whether the references inside the body are files
  */
 record Head(
-        String id, String to, String kind, String re, String type, String caller, boolean isObject, boolean hasFiles) {
+        String id,
+        String to,
+        String kind,
+        String re,
+        String type,
+        String caller,
+        boolean isObject,
+        boolean hasFiles) {
     private static final int ID_BYTES = 16;
 
-    /** What a head contains of an address: neither the owner token nor the cluster, whose name a reader does not know. */
+    /**
+     * What a head contains of an address: neither the owner token nor the cluster, whose name a
+     * reader does not know.
+     */
     static String signedAddress(String address) {
         return address.split("[~@]", 2)[0];
     }
@@ -26,14 +36,19 @@ record Head(
         return new Head(id, signedAddress(address), kind, re, "", "", false, false);
     }
 
-    /** A caller that submits again with the same {@code msgId} gets the same id, as it gets the same task. */
+    /**
+     * A caller that submits again with the same {@code msgId} gets the same id, as it gets the same
+     * task.
+     */
     static Head ofMessage(String address, SendOptions options) {
         return of("message", address, idFrom(options.get("mq9-msg-id", "")), "");
     }
 
     /** The id that follows from a text, or a new one for an empty text. */
     static String idFrom(String text) {
-        return text.isEmpty() ? newId() : HexFormat.of().formatHex(Bytes.sha256(Bytes.utf8(text)), 0, ID_BYTES);
+        return text.isEmpty()
+                ? newId()
+                : HexFormat.of().formatHex(Bytes.sha256(Bytes.utf8(text)), 0, ID_BYTES);
     }
 
     static String newId() {
@@ -51,12 +66,21 @@ record Head(
     /** Says what the headers of the request say about objects. */
     Head withObjects(Map<String, String> headers) {
         boolean isReference = Wire.header(headers, ObjectReference.HEADER, null) != null;
-        return new Head(id, to, kind, re, type, caller, isReference, headers.containsKey(FileFields.HEADER));
+        return new Head(
+                id,
+                to,
+                kind,
+                re,
+                type,
+                caller,
+                isReference,
+                headers.containsKey(FileFields.HEADER));
     }
 
     /** The JSON, with the time of this call. */
     byte[] encode() {
-        Map<String, Object> fields = new LinkedHashMap<>(Map.of("re", re, "type", type, "caller", caller));
+        Map<String, Object> fields =
+                new LinkedHashMap<>(Map.of("re", re, "type", type, "caller", caller));
         fields.values().removeIf(""::equals);
         fields.putAll(Map.of("id", id, "time", System.currentTimeMillis(), "to", to, "kind", kind));
         if (isObject) {
@@ -71,7 +95,8 @@ record Head(
     /** Throws NOT_SEALED. */
     static Head decode(byte[] json) {
         try {
-            if (Json.parseUtf8(json) instanceof Map<?, ?> fields && fields.get("time") instanceof Long) {
+            if (Json.parseUtf8(json) instanceof Map<?, ?> fields
+                    && fields.get("time") instanceof Long) {
                 return new Head(
                         text(fields, "id", null),
                         text(fields, "to", null),
@@ -96,7 +121,8 @@ record Head(
     }
 
     private static boolean flag(Map<?, ?> fields, String name) {
-        if ((fields.containsKey(name) ? fields.get(name) : Boolean.FALSE) instanceof Boolean isSet) {
+        if ((fields.containsKey(name) ? fields.get(name) : Boolean.FALSE)
+                instanceof Boolean isSet) {
             return isSet;
         }
         throw invalid();

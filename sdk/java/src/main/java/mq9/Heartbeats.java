@@ -9,23 +9,30 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.atomic.AtomicBoolean;
 
-/** Keeps all agents of a client online with one timer and one KEEPALIVE. docs/design/liveness.md has the protocol. */
+/**
+ * Keeps all agents of a client online with one timer and one KEEPALIVE. docs/design/liveness.md has
+ * the protocol.
+ */
 final class Heartbeats {
     /** After three missing heartbeats, DISCOVER omits the agent. */
     static final Duration INTERVAL = Duration.ofSeconds(10);
 
-    private static final Duration CHECK = Duration.ofSeconds(1); // a heartbeat follows so soon after a reconnect
+    private static final Duration CHECK =
+            Duration.ofSeconds(1); // a heartbeat follows so soon after a reconnect
     private static final int REPORTS_AT_ONCE = 32; // enough to share commits and writes
 
     final Set<Agent> agents = ConcurrentHashMap.newKeySet(); // those that run
     volatile String leaseId = Wire.randomHex(16);
 
     private final Client client;
-    private final Set<Agent> reporting = ConcurrentHashMap.newKeySet(); // their REPORT waits, or is in progress
+    private final Set<Agent> reporting =
+            ConcurrentHashMap.newKeySet(); // their REPORT waits, or is in progress
     private final Semaphore turns = new Semaphore(REPORTS_AT_ONCE, true);
     private final AtomicBoolean isStarted = new AtomicBoolean();
+
     /** How many workers run, by public address. The monitor of this object protects it. */
     private final Map<String, Integer> workers = new HashMap<>();
+
     /** Own mailboxes whose last worker has ended with an error. */
     private final Set<String> unserved = ConcurrentHashMap.newKeySet();
 
@@ -42,7 +49,10 @@ final class Heartbeats {
         }
     }
 
-    /** The lease may hold an instance that does not run. It lapses, and the others move with the next heartbeat. */
+    /**
+     * The lease may hold an instance that does not run. It lapses, and the others move with the
+     * next heartbeat.
+     */
     void replaceLease() {
         leaseId = Wire.randomHex(16);
     }
@@ -89,21 +99,23 @@ final class Heartbeats {
 
     private void renew() {
         String lease = leaseId;
-        List<Agent> leased =
-                agents.stream().filter(agent -> agent.leaseId.equals(lease)).toList();
+        List<Agent> leased = agents.stream().filter(agent -> agent.leaseId.equals(lease)).toList();
         if (leased.isEmpty()) {
             return;
         }
         long count = 0; // with an older broker
         try {
-            Fields reply = client.withTimeout(INTERVAL).call("AGENT.KEEPALIVE", Map.of("lease", lease));
+            Fields reply =
+                    client.withTimeout(INTERVAL).call("AGENT.KEEPALIVE", Map.of("lease", lease));
             if (!reply.has("agents")) {
                 return; // a shard has not replied
             }
             count = reply.number("agents");
         } catch (Mq9Exception failure) {
             if (!failure.code().equals("UNKNOWN_COMMAND")) {
-                Connection.log("cannot send the heartbeat of " + leased.size() + " agents; retrying", failure);
+                Connection.log(
+                        "cannot send the heartbeat of " + leased.size() + " agents; retrying",
+                        failure);
                 return;
             }
         }
@@ -114,10 +126,11 @@ final class Heartbeats {
 
     /** Starts a REPORT for each agent that the lease does not cover. */
     private void startReports() {
-        List<Agent> due = agents.stream()
-                .filter(agent -> !isReported(agent) || !agent.leaseId.equals(leaseId))
-                .filter(reporting::add)
-                .toList();
+        List<Agent> due =
+                agents.stream()
+                        .filter(agent -> !isReported(agent) || !agent.leaseId.equals(leaseId))
+                        .filter(reporting::add)
+                        .toList();
         for (Agent agent : due) {
             turns.acquireUninterruptibly();
             client.connection.executor.execute(() -> report(agent));
@@ -135,7 +148,8 @@ final class Heartbeats {
             }
         } catch (Mq9Exception failure) {
             if (agents.contains(agent)) {
-                Connection.log("cannot send a heartbeat of " + agent.name() + "; retrying", failure);
+                Connection.log(
+                        "cannot send a heartbeat of " + agent.name() + "; retrying", failure);
             }
         } finally {
             reporting.remove(agent);

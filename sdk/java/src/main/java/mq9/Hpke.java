@@ -17,15 +17,17 @@ import javax.crypto.spec.GCMParameterSpec;
 import javax.crypto.spec.SecretKeySpec;
 
 /**
- * One message of HPKE (RFC 9180) in its base mode, with DHKEM(P-256, HKDF-SHA256), HKDF-SHA256 and AES-128-GCM.
+ * One message of HPKE (RFC 9180) in its base mode, with DHKEM(P-256, HKDF-SHA256), HKDF-SHA256 and
+ * AES-128-GCM.
  *
- * <p>Java 17 has all parts of it, and this class only connects them. The conformance suite checks it with the numbers of
- * appendix A.3.
+ * <p>Java 17 has all parts of it, and this class only connects them. The conformance suite checks
+ * it with the numbers of appendix A.3.
  */
 final class Hpke {
     // The ids of the algorithms: section 7.
     private static final byte[] KEM = join(utf8("KEM"), twoBytes(0x10));
-    private static final byte[] SUITE = join(utf8("HPKE"), twoBytes(0x10), twoBytes(1), twoBytes(1));
+    private static final byte[] SUITE =
+            join(utf8("HPKE"), twoBytes(0x10), twoBytes(1), twoBytes(1));
     private static final byte[] VERSION = utf8("HPKE-v1");
     private static final byte[] BASE_MODE = {0};
     private static final byte[] EMPTY = {};
@@ -37,20 +39,27 @@ final class Hpke {
     private Hpke() {}
 
     /** {@code enc} and the ciphertext, with a new random key for each call. */
-    static byte[] seal(PublicKey recipient, byte[] info, byte[] aad, byte[] content) throws GeneralSecurityException {
+    static byte[] seal(PublicKey recipient, byte[] info, byte[] aad, byte[] content)
+            throws GeneralSecurityException {
         KeyPair ephemeral = P256.newKeyPair();
         byte[] enc = P256.point(ephemeral.getPublic());
-        byte[] secret = sharedSecret(ephemeral.getPrivate(), recipient, join(enc, P256.point(recipient)));
+        byte[] secret =
+                sharedSecret(ephemeral.getPrivate(), recipient, join(enc, P256.point(recipient)));
         return join(enc, cipher(Cipher.ENCRYPT_MODE, secret, info, aad).doFinal(content));
     }
 
     /** The content. Throws an exception if the envelope is altered, or for another key. */
-    static byte[] open(KeyPair own, byte[] info, byte[] aad, byte[] envelope) throws GeneralSecurityException {
+    static byte[] open(KeyPair own, byte[] info, byte[] aad, byte[] envelope)
+            throws GeneralSecurityException {
         if (envelope.length < P256.POINT_BYTES + TAG_BYTES) {
             throw new AEADBadTagException("too short");
         }
         byte[] enc = Arrays.copyOf(envelope, P256.POINT_BYTES);
-        byte[] secret = sharedSecret(own.getPrivate(), P256.publicKey(enc), join(enc, P256.point(own.getPublic())));
+        byte[] secret =
+                sharedSecret(
+                        own.getPrivate(),
+                        P256.publicKey(enc),
+                        join(enc, P256.point(own.getPublic())));
         return cipher(Cipher.DECRYPT_MODE, secret, info, aad)
                 .doFinal(envelope, enc.length, envelope.length - enc.length);
     }
@@ -69,12 +78,16 @@ final class Hpke {
     private static Cipher cipher(int mode, byte[] sharedSecret, byte[] info, byte[] aad)
             throws GeneralSecurityException {
         byte[] context =
-                join(BASE_MODE, extract(SUITE, EMPTY, "psk_id_hash", EMPTY), extract(SUITE, EMPTY, "info_hash", info));
+                join(
+                        BASE_MODE,
+                        extract(SUITE, EMPTY, "psk_id_hash", EMPTY),
+                        extract(SUITE, EMPTY, "info_hash", info));
         byte[] secret = extract(SUITE, sharedSecret, "secret", EMPTY);
         byte[] key = expand(SUITE, secret, "key", context, KEY_BYTES);
         byte[] nonce = expand(SUITE, secret, "base_nonce", context, NONCE_BYTES);
         Cipher cipher = Cipher.getInstance("AES/GCM/NoPadding");
-        cipher.init(mode, new SecretKeySpec(key, "AES"), new GCMParameterSpec(8 * TAG_BYTES, nonce));
+        cipher.init(
+                mode, new SecretKeySpec(key, "AES"), new GCMParameterSpec(8 * TAG_BYTES, nonce));
         cipher.updateAAD(aad);
         return cipher;
     }
@@ -82,13 +95,17 @@ final class Hpke {
     /** LabeledExtract of section 4. For HKDF, an empty salt is the same as zeros. */
     private static byte[] extract(byte[] suite, byte[] salt, String label, byte[] input)
             throws GeneralSecurityException {
-        return hmac(salt.length == 0 ? new byte[HASH_BYTES] : salt, join(VERSION, suite, utf8(label), input));
+        return hmac(
+                salt.length == 0 ? new byte[HASH_BYTES] : salt,
+                join(VERSION, suite, utf8(label), input));
     }
 
     /** LabeledExpand of section 4, for up to one block of HKDF. */
     private static byte[] expand(byte[] suite, byte[] key, String label, byte[] info, int size)
             throws GeneralSecurityException {
-        return Arrays.copyOf(hmac(key, join(twoBytes(size), VERSION, suite, utf8(label), info, new byte[] {1})), size);
+        return Arrays.copyOf(
+                hmac(key, join(twoBytes(size), VERSION, suite, utf8(label), info, new byte[] {1})),
+                size);
     }
 
     private static byte[] hmac(byte[] key, byte[] data) throws GeneralSecurityException {

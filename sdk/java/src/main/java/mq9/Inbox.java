@@ -11,10 +11,11 @@ import java.util.concurrent.atomic.AtomicReference;
 /**
  * The latest message that the program has received from one mailbox.
  *
- * <p>A message is acknowledged when the program asks for the next one of the same mailbox, or drains the client. So a
- * program that crashes gets its last message again, and a program that continues never does. Unlike a consumer, an inbox
- * fetches nothing ahead. If the program stops waiting, the FETCH continues, because a message may be on its way. Such a
- * message returns to the group at once.
+ * <p>A message is acknowledged when the program asks for the next one of the same mailbox, or
+ * drains the client. So a program that crashes gets its last message again, and a program that
+ * continues never does. Unlike a consumer, an inbox fetches nothing ahead. If the program stops
+ * waiting, the FETCH continues, because a message may be on its way. Such a message returns to the
+ * group at once.
  */
 final class Inbox extends Message.Source {
     private static final Duration NO_LIMIT = Duration.ofDays(36_500);
@@ -30,7 +31,8 @@ final class Inbox extends Message.Source {
 
     private volatile Message message;
     private volatile Lease lease;
-    private volatile boolean isReplyMissing; // of the last FETCH: it may have leased a message to this connection
+    private volatile boolean
+            isReplyMissing; // of the last FETCH: it may have leased a message to this connection
     private volatile CompletableFuture<Void> fetching = CompletableFuture.completedFuture(null);
     private volatile CompletableFuture<Void> returning = CompletableFuture.completedFuture(null);
 
@@ -41,15 +43,23 @@ final class Inbox extends Message.Source {
         this.groupName = groupName;
     }
 
-    /** The next message. Acknowledges the previous one first. Without a limit, {@code timeout} is null. */
+    /**
+     * The next message. Acknowledges the previous one first. Without a limit, {@code timeout} is
+     * null.
+     */
     Message receive(Duration timeout, boolean isSealedOnly) {
         CompletableFuture<Message> own = new CompletableFuture<>();
         if (!waiter.compareAndSet(null, new Waiter(own, isSealedOnly))) {
-            throw Mq9Exception.invalidRequest("another call receives from " + Wire.publicAddress(mailAddress)
-                    + "; to process several messages at the same time, use work with the option concurrency");
+            throw Mq9Exception.invalidRequest(
+                    "another call receives from "
+                            + Wire.publicAddress(mailAddress)
+                            + "; to process several messages at the same time, use work with the option concurrency");
         }
         try {
-            Message next = await(own, System.nanoTime() + (timeout == null ? NO_LIMIT : timeout).toNanos());
+            Message next =
+                    await(
+                            own,
+                            System.nanoTime() + (timeout == null ? NO_LIMIT : timeout).toNanos());
             next.source = this;
             message = next;
             ReceiveLoops.onReceived(this);
@@ -75,12 +85,17 @@ final class Inbox extends Message.Source {
                 Duration remaining = Duration.ofNanos(Math.max(0, endNs - System.nanoTime()));
                 if (ReceiveLoops.pause() && !own.isDone()) {
                     remaining = Duration.ZERO;
-                } else if (fetching.isDone() && !own.isDone()) { // the FETCH of an earlier call may have just ended
-                    Duration wait = remaining.compareTo(Consumer.WAIT) < 0 ? remaining : Consumer.WAIT;
-                    fetching = CompletableFuture.runAsync(() -> fetch(wait), client.connection.executor);
+                } else if (fetching.isDone()
+                        && !own.isDone()) { // the FETCH of an earlier call may have just ended
+                    Duration wait =
+                            remaining.compareTo(Consumer.WAIT) < 0 ? remaining : Consumer.WAIT;
+                    fetching =
+                            CompletableFuture.runAsync(
+                                    () -> fetch(wait), client.connection.executor);
                     remaining = NO_LIMIT; // the broker replies in time
                 }
-                CompletableFuture.anyOf(own, fetching).get(remaining.toNanos(), TimeUnit.NANOSECONDS);
+                CompletableFuture.anyOf(own, fetching)
+                        .get(remaining.toNanos(), TimeUnit.NANOSECONDS);
                 if (own.isDone()) {
                     return own.join();
                 }
@@ -94,13 +109,19 @@ final class Inbox extends Message.Source {
                 waitAfter(failure, pauses, endNs);
             }
             if (endNs - System.nanoTime() <= 0) {
-                String text = "no message arrived in " + Wire.publicAddress(mailAddress) + " before the deadline";
+                String text =
+                        "no message arrived in "
+                                + Wire.publicAddress(mailAddress)
+                                + " before the deadline";
                 throw new Mq9Exception.RequestTimeout("TIMEOUT", text);
             }
         }
     }
 
-    /** Throws an error that a retry cannot fix. Too many waiting workers are a temporary problem too. */
+    /**
+     * Throws an error that a retry cannot fix. Too many waiting workers are a temporary problem
+     * too.
+     */
     private static void waitAfter(Throwable failure, Backoff pauses, long endNs) {
         if (!(failure instanceof Mq9Exception error)) {
             throw new IllegalStateException(failure);
@@ -112,14 +133,17 @@ final class Inbox extends Message.Source {
         Event.sleep(pauses.next());
     }
 
-    /** Gives the next message to the program if it still waits. Otherwise returns it to the group. */
+    /**
+     * Gives the next message to the program if it still waits. Otherwise returns it to the group.
+     */
     private void fetch(Duration wait) {
         returning.join(); // otherwise this FETCH could get a later message first
-        FetchOptions options = new FetchOptions()
-                .groupName(groupName)
-                .numMsgs(1)
-                .hold(!isReplyMissing)
-                .fence(true);
+        FetchOptions options =
+                new FetchOptions()
+                        .groupName(groupName)
+                        .numMsgs(1)
+                        .hold(!isReplyMissing)
+                        .fence(true);
         isReplyMissing = true;
         Wire.Batch batch = client.fetchLeased(mailAddress, options.maxWait(wait));
         isReplyMissing = false;
@@ -128,12 +152,20 @@ final class Inbox extends Message.Source {
         }
         Message next = batch.messages().get(0);
         int generation = client.connection.generation.get();
-        lease = new Lease(
-                mailAddress, groupName, batch.lease(), next.fence(), this::onLost, System.nanoTime(), generation);
-        keeper.locked(() -> {
-            lease.unfinished.add(next.msgId());
-            return keeper.keep(lease);
-        });
+        lease =
+                new Lease(
+                        mailAddress,
+                        groupName,
+                        batch.lease(),
+                        next.fence(),
+                        this::onLost,
+                        System.nanoTime(),
+                        generation);
+        keeper.locked(
+                () -> {
+                    lease.unfinished.add(next.msgId());
+                    return keeper.keep(lease);
+                });
         Waiter target = ReceiveLoops.isEnding() ? null : waiter.get();
         String refusal = target == null ? "" : Sealer.refusal(next, target.isSealedOnly);
         if (!refusal.isEmpty()) {
@@ -143,17 +175,22 @@ final class Inbox extends Message.Source {
         }
     }
 
-    /** Returns a message that the program has not got. Its thread may be interrupted, so another one does this. */
+    /**
+     * Returns a message that the program has not got. Its thread may be interrupted, so another one
+     * does this.
+     */
     private void release(Message unseen) {
-        returning = CompletableFuture.runAsync(
-                () -> {
-                    try {
-                        giveBack(unseen, new AckOptions().outcome("release"));
-                    } catch (Mq9Exception failure) {
-                        Connection.log("the group gets a message when its lease expires", failure);
-                    }
-                },
-                client.connection.executor);
+        returning =
+                CompletableFuture.runAsync(
+                        () -> {
+                            try {
+                                giveBack(unseen, new AckOptions().outcome("release"));
+                            } catch (Mq9Exception failure) {
+                                Connection.log(
+                                        "the group gets a message when its lease expires", failure);
+                            }
+                        },
+                        client.connection.executor);
     }
 
     private void onLost(long msgId, Mq9Exception reason) {
@@ -181,9 +218,16 @@ final class Inbox extends Message.Source {
     /** Tells the broker what happened to the message. Afterwards, this inbox has none. */
     private void giveBack(Message received, AckOptions options) {
         Lease latest = lease; // it may be that of a later attempt
-        keeper.locked(() -> latest.fence.equals(received.fence()) && latest.unfinished.remove(received.msgId()));
+        keeper.locked(
+                () ->
+                        latest.fence.equals(received.fence())
+                                && latest.unfinished.remove(received.msgId()));
         try {
-            client.ack(mailAddress, groupName, List.of(received.msgId()), options.fence(received.fence()));
+            client.ack(
+                    mailAddress,
+                    groupName,
+                    List.of(received.msgId()),
+                    options.fence(received.fence()));
         } catch (Mq9Exception.UnavailableError unavailable) {
             throw unavailable; // the next call repeats it
         } catch (Mq9Exception rejected) {
@@ -200,7 +244,10 @@ final class Inbox extends Message.Source {
         }
     }
 
-    /** Acknowledges the message, or returns it to the group. Then the attempt counts, because the program has failed. */
+    /**
+     * Acknowledges the message, or returns it to the group. Then the attempt counts, because the
+     * program has failed.
+     */
     void close(boolean isHandled) {
         AckOptions retry = new AckOptions().outcome("retry").delay(Duration.ZERO);
         Message received = message;

@@ -15,24 +15,28 @@ import java.util.Set;
 import java.util.stream.Stream;
 
 /**
- * The messages that one consumer has fetched and not acknowledged yet: a state machine with explicit time.
+ * The messages that one consumer has fetched and not acknowledged yet: a state machine with
+ * explicit time.
  *
- * <p>A message is <i>in flight</i> from the FETCH that delivered it until its acknowledgement is durable or the consumer
- * returned it to the group. It passes three states: buffered, in progress (the program handles it), handled. Without
- * autoAck, it is <i>kept</i> instead of handled, until the program acknowledges it. A message of a {@link Window} is
- * <i>reported</i> instead: its acknowledgement is sent, and has no reply.
+ * <p>A message is <i>in flight</i> from the FETCH that delivered it until its acknowledgement is
+ * durable or the consumer returned it to the group. It passes three states: buffered, in progress
+ * (the program handles it), handled. Without autoAck, it is <i>kept</i> instead of handled, until
+ * the program acknowledges it. A message of a {@link Window} is <i>reported</i> instead: its
+ * acknowledgement is sent, and has no reply.
  *
- * <p>The consumer holds only messages that its workers can start soon, because other members of the group could start
- * them now. The <i>window</i> is the number of messages that the workers handle in that time, calculated from the
- * slowest of the latest messages. So slow work is fetched one by one, and fast work in batches.
- * From the first message with a time limit or a rate limit on, the window is one message for each worker.
- * mq9/client/consumers/inflight.py explains all rules.
+ * <p>The consumer holds only messages that its workers can start soon, because other members of the
+ * group could start them now. The <i>window</i> is the number of messages that the workers handle
+ * in that time, calculated from the slowest of the latest messages. So slow work is fetched one by
+ * one, and fast work in batches. From the first message with a time limit or a rate limit on, the
+ * window is one message for each worker. mq9/client/consumers/inflight.py explains all rules.
  */
 final class InflightMessages {
     static final double STALLED_S = 1;
 
-    private static final double SOON_S = 0.25; // a person does not notice this delay, and a fetch takes about 1 % of it
-    private static final double DECAY = 0.8; // after a slow message, the window grows by a quarter with each fast one
+    private static final double SOON_S =
+            0.25; // a person does not notice this delay, and a fetch takes about 1 % of it
+    private static final double DECAY =
+            0.8; // after a slow message, the window grows by a quarter with each fast one
     private static final int PENDING_ACKS_MAX = 2000; // of messages, except those of the window
     private static final double NS = 1e9;
 
@@ -45,16 +49,25 @@ final class InflightMessages {
     boolean isUnbuffered; // since a message that must not wait
     private final int limit;
     volatile int workers; // one more for each run that waits for a subtask in the same mailbox
-    private final Map<Long, String> firstFences = new HashMap<>(); // of the messages that continue under a new lease
-    private final Map<Long, Long> started = new HashMap<>(); // the messages in progress, with their starts
+    private final Map<Long, String> firstFences =
+            new HashMap<>(); // of the messages that continue under a new lease
+    private final Map<Long, Long> started =
+            new HashMap<>(); // the messages in progress, with their starts
     private final Map<Long, Message> handled = new LinkedHashMap<>(); // not acknowledged yet
-    private final Map<Long, Message> reported = new LinkedHashMap<>(); // acknowledged, but not confirmed
-    private final Set<Long> kept = new HashSet<>(); // the program will acknowledge these messages itself
-    private final Map<Long, Instant> finished = new HashMap<>(); // the create times of messages; see onAckRejected
-    private final Set<Long> acknowledged = new HashSet<>(); // since the last FETCH, whose reply may still contain them
-    private double slowestS = SOON_S; // for one message; until the first one is handled, assume slow work
+    private final Map<Long, Message> reported =
+            new LinkedHashMap<>(); // acknowledged, but not confirmed
+    private final Set<Long> kept =
+            new HashSet<>(); // the program will acknowledge these messages itself
+    private final Map<Long, Instant> finished =
+            new HashMap<>(); // the create times of messages; see onAckRejected
+    private final Set<Long> acknowledged =
+            new HashSet<>(); // since the last FETCH, whose reply may still contain them
+    private double slowestS =
+            SOON_S; // for one message; until the first one is handled, assume slow work
 
-    /** {@code limit} is the largest window, and {@code workers} handle messages at the same time. */
+    /**
+     * {@code limit} is the largest window, and {@code workers} handle messages at the same time.
+     */
     InflightMessages(int limit, int workers) {
         this.limit = Math.max(limit, workers);
         this.workers = workers;
@@ -69,7 +82,10 @@ final class InflightMessages {
         return Math.max(workers, (int) window);
     }
 
-    /** How many messages to fetch: if the consumer fetches ahead, none until half of the window is free. */
+    /**
+     * How many messages to fetch: if the consumer fetches ahead, none until half of the window is
+     * free.
+     */
     int fetchSize() {
         int window = window();
         int free = window - buffer.size() - started.size();
@@ -84,10 +100,11 @@ final class InflightMessages {
 
     /** The buffered messages and those in progress that have not arrived in this window. */
     int countOutside(Window window) {
-        return (int) Stream.concat(buffer.stream().map(Message::msgId), started.keySet().stream())
-                .map(leases::get)
-                .filter(lease -> lease != null && lease.window != window)
-                .count();
+        return (int)
+                Stream.concat(buffer.stream().map(Message::msgId), started.keySet().stream())
+                        .map(leases::get)
+                        .filter(lease -> lease != null && lease.window != window)
+                        .count();
     }
 
     /** The reply to this FETCH cannot contain messages that were acknowledged before. */
@@ -95,14 +112,18 @@ final class InflightMessages {
         acknowledged.clear();
     }
 
-    /** Buffers the new messages of a FETCH reply and returns them. The others continue under the new lease. */
+    /**
+     * Buffers the new messages of a FETCH reply and returns them. The others continue under the new
+     * lease.
+     */
     List<Message> add(List<Message> messages, Lease lease, long nowNs) {
         List<Message> added = new ArrayList<>();
         for (Message message : messages) {
             long id = message.msgId();
             isUnbuffered = isUnbuffered || TimeLimits.mustNotWait(message);
             if (lease.outcome.isEmpty()
-                    && acknowledged.contains(id)) { // a window gets it again only if the ACK was lost
+                    && acknowledged.contains(
+                            id)) { // a window gets it again only if the ACK was lost
                 continue;
             }
             repeat(id); // if it was reported, its acknowledgement was lost
@@ -125,16 +146,21 @@ final class InflightMessages {
         return added;
     }
 
-    /** Whether a message has arrived again because of its time limit, while the program still has the earlier attempt. */
+    /**
+     * Whether a message has arrived again because of its time limit, while the program still has
+     * the earlier attempt.
+     */
     boolean isNextAttempt(Message message, long nowNs) {
         Lease lease = started.containsKey(message.msgId()) ? leases.get(message.msgId()) : null;
         Duration timeLimit = lease == null ? null : TimeLimits.of(message);
         return timeLimit != null
-                && nowNs - lease.arrivedNs
-                        >= timeLimit.minus(TimeLimits.EARLIER).toNanos();
+                && nowNs - lease.arrivedNs >= timeLimit.minus(TimeLimits.EARLIER).toNanos();
     }
 
-    /** Whether the lease of this message belongs to a later attempt, which the end of this one must not change. */
+    /**
+     * Whether the lease of this message belongs to a later attempt, which the end of this one must
+     * not change.
+     */
     boolean isReplaced(Message message) {
         Lease lease = leases.get(message.msgId());
         String fence = message.fence();
@@ -189,8 +215,9 @@ final class InflightMessages {
     }
 
     /**
-     * Like {@code onHandled} for a message that can be acknowledged without a reply: it is in progress, and has arrived in a
-     * window of this connection. Returns the subject for this. For other messages, changes nothing and returns "".
+     * Like {@code onHandled} for a message that can be acknowledged without a reply: it is in
+     * progress, and has arrived in a window of this connection. Returns the subject for this. For
+     * other messages, changes nothing and returns "".
      */
     String report(Message message, int generation, long nowNs) {
         long id = message.msgId();
@@ -241,7 +268,10 @@ final class InflightMessages {
         }
     }
 
-    /** The message goes back to the group. Returns its lease, or null if it was lost or acknowledged before. */
+    /**
+     * The message goes back to the group. Returns its lease, or null if it was lost or acknowledged
+     * before.
+     */
     Lease onReturned(long id, long nowNs) {
         if (reported.containsKey(id)) {
             return null;
@@ -277,8 +307,8 @@ final class InflightMessages {
     }
 
     /**
-     * The lease had ended, for example because the broker crashed shortly after the delivery. If the broker delivers the
-     * message again, a worker must get it, unless {@code isFinished}.
+     * The lease had ended, for example because the broker crashed shortly after the delivery. If
+     * the broker delivers the message again, a worker must get it, unless {@code isFinished}.
      */
     void onAckRejected(Message message, boolean isFinished) {
         remove(message.msgId());
@@ -290,7 +320,9 @@ final class InflightMessages {
         }
     }
 
-    /** Whether this consumer has handled the message before, and needs only to acknowledge it again. */
+    /**
+     * Whether this consumer has handled the message before, and needs only to acknowledge it again.
+     */
     boolean isFinished(Message message) {
         return message.createTime().equals(finished.remove(message.msgId()));
     }
@@ -308,7 +340,10 @@ final class InflightMessages {
         kept.remove(id);
     }
 
-    /** Another worker has the message, or will get it. Returns whether the message is in progress here. */
+    /**
+     * Another worker has the message, or will get it. Returns whether the message is in progress
+     * here.
+     */
     boolean onLost(long id) {
         boolean isInProgress = started.containsKey(id);
         buffer.removeIf(message -> message.msgId() == id);
@@ -342,7 +377,8 @@ final class InflightMessages {
     private List<Returned> forget(Collection<Long> ids) {
         List<Returned> messages = new ArrayList<>();
         for (long id : ids) {
-            // A message without a lease was delivered again after a failure of the broker, and acknowledged meanwhile.
+            // A message without a lease was delivered again after a failure of the broker, and
+            // acknowledged meanwhile.
             if (leases.containsKey(id)) {
                 messages.add(new Returned(leases.get(id).fence, id));
             }

@@ -48,7 +48,14 @@ final class Journal {
         return switch (row.kind) {
             case Row.FAILURE -> Row.STEP;
             case Row.WAIT -> Row.SIGNAL;
-            case Row.STEP, Row.SLEEP, Row.SIGNAL, Row.ANSWER, Row.SUBTASK, Row.RESULT, Row.CLEANUP -> row.kind;
+            case Row.STEP,
+                    Row.SLEEP,
+                    Row.SIGNAL,
+                    Row.ANSWER,
+                    Row.SUBTASK,
+                    Row.RESULT,
+                    Row.CLEANUP ->
+                    row.kind;
             default -> null;
         };
     }
@@ -100,11 +107,16 @@ final class Journal {
                     unwritten.add(new JournalEvent(JournalEvent.VOID, event.id));
                 }
             }
-            default -> throw Mq9Exception.invalidRequest("the journal has an unknown event: " + event.is);
+            default ->
+                    throw Mq9Exception.invalidRequest(
+                            "the journal has an unknown event: " + event.is);
         }
     }
 
-    /** Later calls may have depended on the error, for example for a semaphore. So no outcome waits for them. */
+    /**
+     * Later calls may have depended on the error, for example for a semaphore. So no outcome waits
+     * for them.
+     */
     private void makeVoid(Recorded record) {
         long position = record.ended == null ? last + 1 : record.ended.at;
         if (record.dropped != null) {
@@ -127,13 +139,19 @@ final class Journal {
     private void addUnordered(Row row, boolean isSaved) {
         String kind = kindOfCall(row);
         List<Object> identity = List.of(kind, row.label.name(), row.label.key(), isSaved);
-        Recorded record = openByKey.computeIfAbsent(
-                identity, missing -> newRecord(JournalEvent.began(row.number, kind, row.label, row.number - 1)));
+        Recorded record =
+                openByKey.computeIfAbsent(
+                        identity,
+                        missing ->
+                                newRecord(
+                                        JournalEvent.began(
+                                                row.number, kind, row.label, row.number - 1)));
         record.isByName = true;
         record.isSaved = isSaved;
         record.rows.add(row);
         last = Math.max(last, row.number);
-        boolean isError = row.kind.equals(Row.FAILURE) ? row.ref == Row.LAST_TRY : !row.error.isEmpty();
+        boolean isError =
+                row.kind.equals(Row.FAILURE) ? row.ref == Row.LAST_TRY : !row.error.isEmpty();
         boolean isBeginning = List.of(Row.FAILURE, Row.WAIT, Row.SLEEP).contains(row.kind);
         if (isError ? row.number > retriedAt : !isBeginning) {
             record.ended = JournalEvent.ended(record.began.id, row.number, isError, isError);

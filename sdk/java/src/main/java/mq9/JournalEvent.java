@@ -3,7 +3,10 @@ package mq9;
 import java.util.HashMap;
 import java.util.Map;
 
-/** An element of a row's {@code order}. Each kind has some of these fields; docs/design/replay.md#journal lists them. */
+/**
+ * An element of a row's {@code order}. Each kind has some of these fields;
+ * docs/design/replay.md#journal lists them.
+ */
 final class JournalEvent {
     static final String CALL = "call";
     static final String ROW = "row";
@@ -91,8 +94,12 @@ final class JournalEvent {
     }
 
     Map<String, Object> fields() {
-        Map<String, Object> fields = new HashMap<>(Map.of("is", is, "id", id, "kind", kind, "name", name, "key", key));
-        fields.putAll(Map.of("place", place, "after", after, "cause", cause, "shape", shape, "hint", hint));
+        Map<String, Object> fields =
+                new HashMap<>(Map.of("is", is, "id", id, "kind", kind, "name", name, "key", key));
+        fields.putAll(
+                Map.of(
+                        "place", place, "after", after, "cause", cause, "shape", shape, "hint",
+                        hint));
         fields.putAll(Map.of("late_ms", lateMs, "main", isMain, "optional", isOptional));
         fields.putAll(Map.of("at", at, "error", isError, "final", isFinal, "version", version));
         Fields.removeEmpty(fields);

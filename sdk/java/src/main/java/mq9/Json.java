@@ -14,20 +14,21 @@ import java.nio.charset.CharacterCodingException;
 import java.nio.charset.StandardCharsets;
 
 /**
- * JSON as maps, lists, strings, numbers (Long, BigInteger or Double), booleans and null, or as records and classes of the
- * program.
+ * JSON as maps, lists, strings, numbers (Long, BigInteger or Double), booleans and null, or as
+ * records and classes of the program.
  */
 final class Json {
     private static final int DIGITS_MAX = 1000; // parsing a longer integer takes much time
     private static final int LONG_DIGITS = 18; // a long can hold every integer of this length
 
-    private static final Gson GSON = new GsonBuilder()
-            .setStrictness(Strictness.STRICT)
-            .setObjectToNumberStrategy(Json::number)
-            .registerTypeAdapterFactory(new JsonAdapters())
-            .disableHtmlEscaping()
-            .serializeNulls()
-            .create();
+    private static final Gson GSON =
+            new GsonBuilder()
+                    .setStrictness(Strictness.STRICT)
+                    .setObjectToNumberStrategy(Json::number)
+                    .registerTypeAdapterFactory(new JsonAdapters())
+                    .disableHtmlEscaping()
+                    .serializeNulls()
+                    .create();
     private static final JsonTree TREE = new JsonTree(GSON);
 
     private Json() {}
@@ -58,7 +59,8 @@ final class Json {
         try {
             return GSON.fromJson(text, type);
         } catch (JsonParseException failure) {
-            throw new IllegalArgumentException("not the JSON of a " + name(type) + ": " + reason(failure), failure);
+            throw new IllegalArgumentException(
+                    "not the JSON of a " + name(type) + ": " + reason(failure), failure);
         }
     }
 
@@ -71,7 +73,10 @@ final class Json {
         return parse(text);
     }
 
-    /** The same as {@code parse} for sealed text. The errors of Gson and of constructors quote the value, and this one does not. */
+    /**
+     * The same as {@code parse} for sealed text. The errors of Gson and of constructors quote the
+     * value, and this one does not.
+     */
     static <T> T parseSealed(String text, Type type) {
         try {
             return GSON.fromJson(text, type);
@@ -97,10 +102,7 @@ final class Json {
     /** The text of bytes, or null if they are not UTF-8. */
     static String decode(byte[] data) {
         try {
-            return StandardCharsets.UTF_8
-                    .newDecoder()
-                    .decode(ByteBuffer.wrap(data))
-                    .toString();
+            return StandardCharsets.UTF_8.newDecoder().decode(ByteBuffer.wrap(data)).toString();
         } catch (CharacterCodingException failure) {
             return null;
         }

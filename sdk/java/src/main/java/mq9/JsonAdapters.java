@@ -26,8 +26,9 @@ import java.util.Optional;
 import java.util.stream.Stream;
 
 /**
- * The JSON of classes that Gson does not support, or only in a form that other programs misunderstand: times are in ISO 8601,
- * independent of the time zone of the program, and an empty {@code Optional} is null.
+ * The JSON of classes that Gson does not support, or only in a form that other programs
+ * misunderstand: times are in ISO 8601, independent of the time zone of the program, and an empty
+ * {@code Optional} is null.
  */
 final class JsonAdapters implements TypeAdapterFactory {
     private static final Gson PLAIN = new Gson();
@@ -41,7 +42,9 @@ final class JsonAdapters implements TypeAdapterFactory {
         }
         if (type == Optional.class) {
             Type item =
-                    token.getType() instanceof ParameterizedType full ? full.getActualTypeArguments()[0] : Object.class;
+                    token.getType() instanceof ParameterizedType full
+                            ? full.getActualTypeArguments()[0]
+                            : Object.class;
             return (TypeAdapter<T>) optional(gson.getAdapter(TypeToken.get(item)));
         }
         if (type.isRecord()) {
@@ -55,11 +58,14 @@ final class JsonAdapters implements TypeAdapterFactory {
             return (TypeAdapter<T>) text(value -> written((Date) value), text -> date(type, text));
         }
         if (Calendar.class.isAssignableFrom(type)) {
-            return (TypeAdapter<T>) text(value -> ((Calendar) value).toInstant().toString(), text -> {
-                Calendar calendar = Calendar.getInstance();
-                calendar.setTime((Date) date(Date.class, text));
-                return calendar;
-            });
+            return (TypeAdapter<T>)
+                    text(
+                            value -> ((Calendar) value).toInstant().toString(),
+                            text -> {
+                                Calendar calendar = Calendar.getInstance();
+                                calendar.setTime((Date) date(Date.class, text));
+                                return calendar;
+                            });
         }
         return null;
     }
@@ -69,7 +75,8 @@ final class JsonAdapters implements TypeAdapterFactory {
     }
 
     /** Values that are a text in JSON. */
-    private static TypeAdapter<Object> text(java.util.function.Function<Object, String> write, Parse parse) {
+    private static TypeAdapter<Object> text(
+            java.util.function.Function<Object, String> write, Parse parse) {
         return new TypeAdapter<>() {
             @Override
             public void write(JsonWriter writer, Object value) throws IOException {
@@ -112,7 +119,8 @@ final class JsonAdapters implements TypeAdapterFactory {
             Instant time = java.time.OffsetDateTime.parse(text).toInstant();
             return type.getMethod("from", Instant.class).invoke(null, time);
         } catch (DateTimeException other) {
-            return PLAIN.fromJson(PLAIN.toJson(text), type); // as programs with older clients write it
+            return PLAIN.fromJson(
+                    PLAIN.toJson(text), type); // as programs with older clients write it
         }
     }
 
@@ -138,12 +146,16 @@ final class JsonAdapters implements TypeAdapterFactory {
         };
     }
 
-    /** An absent field is an empty Optional, and not null. Returns null for a record without such a field. */
+    /**
+     * An absent field is an empty Optional, and not null. Returns null for a record without such a
+     * field.
+     */
     private static <T> TypeAdapter<T> withOptionals(TypeAdapter<T> adapter, Class<?> type) {
-        List<String> names = Stream.of(type.getRecordComponents())
-                .filter(component -> component.getType() == Optional.class)
-                .map(RecordComponent::getName)
-                .toList();
+        List<String> names =
+                Stream.of(type.getRecordComponents())
+                        .filter(component -> component.getType() == Optional.class)
+                        .map(RecordComponent::getName)
+                        .toList();
         return names.isEmpty()
                 ? null
                 : new TypeAdapter<>() {

@@ -25,8 +25,9 @@ import java.util.Optional;
 import java.util.concurrent.atomic.AtomicBoolean;
 
 /**
- * Converts the values of the program to JSON. What JSON cannot represent is an error with the place of the value, for
- * example {@code result['scores'][2]}. Gson writes records and classes, and this class everything that can contain them.
+ * Converts the values of the program to JSON. What JSON cannot represent is an error with the place
+ * of the value, for example {@code result['scores'][2]}. Gson writes records and classes, and this
+ * class everything that can contain them.
  */
 final class JsonTree {
     private static final AtomicBoolean HAS_WARNED = new AtomicBoolean();
@@ -54,7 +55,8 @@ final class JsonTree {
         }
         if (value instanceof byte[] && !HAS_WARNED.getAndSet(true)) {
             Connection.log(
-                    "byte[] in JSON is deprecated, because it arrives as a list of numbers: use text or a file", null);
+                    "byte[] in JSON is deprecated, because it arrives as a list of numbers: use text or a file",
+                    null);
         }
         if (value.getClass().isArray()) {
             JsonArray result = new JsonArray();
@@ -71,7 +73,8 @@ final class JsonTree {
         for (Map.Entry<?, ?> entry : map.entrySet()) {
             String name = String.valueOf(entry.getKey());
             if (result.has(name)) {
-                throw Mq9Exception.invalidRequest(path + " has two keys that are the same text in JSON");
+                throw Mq9Exception.invalidRequest(
+                        path + " has two keys that are the same text in JSON");
             }
             result.add(name, of(entry.getValue(), path + "['" + name + "']"));
         }
@@ -94,7 +97,8 @@ final class JsonTree {
             return new JsonPrimitive(flag);
         }
         if (value instanceof Number number) {
-            if (!Double.isFinite(number.doubleValue()) && (value instanceof Double || value instanceof Float)) {
+            if (!Double.isFinite(number.doubleValue())
+                    && (value instanceof Double || value instanceof Float)) {
                 throw invalid(number + " (" + path + ")");
             }
             return new JsonPrimitive(number);
@@ -103,10 +107,15 @@ final class JsonTree {
                 || value instanceof File
                 || value instanceof InputStream
                 || value instanceof ResultFile) {
-            throw invalid("a file (" + path + "): use sendFile or submitFile, or an Mq9File in an input or a result");
+            throw invalid(
+                    "a file ("
+                            + path
+                            + "): use sendFile or submitFile, or an Mq9File in an input or a result");
         }
         Class<?> type = value.getClass();
-        boolean isInner = type.isAnonymousClass() || type.isLocalClass() && !Modifier.isStatic(type.getModifiers());
+        boolean isInner =
+                type.isAnonymousClass()
+                        || type.isLocalClass() && !Modifier.isStatic(type.getModifiers());
         if (type.isSynthetic() || isInner && !(value instanceof Enum<?>)) {
             throw invalid("an object of a class inside a method (" + path + "): use a record");
         }
@@ -119,9 +128,17 @@ final class JsonTree {
         PathWriter writer = new PathWriter(text, path);
         try {
             gson.toJson(value, value.getClass(), writer);
-        } catch (IllegalArgumentException | UnsupportedOperationException | JsonParseException failure) {
+        } catch (IllegalArgumentException
+                | UnsupportedOperationException
+                | JsonParseException failure) {
             Mq9Exception error =
-                    invalid("a " + value.getClass().getName() + " (" + writer.path() + "): " + Json.reason(failure));
+                    invalid(
+                            "a "
+                                    + value.getClass().getName()
+                                    + " ("
+                                    + writer.path()
+                                    + "): "
+                                    + Json.reason(failure));
             error.initCause(failure);
             throw error;
         }
@@ -133,8 +150,10 @@ final class JsonTree {
         for (int index = 0; index < text.length(); index++) {
             if (Character.isSurrogate(text.charAt(index))) {
                 if (!Character.isSurrogatePair(
-                        text.charAt(index), index + 1 < text.length() ? text.charAt(index + 1) : 0)) {
-                    throw Mq9Exception.invalidRequest(path + " contains half of a character, at position " + index);
+                        text.charAt(index),
+                        index + 1 < text.length() ? text.charAt(index + 1) : 0)) {
+                    throw Mq9Exception.invalidRequest(
+                            path + " contains half of a character, at position " + index);
                 }
                 index++;
             }
@@ -149,7 +168,8 @@ final class JsonTree {
     /** Knows the place of the value that it writes. */
     private static final class PathWriter extends JsonWriter {
         private final String start;
-        private final Deque<Object> places = new ArrayDeque<>(); // the name or the index in each object and array
+        private final Deque<Object> places =
+                new ArrayDeque<>(); // the name or the index in each object and array
 
         PathWriter(StringWriter text, String start) {
             super(text);
@@ -160,7 +180,11 @@ final class JsonTree {
             StringBuilder path = new StringBuilder(start);
             places.descendingIterator()
                     .forEachRemaining(
-                            place -> path.append(place instanceof String ? "['" + place + "']" : "[" + place + "]"));
+                            place ->
+                                    path.append(
+                                            place instanceof String
+                                                    ? "['" + place + "']"
+                                                    : "[" + place + "]"));
             return path.toString();
         }
 

@@ -16,14 +16,22 @@ import java.util.Set;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 
-/** Reads a key file and the list of agents. docs/design/encryption.md#keys has the format. No error text contains a key. */
+/**
+ * Reads a key file and the list of agents. docs/design/encryption.md#keys has the format. No error
+ * text contains a key.
+ */
 final class KeyFiles {
     private static final String PUBLIC = "mq9pub_";
     private static final String PRIVATE = "mq9key_";
     private static final Pattern LINE =
             Pattern.compile("([^\\x00-\\x1f]+?)[ \\t]+(mq9pub_[\\w-]{171}|mq9key_[\\w-]{256})");
-    /** Such a value is not the name of a file, which errors show. People also paste a key without its prefix. */
+
+    /**
+     * Such a value is not the name of a file, which errors show. People also paste a key without
+     * its prefix.
+     */
     private static final Pattern CONTENT = Pattern.compile("mq9pub_|mq9key_|[\\w-]{171}");
+
     /** One secret number has this length. */
     private static final Pattern PART_OF_KEY = Pattern.compile("mq9pub_|mq9key_|[\\w-]{43}");
 
@@ -32,7 +40,10 @@ final class KeyFiles {
 
     private KeyFiles() {}
 
-    /** The lines of {@code key}, followed by those of {@code agents}. Both are a file or its content, and can be empty. */
+    /**
+     * The lines of {@code key}, followed by those of {@code agents}. Both are a file or its
+     * content, and can be empty.
+     */
     static List<SealKey> knownKeys(String key, String agents) {
         List<SealKey> keys = new ArrayList<>(read(key, PRIVATE));
         if (keys.stream().anyMatch(each -> !each.name.equals(keys.get(0).name))) {
@@ -40,9 +51,13 @@ final class KeyFiles {
         }
         for (SealKey each : read(agents, PUBLIC)) {
             for (SealKey other : keys) {
-                if (Arrays.equals(other.publicBytes, each.publicBytes) && !other.name.equals(each.name)) {
+                if (Arrays.equals(other.publicBytes, each.publicBytes)
+                        && !other.name.equals(each.name)) {
                     throw Mq9Exception.invalidRequest(
-                            "one key has two names: " + Json.write(other.name) + " and " + Json.write(each.name));
+                            "one key has two names: "
+                                    + Json.write(other.name)
+                                    + " and "
+                                    + Json.write(each.name));
                 }
             }
             keys.add(each);
@@ -54,7 +69,10 @@ final class KeyFiles {
         return CONTENT.matcher(text).find();
     }
 
-    /** Whether the name of a file or of an agent can be a key, also one that is cut or wrapped. An error must not show it. */
+    /**
+     * Whether the name of a file or of an agent can be a key, also one that is cut or wrapped. An
+     * error must not show it.
+     */
     static boolean mayBeKey(String name) {
         return PART_OF_KEY.matcher(name).find();
     }
@@ -80,7 +98,9 @@ final class KeyFiles {
             throw Mq9Exception.invalidRequest(place + " contains no key");
         }
         if (isSecret && !isContent && isShared(Path.of(source))) {
-            Connection.log("other users can read the key file " + source + ": run `chmod 600` on it", null);
+            Connection.log(
+                    "other users can read the key file " + source + ": run `chmod 600` on it",
+                    null);
         }
         return keys;
     }
@@ -89,7 +109,10 @@ final class KeyFiles {
         try {
             return readText(name);
         } catch (Mq9Exception failure) {
-            String reason = " is neither a readable text file nor `NAME " + prefix + "...` with a complete key";
+            String reason =
+                    " is neither a readable text file nor `NAME "
+                            + prefix
+                            + "...` with a complete key";
             throw mayBeKey(name) ? Mq9Exception.invalidRequest(option + reason) : failure;
         }
     }
@@ -107,11 +130,13 @@ final class KeyFiles {
         if (!parts.matches() || hasKey(parts.group(1)) || !parts.group(2).startsWith(prefix)) {
             boolean isMisplaced = prefix.equals(PUBLIC) && line.contains(PRIVATE);
             String hint = isMisplaced ? "; it has a private key, which belongs only in `key`" : "";
-            throw Mq9Exception.invalidRequest(place + " is not `NAME " + prefix + "...` with a complete key" + hint);
+            throw Mq9Exception.invalidRequest(
+                    place + " is not `NAME " + prefix + "...` with a complete key" + hint);
         }
         try {
             return new SealKey(
-                    parts.group(1), Base64.getUrlDecoder().decode(parts.group(2).substring(prefix.length())));
+                    parts.group(1),
+                    Base64.getUrlDecoder().decode(parts.group(2).substring(prefix.length())));
         } catch (GeneralSecurityException damaged) {
             throw Mq9Exception.invalidRequest(place + " has a damaged key");
         }
@@ -126,9 +151,13 @@ final class KeyFiles {
             throw Mq9Exception.invalidRequest("cannot read " + name + ": " + failure);
         }
         int mark = data.length < 2 ? 0 : (data[0] & 0xff) << 8 | data[1] & 0xff;
-        String text = mark == 0xFEFF || mark == 0xFFFE ? new String(data, StandardCharsets.UTF_16) : Json.decode(data);
+        String text =
+                mark == 0xFEFF || mark == 0xFFFE
+                        ? new String(data, StandardCharsets.UTF_16)
+                        : Json.decode(data);
         if (text == null) {
-            throw Mq9Exception.invalidRequest("cannot read " + name + ": it is not a text; save the file as UTF-8");
+            throw Mq9Exception.invalidRequest(
+                    "cannot read " + name + ": it is not a text; save the file as UTF-8");
         }
         return text;
     }

@@ -5,20 +5,28 @@ import java.util.LinkedHashSet;
 import java.util.Set;
 import java.util.function.BiConsumer;
 
-/** The messages of one FETCH: they share a fencing token, and an end. The lock of the keeper protects the fields. */
+/**
+ * The messages of one FETCH: they share a fencing token, and an end. The lock of the keeper
+ * protects the fields.
+ */
 final class Lease {
     final String mailAddress;
     final String groupName;
     final Duration length;
     final String fence;
+
     /** Called for each message that the program must not process any more, with the reason. */
     final BiConsumer<Long, Mq9Exception> onLost;
+
     /** The messages that the program still works on. */
     final Set<Long> unfinished = new LinkedHashSet<>();
 
     final long arrivedNs;
 
-    /** Of a message that has arrived in a window: that window, and the subject that acknowledges the message. */
+    /**
+     * Of a message that has arrived in a window: that window, and the subject that acknowledges the
+     * message.
+     */
     Window window;
 
     String outcome = "";

@@ -22,13 +22,14 @@ import mq9.FrameReader.Frame;
 /**
  * One connection to one server: the socket, TLS, the handshake, and frames in both directions.
  *
- * <p>A link never reconnects. Its steps are {@link #greet}, {@link #logIn} and {@link #run}. They block, and {@link #abort} ends
- * each of them.
+ * <p>A link never reconnects. Its steps are {@link #greet}, {@link #logIn} and {@link #run}. They
+ * block, and {@link #abort} ends each of them.
  */
 final class Link {
     private static final Duration TLS_FIRST_WAIT = Duration.ofMillis(250);
     private static final Duration SLOW_TLS = Duration.ofSeconds(1);
     private static final Duration LAST_ERROR_WAIT = Duration.ofSeconds(1);
+
     /** A longer write contains only one frame, because servers limit WebSocket messages. */
     private static final int WRITE_BYTES = 64 * 1024;
 
@@ -63,12 +64,14 @@ final class Link {
     final Server server;
     final InetAddress ip;
     final Event lost = new Event();
+
     /** The text of the last frame, if this was -ERR. */
     volatile String rejection;
 
     private final TlsSettings tls;
     private final SniffingSocket tcp = new SniffingSocket();
-    private final BlockingQueue<byte[]> outbox = new LinkedBlockingQueue<>(); // an empty frame ends it
+    private final BlockingQueue<byte[]> outbox =
+            new LinkedBlockingQueue<>(); // an empty frame ends it
     private final Queue<CompletableFuture<Boolean>> pongs = new ConcurrentLinkedQueue<>();
     private Socket socket = tcp; // with TLS and WebSocket
     private FrameReader reader;
@@ -138,22 +141,33 @@ final class Link {
         }
         boolean mayNeedTls = !server.isWebSocket() && !tls.isRequired(server);
         return new IOException(
-                "the server sent no greeting" + (mayNeedTls ? ": if it expects TLS first, use tls://" : ""));
+                "the server sent no greeting"
+                        + (mayNeedTls ? ": if it expects TLS first, use tls://" : ""));
     }
 
-    /** The first TLS handshake of a JVM can take longer than the server allows. The next one is faster. */
+    /**
+     * The first TLS handshake of a JVM can take longer than the server allows. The next one is
+     * faster.
+     */
     boolean mayHaveBeenTooSlow(IOException failure) {
-        return wasTlsSlow && !(failure instanceof Rejected) && !(failure.getCause() instanceof CertificateException);
+        return wasTlsSlow
+                && !(failure instanceof Rejected)
+                && !(failure.getCause() instanceof CertificateException);
     }
 
     /** Starts TLS if one side requires it, sends CONNECT and PING, and reads PONG. */
     void logIn(Map<String, Object> fields) throws IOException {
-        if (!isTls && !server.isWebSocket() && (tls.isRequired(server) || info.flag("tls_required"))) {
+        if (!isTls
+                && !server.isWebSocket()
+                && (tls.isRequired(server) || info.flag("tls_required"))) {
             if (!info.flag("tls_required") && !info.flag("tls_available")) {
                 throw new IOException("the server has no TLS");
             }
             startTls();
-            reader = new FrameReader(socket.getInputStream()); // data from before the handshake is not protected
+            reader =
+                    new FrameReader(
+                            socket.getInputStream()); // data from before the handshake is not
+            // protected
         }
         socket.getOutputStream().write(Frames.line("CONNECT " + Json.write(fields) + "\r\nPING"));
         readUntil("PONG");
@@ -264,7 +278,8 @@ final class Link {
             }
         } catch (IOException | InterruptedException broken) {
             lost.await(
-                    LAST_ERROR_WAIT); // the reader must get the -ERR that says why the server has closed the connection
+                    LAST_ERROR_WAIT); // the reader must get the -ERR that says why the server has
+            // closed the connection
             abort();
         }
     }

@@ -8,7 +8,10 @@ import java.util.LinkedHashMap;
 import java.util.Map;
 import java.util.Objects;
 
-/** The fields of CONNECT. A server without {@code auth_required} may still give more permissions to known users. */
+/**
+ * The fields of CONNECT. A server without {@code auth_required} may still give more permissions to
+ * known users.
+ */
 final class Login {
     private final Map<String, Object> common = new LinkedHashMap<>();
     private final AuthHandler key; // null without a file of credentials
@@ -26,8 +29,14 @@ final class Login {
         common.put("pass", options.fields.containsKey("user") ? options.get("password", "") : null);
         common.put("auth_token", options.fields.get("token"));
         common.values().removeIf(Objects::isNull);
-        Json.parse(Json.write(common)); // loads the classes for JSON now, because servers limit the time of a handshake
-        key = options.fields.containsKey("credentials") ? Credentials.handler(options.get("credentials", "")) : null;
+        Json.parse(
+                Json.write(
+                        common)); // loads the classes for JSON now, because servers limit the time
+        // of a handshake
+        key =
+                options.fields.containsKey("credentials")
+                        ? Credentials.handler(options.get("credentials", ""))
+                        : null;
     }
 
     /** Credentials in the URL replace those of the options. */

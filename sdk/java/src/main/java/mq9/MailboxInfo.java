@@ -56,7 +56,11 @@ public record MailboxInfo(
      */
     public record Group(String name, long lag, long unacked, Instant usedAt) {
         static Group from(Fields group) {
-            return new Group(group.text("name"), group.number("lag"), group.number("unacked"), group.time("used_at"));
+            return new Group(
+                    group.text("name"),
+                    group.number("lag"),
+                    group.number("unacked"),
+                    group.time("used_at"));
         }
     }
 
@@ -126,25 +130,26 @@ public record MailboxInfo(
     }
 
     static MailboxInfo from(Fields reply) {
-        MailboxInfo info = new MailboxInfo(
-                reply.text("mail_address"),
-                Duration.ofSeconds(reply.number("ttl")),
-                reply.time("expires_at"),
-                reply.time("created_at"),
-                reply.text("desc"),
-                reply.flag("public"),
-                reply.text("storage"),
-                (int) reply.number("max_deliver"),
-                reply.text("dead_letter"),
-                reply.number("messages"),
-                reply.number("delayed"),
-                reply.number("bytes"),
-                reply.number("last_msg_id"),
-                reply.list("groups").stream().map(Group::from).toList(),
-                reply.number("removed_msg_id"),
-                reply.text("retention"),
-                Duration.ofSeconds(reply.number("group_keep")),
-                reply.text("agent"));
+        MailboxInfo info =
+                new MailboxInfo(
+                        reply.text("mail_address"),
+                        Duration.ofSeconds(reply.number("ttl")),
+                        reply.time("expires_at"),
+                        reply.time("created_at"),
+                        reply.text("desc"),
+                        reply.flag("public"),
+                        reply.text("storage"),
+                        (int) reply.number("max_deliver"),
+                        reply.text("dead_letter"),
+                        reply.number("messages"),
+                        reply.number("delayed"),
+                        reply.number("bytes"),
+                        reply.number("last_msg_id"),
+                        reply.list("groups").stream().map(Group::from).toList(),
+                        reply.number("removed_msg_id"),
+                        reply.text("retention"),
+                        Duration.ofSeconds(reply.number("group_keep")),
+                        reply.text("agent"));
         return SETTINGS.attach(info, Settings.from(reply));
     }
 }

@@ -5,7 +5,10 @@ import java.util.stream.Stream;
 
 /** The options of a new mailbox, as in docs/reference/protocol.md. */
 public final class MailboxOptions extends Options<MailboxOptions> {
-    /** The lifetime of the mailbox and its messages; unlimited by default, and rounded up to seconds. */
+    /**
+     * The lifetime of the mailbox and its messages; unlimited by default, and rounded up to
+     * seconds.
+     */
     public MailboxOptions ttl(Duration lifetime) {
         return set("ttl", Wire.wholeSeconds(lifetime));
     }
@@ -20,7 +23,9 @@ public final class MailboxOptions extends Options<MailboxOptions> {
         return set("public", value);
     }
 
-    /** Only clients that know the complete address can read the mailbox; always true without a name. */
+    /**
+     * Only clients that know the complete address can read the mailbox; always true without a name.
+     */
     public MailboxOptions isPrivate(boolean value) {
         return set("private", value);
     }
@@ -30,7 +35,9 @@ public final class MailboxOptions extends Options<MailboxOptions> {
         return set("exist_ok", value);
     }
 
-    /** Where the messages are: with {@code memory}, the mailbox disappears when the broker stops. */
+    /**
+     * Where the messages are: with {@code memory}, the mailbox disappears when the broker stops.
+     */
     public MailboxOptions storage(String kind) {
         return set("storage", kind);
     }
@@ -55,12 +62,18 @@ public final class MailboxOptions extends Options<MailboxOptions> {
         return set("retry_delay", Stream.of(pauses).map(Wire::seconds).toList());
     }
 
-    /** The time limit of each attempt. After it, the attempt counts as failed, and the function is interrupted. */
+    /**
+     * The time limit of each attempt. After it, the attempt counts as failed, and the function is
+     * interrupted.
+     */
     public MailboxOptions attemptTimeout(Duration time) {
         return set("attempt_timeout", Wire.seconds(time));
     }
 
-    /** The number of messages with one fair key that a group processes at the same time; with 1, they stay in order. */
+    /**
+     * The number of messages with one fair key that a group processes at the same time; with 1,
+     * they stay in order.
+     */
     public MailboxOptions keyLimit(int count) {
         return set("key_limit", count);
     }
@@ -85,7 +98,9 @@ public final class MailboxOptions extends Options<MailboxOptions> {
         return set("task_keep", Wire.seconds(time));
     }
 
-    /** How long messages stay that all groups have acknowledged: until_full, until_acked or forever. */
+    /**
+     * How long messages stay that all groups have acknowledged: until_full, until_acked or forever.
+     */
     public MailboxOptions retention(String retention) {
         return set("retention", retention);
     }

@@ -19,7 +19,11 @@ final class MailboxPattern {
     private final WorkFunction function;
     private final Executor executor;
     private final Map<String, Consumer> members = new ConcurrentHashMap<>();
-    /** In a loop: the members that may have a message, the next one first. Its own monitor protects it. */
+
+    /**
+     * In a loop: the members that may have a message, the next one first. Its own monitor protects
+     * it.
+     */
     private final Set<Consumer> turns = new LinkedHashSet<>();
 
     private final Event hasTurns = new Event(); // also set at the end
@@ -40,7 +44,10 @@ final class MailboxPattern {
         return members().stream().anyMatch(member -> member == consumer);
     }
 
-    /** Starts and stops members until the parent stops. With {@code untilEmpty}, only the first list counts. */
+    /**
+     * Starts and stops members until the parent stops. With {@code untilEmpty}, only the first list
+     * counts.
+     */
     void follow() {
         try {
             Duration pause = match();
@@ -61,10 +68,11 @@ final class MailboxPattern {
     /** Drains the members, or stops them at this event. */
     void finish(Event isFinished) {
         List<Consumer> last = members();
-        executor.execute(() -> {
-            Parallel.each(executor, last, Consumer::drain);
-            isFinished.set();
-        });
+        executor.execute(
+                () -> {
+                    Parallel.each(executor, last, Consumer::drain);
+                    isFinished.set();
+                });
         isFinished.await();
         Parallel.each(executor, last, Consumer::close);
     }
@@ -79,7 +87,8 @@ final class MailboxPattern {
                 current = member;
                 return message;
             }
-            if (member == null && !parent.isStopping()) { // it may have happened before hasTurns was cleared
+            if (member == null
+                    && !parent.isStopping()) { // it may have happened before hasTurns was cleared
                 hasTurns.await();
             }
         }
@@ -125,7 +134,10 @@ final class MailboxPattern {
         }
     }
 
-    /** Makes the members agree with the list of the broker, and returns the pause until the next list. */
+    /**
+     * Makes the members agree with the list of the broker, and returns the pause until the next
+     * list.
+     */
     private Duration match() {
         Fields reply = parent.client.call("MAILBOX.MATCH", Map.of("pattern", parent.mailAddress));
         List<String> addresses = List.of(Json.as(reply.map().get("addresses"), String[].class));

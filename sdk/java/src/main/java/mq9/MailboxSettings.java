@@ -3,7 +3,10 @@ package mq9;
 import java.time.Duration;
 import java.util.stream.Stream;
 
-/** The settings that {@link Commands#mailboxUpdate} changes. Zero, no pauses or an empty text removes a setting. */
+/**
+ * The settings that {@link Commands#mailboxUpdate} changes. Zero, no pauses or an empty text
+ * removes a setting.
+ */
 public final class MailboxSettings extends Options<MailboxSettings> {
     /** The maximum number of deliveries of a message to a group. */
     public MailboxSettings maxDeliver(int count) {
@@ -52,7 +55,9 @@ public final class MailboxSettings extends Options<MailboxSettings> {
 
     /** See {@link MailboxOptions#taskKeep}. */
     public MailboxSettings taskKeep(Duration time) {
-        return set("task_keep", time.isZero() ? -1 : Wire.wholeSeconds(time)); // in an UPDATE, 0 changes nothing
+        return set(
+                "task_keep",
+                time.isZero() ? -1 : Wire.wholeSeconds(time)); // in an UPDATE, 0 changes nothing
     }
 
     /** See {@link MailboxOptions#retention}. */

@@ -20,30 +20,34 @@ public final class Message {
         abstract void nack(Message message, AckOptions options);
     }
 
-    private static final Source WITHOUT_LEASE = new Source() {
-        @Override
-        boolean ack(Message message) {
-            throw Mq9Exception.invalidRequest(
-                    "this message was read without a lease, so it cannot be acknowledged;" + " use receive or consume");
-        }
+    private static final Source WITHOUT_LEASE =
+            new Source() {
+                @Override
+                boolean ack(Message message) {
+                    throw Mq9Exception.invalidRequest(
+                            "this message was read without a lease, so it cannot be acknowledged;"
+                                    + " use receive or consume");
+                }
 
-        @Override
-        void nack(Message message, AckOptions options) {
-            ack(message);
-        }
-    };
+                @Override
+                void nack(Message message, AckOptions options) {
+                    ack(message);
+                }
+            };
 
-    static final Source ACKNOWLEDGED = new Source() {
-        @Override
-        boolean ack(Message message) {
-            return true;
-        }
+    static final Source ACKNOWLEDGED =
+            new Source() {
+                @Override
+                boolean ack(Message message) {
+                    return true;
+                }
 
-        @Override
-        void nack(Message message, AckOptions options) {
-            throw Mq9Exception.invalidRequest("message " + message.msgId + " is acknowledged already");
-        }
-    };
+                @Override
+                void nack(Message message, AckOptions options) {
+                    throw Mq9Exception.invalidRequest(
+                            "message " + message.msgId + " is acknowledged already");
+                }
+            };
 
     private final long msgId;
     private final Priority priority;
@@ -100,7 +104,10 @@ public final class Message {
         return msgId;
     }
 
-    /** The content. Of a large file, this is only the reference to it: {@link #open} reads both kinds. */
+    /**
+     * The content. Of a large file, this is only the reference to it: {@link #open} reads both
+     * kinds.
+     */
     public byte[] payload() {
         return payload;
     }
@@ -111,11 +118,12 @@ public final class Message {
     }
 
     /**
-     * The content as a stream, also that of a large file. Read it before the message is acknowledged: the file disappears with
-     * its message.
+     * The content as a stream, also that of a large file. Read it before the message is
+     * acknowledged: the file disappears with its message.
      *
-     * <p>The methods of the stream throw an {@link Mq9Exception} if they cannot get a part. Its code is {@code DATA_DAMAGED} if
-     * the content does not have the size and the SHA-256 that the sender has stated; only the end of the stream can show this.
+     * <p>The methods of the stream throw an {@link Mq9Exception} if they cannot get a part. Its
+     * code is {@code DATA_DAMAGED} if the content does not have the size and the SHA-256 that the
+     * sender has stated; only the end of the stream can show this.
      */
     public InputStream open() {
         return isByReference()
@@ -123,14 +131,19 @@ public final class Message {
                 : new ByteArrayInputStream(content());
     }
 
-    /** Writes the content to a file. It creates or replaces the file only when the content is complete and checked. */
+    /**
+     * Writes the content to a file. It creates or replaces the file only when the content is
+     * complete and checked.
+     */
     public void save(Path file) throws IOException {
         Download.save(open(), file);
     }
 
     /** The whole content as a file, for example to pass it on to a subtask. */
     public Mq9File file() {
-        return isByReference() ? Mq9File.stored(client, Values.decode(payload, Map.of())) : Mq9File.of(content());
+        return isByReference()
+                ? Mq9File.stored(client, Values.decode(payload, Map.of()))
+                : Mq9File.of(content());
     }
 
     /** See {@link RunningTask#input(Class)}. */
@@ -138,9 +151,11 @@ public final class Message {
         if (type == Mq9File.class) {
             return file();
         }
-        byte[] data = isByReference()
-                ? Download.load(client, ObjectReference.parse(payload), "open() or save(path)")
-                : content();
+        byte[] data =
+                isByReference()
+                        ? Download.load(
+                                client, ObjectReference.parse(payload), "open() or save(path)")
+                        : content();
         if (type == byte[].class) {
             return data;
         }
@@ -167,17 +182,23 @@ public final class Message {
     }
 
     private <T> T withFiles(Supplier<T> convert) {
-        return has(FileFields.HEADER) && !isPassedOn() ? FileFields.read(client, convert) : convert.get();
+        return has(FileFields.HEADER) && !isPassedOn()
+                ? FileFields.read(client, convert)
+                : convert.get();
     }
 
-    /** The content as text. For a large file, this, {@code value} and {@code json} throw {@code PAYLOAD_TOO_LARGE}. */
+    /**
+     * The content as text. For a large file, this, {@code value} and {@code json} throw {@code
+     * PAYLOAD_TOO_LARGE}.
+     */
     public String text() {
         return new String(content(), StandardCharsets.UTF_8);
     }
 
     /**
-     * What the sender has sent: a String, Long, BigInteger, Double, Boolean, Map or List, {@code byte[]} or null. If the
-     * sender has encoded it as bytes, JSON objects and lists are decoded too.
+     * What the sender has sent: a String, Long, BigInteger, Double, Boolean, Map or List, {@code
+     * byte[]} or null. If the sender has encoded it as bytes, JSON objects and lists are decoded
+     * too.
      */
     public Object value() {
         return withFiles(() -> Values.decode(content(), headers));
@@ -188,14 +209,18 @@ public final class Message {
         return json(text(), type);
     }
 
-    /** The content, which is JSON, as a type with parameters: {@code message.json(new JsonType<List<Order>>() {})}. */
+    /**
+     * The content, which is JSON, as a type with parameters: {@code message.json(new
+     * JsonType<List<Order>>() {})}.
+     */
     public <T> T json(JsonType<T> type) {
         return json(text(), type.type);
     }
 
     private <T> T json(String text, Type type) {
         try {
-            return withFiles(() -> isSealed() ? Json.parseSealed(text, type) : Json.parse(text, type));
+            return withFiles(
+                    () -> isSealed() ? Json.parseSealed(text, type) : Json.parse(text, type));
         } catch (IllegalArgumentException failure) {
             throw new Mq9Exception.InvalidPayload(this, "the payload is " + failure.getMessage());
         }
@@ -278,15 +303,18 @@ public final class Message {
         return sender;
     }
 
-    /** The id of a sealed message, which is the same if the broker repeats it; an empty text for other messages. */
+    /**
+     * The id of a sealed message, which is the same if the broker repeats it; an empty text for
+     * other messages.
+     */
     public String sealedId() {
         return sealedId;
     }
 
     /**
-     * Why the client cannot open a sealed message, or an empty text. The payload then stays encrypted, and {@code text},
-     * {@code value} and {@code json} throw the error {@code NOT_SEALED}. Only {@code fetch}, {@code query} and {@code watch}
-     * return such messages.
+     * Why the client cannot open a sealed message, or an empty text. The payload then stays
+     * encrypted, and {@code text}, {@code value} and {@code json} throw the error {@code
+     * NOT_SEALED}. Only {@code fetch}, {@code query} and {@code watch} return such messages.
      */
     public String sealError() {
         return sealError;
@@ -305,14 +333,17 @@ public final class Message {
     /**
      * Acknowledges this message now. Returns once the acknowledgement is durable.
      *
-     * @return false if the lease has ended, for example because this program was not connected for too long. Then
-     *     another worker has the message, or will get it.
+     * @return false if the lease has ended, for example because this program was not connected for
+     *     too long. Then another worker has the message, or will get it.
      */
     public boolean ack() {
         return source.ack(this);
     }
 
-    /** Returns this message to the group. The pause before the next delivery grows with each delivery. */
+    /**
+     * Returns this message to the group. The pause before the next delivery grows with each
+     * delivery.
+     */
     public void nack() {
         nack(new AckOptions());
     }

@@ -8,7 +8,8 @@ final class Mismatch extends RuntimeException {
         ADDED("the function makes a call that the journal does not have here"),
         MISSING("the function does not make a recorded call"),
         CHANGED("the input of a call has changed"),
-        AMBIGUOUS("concurrent calls cannot be told apart: give each its own name, input or `branch`"),
+        AMBIGUOUS(
+                "concurrent calls cannot be told apart: give each its own name, input or `branch`"),
         TAKEN("a call with another input has taken the outcome of this one"),
         CANCELED("the function does not cancel the same calls as before"),
         PATCH("the function has lost a patch marker"),
@@ -37,10 +38,13 @@ final class Mismatch extends RuntimeException {
         super(code.text, null, false, false);
         this.code = code;
         this.expected =
-                expected == null ? "no call" : describe(expected.began.kind, expected.began.name, expected.input());
+                expected == null
+                        ? "no call"
+                        : describe(expected.began.kind, expected.began.name, expected.input());
         this.actual = actual == null ? "no call" : describe(actual.kind, actual.name, actual.input);
         this.detail = detail;
-        this.name = expected != null ? expected.began.name : actual != null ? actual.name : Row.WARNING;
+        this.name =
+                expected != null ? expected.began.name : actual != null ? actual.name : Row.WARNING;
     }
 
     private static String describe(String kind, String name, String input) {
@@ -49,7 +53,8 @@ final class Mismatch extends RuntimeException {
 
     /** For the timeline of a task that continues. */
     Row row() {
-        Row row = new Row.Label(name, code.name().toLowerCase(Locale.ROOT), 0).row(Row.WARNING, null);
+        Row row =
+                new Row.Label(name, code.name().toLowerCase(Locale.ROOT), 0).row(Row.WARNING, null);
         row.error = Wire.shortReason(summary());
         return row;
     }

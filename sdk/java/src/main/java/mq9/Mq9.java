@@ -8,7 +8,10 @@ public final class Mq9 {
 
     private Mq9() {}
 
-    /** Connects to the broker in the environment variable {@code MQ9_URL}, or to the one on this machine. */
+    /**
+     * Connects to the broker in the environment variable {@code MQ9_URL}, or to the one on this
+     * machine.
+     */
     public static Client connect() {
         return connect(Environment.variable("MQ9_URL", Environment.DEFAULT_URL));
     }
@@ -19,8 +22,8 @@ public final class Mq9 {
     }
 
     /**
-     * Connects to one URL, or to one of several URLs separated by commas. Afterwards, the client reconnects
-     * automatically.
+     * Connects to one URL, or to one of several URLs separated by commas. Afterwards, the client
+     * reconnects automatically.
      *
      * @throws Mq9Exception.UnavailableError if no server answers
      * @throws Mq9Exception.Forbidden if a server rejects the credentials
@@ -34,8 +37,8 @@ public final class Mq9 {
     }
 
     /**
-     * Describes in plain words what an agent must be able to do. Use the result instead of an address: the broker
-     * selects an agent that fits, or the call fails with {@code NO_AGENT}.
+     * Describes in plain words what an agent must be able to do. Use the result instead of an
+     * address: the broker selects an agent that fits, or the call fails with {@code NO_AGENT}.
      */
     public static String capability(String description) {
         return CAPABILITY + description.replaceAll("(?U)\\s+", " ").trim();
@@ -43,6 +46,7 @@ public final class Mq9 {
 
     /** A capability for which the broker selects only among the agents that pass the filter. */
     public static String capability(String description, AgentFilter filter) {
-        return capability(description) + (filter.fields.isEmpty() ? "" : "\n" + Json.write(filter.fields));
+        return capability(description)
+                + (filter.fields.isEmpty() ? "" : "\n" + Json.write(filter.fields));
     }
 }

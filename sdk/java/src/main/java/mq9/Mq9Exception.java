@@ -3,30 +3,36 @@ package mq9;
 import java.util.List;
 import java.util.Map;
 
-/** An error of the broker or the client, with a stable code. The subclass says what a program can do about it. */
+/**
+ * An error of the broker or the client, with a stable code. The subclass says what a program can do
+ * about it.
+ */
 public abstract class Mq9Exception extends RuntimeException {
     static final String POLICY_VIOLATION = "POLICY_VIOLATION";
     static final String NO_AGENT = "NO_AGENT";
     static final String PAYLOAD_TOO_LARGE = "PAYLOAD_TOO_LARGE";
 
-    /** The v1 dialect has numbers instead of codes; a CREATE of a public mailbox gets such a reply. */
-    private static final Map<Long, String> CODES_BY_STATUS = Map.of(
-            400L,
-            "INVALID_REQUEST",
-            403L,
-            "FORBIDDEN",
-            404L,
-            "MAILBOX_NOT_FOUND",
-            409L,
-            "MAILBOX_EXISTS",
-            413L,
-            PAYLOAD_TOO_LARGE,
-            429L,
-            "LIMIT_EXCEEDED",
-            503L,
-            "UNAVAILABLE",
-            507L,
-            "STORAGE_FULL");
+    /**
+     * The v1 dialect has numbers instead of codes; a CREATE of a public mailbox gets such a reply.
+     */
+    private static final Map<Long, String> CODES_BY_STATUS =
+            Map.of(
+                    400L,
+                    "INVALID_REQUEST",
+                    403L,
+                    "FORBIDDEN",
+                    404L,
+                    "MAILBOX_NOT_FOUND",
+                    409L,
+                    "MAILBOX_EXISTS",
+                    413L,
+                    PAYLOAD_TOO_LARGE,
+                    429L,
+                    "LIMIT_EXCEEDED",
+                    503L,
+                    "UNAVAILABLE",
+                    507L,
+                    "STORAGE_FULL");
 
     private final String code;
     private final String text;
@@ -52,7 +58,10 @@ public abstract class Mq9Exception extends RuntimeException {
         return false;
     }
 
-    /** The error of an error reply. An unknown code, for example of a newer broker, is a RequestError. */
+    /**
+     * The error of an error reply. An unknown code, for example of a newer broker, is a
+     * RequestError.
+     */
     static Mq9Exception fromReply(Fields reply) {
         Object code = reply.map().getOrDefault("error_code", reply.map().get("code"));
         String text = reply.text("error");
@@ -67,7 +76,8 @@ public abstract class Mq9Exception extends RuntimeException {
                     "TASK_EVICTED",
                     "SCHEDULE_NOT_FOUND",
                     "WEBHOOK_NOT_FOUND",
-                    "OBJECT_NOT_FOUND" -> new NotFound(known, text);
+                    "OBJECT_NOT_FOUND" ->
+                    new NotFound(known, text);
             case NO_AGENT -> new NotFound(known, text, reply);
             case "MAILBOX_EXISTS" -> new AlreadyExists(known, text);
             case "FORBIDDEN", POLICY_VIOLATION -> new Forbidden(known, text);
@@ -102,8 +112,8 @@ public abstract class Mq9Exception extends RuntimeException {
     /**
      * The request is wrong; the same request fails again.
      *
-     * <p>With the code {@code NO_KEY}, the client lacks a key for a sealed message, and has sent nothing. With
-     * {@code NOT_SEALED}, it does not accept a sealed message or value.
+     * <p>With the code {@code NO_KEY}, the client lacks a key for a sealed message, and has sent
+     * nothing. With {@code NOT_SEALED}, it does not accept a sealed message or value.
      */
     public static class RequestError extends Mq9Exception {
         RequestError(String code, String text) {
@@ -121,7 +131,10 @@ public abstract class Mq9Exception extends RuntimeException {
         }
     }
 
-    /** A sealed message or value is altered, in the wrong place, or from an unknown agent. The reason has none of its content. */
+    /**
+     * A sealed message or value is altered, in the wrong place, or from an unknown agent. The
+     * reason has none of its content.
+     */
     static final class NotSealed extends RequestError {
         final String reason;
 
@@ -131,7 +144,10 @@ public abstract class Mq9Exception extends RuntimeException {
         }
     }
 
-    /** The mailbox, message, task, object, schedule, webhook or agent does not exist, or it has expired. */
+    /**
+     * The mailbox, message, task, object, schedule, webhook or agent does not exist, or it has
+     * expired.
+     */
     public static final class NotFound extends RequestError {
         final transient Fields details; // or null
 
@@ -157,7 +173,10 @@ public abstract class Mq9Exception extends RuntimeException {
         }
     }
 
-    /** The client has no permission for this request. With the code {@code POLICY_VIOLATION}, the content policy rejects it. */
+    /**
+     * The client has no permission for this request. With the code {@code POLICY_VIOLATION}, the
+     * content policy rejects it.
+     */
     public static final class Forbidden extends RequestError {
         Forbidden(String code, String text) {
             super(code, text);
@@ -171,7 +190,9 @@ public abstract class Mq9Exception extends RuntimeException {
         }
     }
 
-    /** The task has ended, for example because its caller has canceled it. It never changes again. */
+    /**
+     * The task has ended, for example because its caller has canceled it. It never changes again.
+     */
     public static final class TaskEnded extends RequestError {
         TaskEnded(String code, String text) {
             super(code, text);
@@ -188,7 +209,8 @@ public abstract class Mq9Exception extends RuntimeException {
     /**
      * The task has ended without a result.
      *
-     * <p>The function of a worker can throw this too: the task then ends at once, and is not tried again.
+     * <p>The function of a worker can throw this too: the task then ends at once, and is not tried
+     * again.
      */
     public static final class TaskFailed extends Mq9Exception {
         /** {@code failed}, {@code rejected} or {@code canceled}. */
@@ -210,7 +232,9 @@ public abstract class Mq9Exception extends RuntimeException {
          * @param state {@code failed}, or {@code rejected}: another agent may get the task
          */
         public TaskFailed(String reason, String state) {
-            super("TASK_FAILED", reason == null || reason.isEmpty() ? "the task is " + state : reason);
+            super(
+                    "TASK_FAILED",
+                    reason == null || reason.isEmpty() ? "the task is " + state : reason);
             this.state = state;
         }
 
@@ -224,7 +248,10 @@ public abstract class Mq9Exception extends RuntimeException {
         }
     }
 
-    /** A limit is reached, or a disk is full. The client does not retry: only the program knows how long to wait. */
+    /**
+     * A limit is reached, or a disk is full. The client does not retry: only the program knows how
+     * long to wait.
+     */
     public static final class CapacityError extends Mq9Exception {
         CapacityError(String code, String text) {
             super(code, text);
@@ -248,16 +275,23 @@ public abstract class Mq9Exception extends RuntimeException {
         }
     }
 
-    /** The client sent the request and got no reply before the deadline. The broker may have executed it. */
+    /**
+     * The client sent the request and got no reply before the deadline. The broker may have
+     * executed it.
+     */
     public static final class RequestTimeout extends UnavailableError {
         RequestTimeout(String code, String text) {
             super(code, text);
         }
     }
 
-    /** The connection ended before the response arrived. The broker may have executed the request. */
+    /**
+     * The connection ended before the response arrived. The broker may have executed the request.
+     */
     static final class ResponseLost extends UnavailableError {
-        /** The server has sent an error and closed the connection, perhaps because of this request. */
+        /**
+         * The server has sent an error and closed the connection, perhaps because of this request.
+         */
         final boolean isSuspect;
 
         ResponseLost(String reason, boolean isSuspect) {
@@ -278,7 +312,10 @@ public abstract class Mq9Exception extends RuntimeException {
         }
     }
 
-    /** The store of the broker failed. With the code {@code DATA_DAMAGED}, content is not what its sender has sent. */
+    /**
+     * The store of the broker failed. With the code {@code DATA_DAMAGED}, content is not what its
+     * sender has sent.
+     */
     public static final class StorageError extends Mq9Exception {
         StorageError(String code, String text) {
             super(code, text);

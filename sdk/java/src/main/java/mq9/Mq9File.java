@@ -8,10 +8,11 @@ import java.util.Objects;
 import java.util.concurrent.atomic.AtomicBoolean;
 
 /**
- * A file anywhere in the input or the result of a task: {@code record Ticket(String subject, Mq9File attachment)}.
+ * A file anywhere in the input or the result of a task: {@code record Ticket(String subject,
+ * Mq9File attachment)}.
  *
- * <p>A received file stays in the broker as long as its task. Put it into another input or result to pass it on without a
- * download.
+ * <p>A received file stays in the broker as long as its task. Put it into another input or result
+ * to pass it on without a download.
  */
 public final class Mq9File {
     /** Opens content. */
@@ -25,7 +26,8 @@ public final class Mq9File {
     private final String name;
     private final String mediaType;
 
-    private Mq9File(ObjectReference reference, Source source, long size, String name, String mediaType) {
+    private Mq9File(
+            ObjectReference reference, Source source, long size, String name, String mediaType) {
         this.reference = reference;
         this.source = source;
         this.size = size;
@@ -35,7 +37,8 @@ public final class Mq9File {
 
     /** A local file with its name. The client reads it when it sends the value. */
     public static Mq9File of(Path file) {
-        return new Mq9File(null, () -> Upload.open(file), -1, String.valueOf(file.getFileName()), "");
+        return new Mq9File(
+                null, () -> Upload.open(file), -1, String.valueOf(file.getFileName()), "");
     }
 
     /** A file with this content. */
@@ -46,12 +49,13 @@ public final class Mq9File {
     /** The rest of a stream. It can be sent once, and the client then closes it. */
     public static Mq9File of(InputStream content) {
         AtomicBoolean isUsed = new AtomicBoolean();
-        Source once = () -> {
-            if (isUsed.getAndSet(true)) {
-                throw new IOException("the stream of this file was read before");
-            }
-            return content;
-        };
+        Source once =
+                () -> {
+                    if (isUsed.getAndSet(true)) {
+                        throw new IOException("the stream of this file was read before");
+                    }
+                    return content;
+                };
         return new Mq9File(null, once, -1, "", "");
     }
 
@@ -106,7 +110,10 @@ public final class Mq9File {
         }
     }
 
-    /** Writes the content to a file. It creates or replaces the file only when the content is complete and checked. */
+    /**
+     * Writes the content to a file. It creates or replaces the file only when the content is
+     * complete and checked.
+     */
     public void save(Path file) throws IOException {
         Download.save(open(), file);
     }

@@ -7,7 +7,10 @@ import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.Function;
 
-/** Turns the names of agents into addresses. The broker decides, and the client remembers its replies. */
+/**
+ * Turns the names of agents into addresses. The broker decides, and the client remembers its
+ * replies.
+ */
 final class Names {
     private static final int KNOWN_MAX = 1024;
     private static final Set<String> MISSING = Set.of("MAILBOX_NOT_FOUND", "FORBIDDEN");
@@ -37,13 +40,19 @@ final class Names {
         return isPlain(text) ? known(text) : verify(text);
     }
 
-    /** The same for a request that cannot be repeated with another address: this asks about each new text. */
+    /**
+     * The same for a request that cannot be repeated with another address: this asks about each new
+     * text.
+     */
     String verify(String text) {
         String address = addresses.get(text);
         return address == null ? lookUp(text) : address;
     }
 
-    /** Runs a request for a mailbox. If that seems to be missing, repeats the request for the agent with this name. */
+    /**
+     * Runs a request for a mailbox. If that seems to be missing, repeats the request for the agent
+     * with this name.
+     */
     <T> T with(String text, Function<String, T> request) {
         boolean isFresh = !isPlain(text) && !addresses.containsKey(text);
         String address = resolve(text);
@@ -62,16 +71,20 @@ final class Names {
     Map<String, Object> inFields(Map<String, ?> fields) {
         Map<String, Object> resolved = new LinkedHashMap<>(fields);
         for (String name : FIELDS) {
-            resolved.computeIfPresent(name, (key, value) -> value instanceof String text ? resolve(text) : value);
+            resolved.computeIfPresent(
+                    name, (key, value) -> value instanceof String text ? resolve(text) : value);
         }
-        resolved.computeIfPresent("to", (key, value) -> value instanceof String text ? verify(text) : value);
+        resolved.computeIfPresent(
+                "to", (key, value) -> value instanceof String text ? verify(text) : value);
         if (fields.get("sends") instanceof List<?> items) {
             resolved.put(
                     "sends",
                     items.stream()
-                            .map(item -> item instanceof Map
-                                    ? inFields(Fields.of(item).map())
-                                    : item)
+                            .map(
+                                    item ->
+                                            item instanceof Map
+                                                    ? inFields(Fields.of(item).map())
+                                                    : item)
                             .toList());
         }
         return resolved;
@@ -83,7 +96,9 @@ final class Names {
         return headers;
     }
 
-    /** A mailbox of this request is missing. The agent of one of its messages may have another one. */
+    /**
+     * A mailbox of this request is missing. The agent of one of its messages may have another one.
+     */
     void forgetRecipients(Map<String, ?> fields) {
         if (fields.get("sends") instanceof List<?> items) {
             items.forEach(item -> addresses.values().removeIf(Fields.of(item).text("to")::equals));
@@ -114,7 +129,8 @@ final class Names {
             address = reply.has("mail_address") ? reply.text("mail_address") : text;
         } catch (
                 Mq9Exception.RequestError
-                        unknown) { // the request with the text gets the error that the program expects
+                        unknown) { // the request with the text gets the error that the program
+            // expects
             if (!unknown.code().equals("UNKNOWN_COMMAND")) {
                 addresses.remove(text);
                 return text;

@@ -12,8 +12,8 @@ import javax.crypto.spec.GCMParameterSpec;
 import javax.crypto.spec.SecretKeySpec;
 
 /**
- * Names an object: content that the broker stores in parts, beside its message or task. The id permits reading, so no error
- * and no log may contain it.
+ * Names an object: content that the broker stores in parts, beside its message or task. The id
+ * permits reading, so no error and no log may contain it.
  *
  * @param size of the plain content, in bytes
  * @param sha256 of the plain content, in hexadecimal digits
@@ -91,7 +91,8 @@ record ObjectReference(
 
     /** The same object as this file inside a value. */
     ObjectReference describing(Mq9File file) {
-        return new ObjectReference(id, mailbox, size, parts, sha256, "", key, file.name(), file.mediaType());
+        return new ObjectReference(
+                id, mailbox, size, parts, sha256, "", key, file.name(), file.mediaType());
     }
 
     static Mq9Exception damaged(String reason) {
@@ -100,9 +101,8 @@ record ObjectReference(
 
     /** Encrypts or decrypts a part. {@code mode} is that of a Cipher. Throws DATA_DAMAGED. */
     static byte[] crypt(int mode, byte[] key, long number, byte[] part) {
-        byte[] nonce = ByteBuffer.allocate(NONCE_BYTES)
-                .putLong(NONCE_BYTES - Long.BYTES, number)
-                .array();
+        byte[] nonce =
+                ByteBuffer.allocate(NONCE_BYTES).putLong(NONCE_BYTES - Long.BYTES, number).array();
         if (mode == Cipher.DECRYPT_MODE && part.length < TAG_BITS / Byte.SIZE) {
             throw damaged("part " + number + " is altered");
         }
@@ -113,7 +113,8 @@ record ObjectReference(
         } catch (AEADBadTagException altered) {
             throw damaged("part " + number + " is altered");
         } catch (GeneralSecurityException missing) {
-            throw new IllegalStateException("this Java runtime lacks an algorithm for sealed messages", missing);
+            throw new IllegalStateException(
+                    "this Java runtime lacks an algorithm for sealed messages", missing);
         }
     }
 

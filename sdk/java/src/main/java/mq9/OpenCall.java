@@ -28,7 +28,10 @@ final class OpenCall {
         this.branch = run.branches.current();
     }
 
-    /** The body reads the outcome, or makes it if the call is new. Its result or exception then waits for its turn. */
+    /**
+     * The body reads the outcome, or makes it if the call is new. Its result or exception then
+     * waits for its turn.
+     */
     <T> T perform(Function<OpenCall, T> body) {
         run.waits.run(() -> dispatcher.add(this));
         boolean isCanceled = false;
@@ -57,7 +60,9 @@ final class OpenCall {
         }
     }
 
-    /** An interrupt cancels only a call without an outcome. So it has the same effect in each run. */
+    /**
+     * An interrupt cancels only a call without an outcome. So it has the same effect in each run.
+     */
     void awaitUntil(BooleanSupplier isDue) {
         boolean isInterrupted = false;
         try {
@@ -95,10 +100,13 @@ final class OpenCall {
         if (earlier.returnedNs == null) {
             return true;
         }
-        return earlier.branch != branch && !branch.isForeign && earlier.returnedNs - branch.startedNs > 0;
+        return earlier.branch != branch
+                && !branch.isForeign
+                && earlier.returnedNs - branch.startedNs > 0;
     }
 
-    // --- For the body -----------------------------------------------------------------------------------------------
+    // --- For the body
+    // -----------------------------------------------------------------------------------------------
 
     Row.Label label() {
         return call.record.label();
@@ -133,7 +141,10 @@ final class OpenCall {
         dispatcher.end(this, write, isFinal);
     }
 
-    /** The same for a wait that has ended at this time of the broker, perhaps while no run was active. */
+    /**
+     * The same for a wait that has ended at this time of the broker, perhaps while no run was
+     * active.
+     */
     void endAt(long timeMs, Row row) {
         dispatcher.endInOrder(this, timeMs, row);
         awaitUntil(() -> dispatcher.hasOutcome(call));
@@ -160,7 +171,9 @@ final class OpenCall {
     /** A question and its answer pass only between runs, so a busy branch must let the run end. */
     private void yieldToQuestion() {
         Duration age = run.waits.questionAge();
-        if (age.compareTo(Waits.QUESTION_MAX) <= 0 || run.link.isSealed() || run.store.isUnordered()) {
+        if (age.compareTo(Waits.QUESTION_MAX) <= 0
+                || run.link.isSealed()
+                || run.store.isUnordered()) {
             return;
         }
         beginWaiting();

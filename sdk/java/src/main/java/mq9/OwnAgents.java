@@ -5,8 +5,8 @@ import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
 
 /**
- * The complete addresses of the agents that this program runs on one broker or cluster. So the program can use the public
- * ones, which it also finds in the registry, with each of its clients.
+ * The complete addresses of the agents that this program runs on one broker or cluster. So the
+ * program can use the public ones, which it also finds in the registry, with each of its clients.
  */
 final class OwnAgents {
     private static final Map<String, OwnAgents> ALL = new ConcurrentHashMap<>(); // by the servers
@@ -52,7 +52,10 @@ final class OwnAgents {
         return completed;
     }
 
-    /** The body of a command about an agent, with the complete address if this program runs the agent. */
+    /**
+     * The body of a command about an agent, with the complete address if this program runs the
+     * agent.
+     */
     Map<String, ?> withOwner(Map<String, ?> body) {
         Object mailbox = body.get("mailbox");
         if (mailbox == null) {

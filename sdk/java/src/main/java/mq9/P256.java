@@ -19,7 +19,10 @@ import java.security.spec.ECPrivateKeySpec;
 import java.security.spec.ECPublicKeySpec;
 import java.security.spec.EllipticCurve;
 
-/** Keys on the curve P-256 as bytes, and ECDSA. The JDK does the arithmetic. A point is the byte 04, X and Y. */
+/**
+ * Keys on the curve P-256 as bytes, and ECDSA. The JDK does the arithmetic. A point is the byte 04,
+ * X and Y.
+ */
 final class P256 {
     static final int NUMBER_BYTES = 32;
     static final int POINT_BYTES = 1 + 2 * NUMBER_BYTES;
@@ -57,11 +60,11 @@ final class P256 {
         BigInteger x = number(point, 1);
         BigInteger y = number(point, 1 + NUMBER_BYTES);
         BigInteger square = x.pow(3).add(curve.getA().multiply(x)).add(curve.getB());
-        if (x.max(y).compareTo(prime) >= 0
-                || y.pow(2).subtract(square).mod(prime).signum() != 0) {
+        if (x.max(y).compareTo(prime) >= 0 || y.pow(2).subtract(square).mod(prime).signum() != 0) {
             throw new InvalidKeyException("not on the curve");
         }
-        return KeyFactory.getInstance("EC").generatePublic(new ECPublicKeySpec(new ECPoint(x, y), CURVE));
+        return KeyFactory.getInstance("EC")
+                .generatePublic(new ECPublicKeySpec(new ECPoint(x, y), CURVE));
     }
 
     /** The inverse of {@link #publicKey}. */
@@ -69,15 +72,22 @@ final class P256 {
         ECPoint point = ((ECPublicKey) key).getW();
         BigInteger joined =
                 BigInteger.valueOf(UNCOMPRESSED).shiftLeft(8 * NUMBER_BYTES).or(point.getAffineX());
-        return joined.shiftLeft(8 * NUMBER_BYTES).or(point.getAffineY()).toByteArray(); // 04 keeps leading zeros
+        return joined.shiftLeft(8 * NUMBER_BYTES)
+                .or(point.getAffineY())
+                .toByteArray(); // 04 keeps leading zeros
     }
 
-    /** Rejects a secret that does not belong to the public key. The JDK can show this only with a signature. */
+    /**
+     * Rejects a secret that does not belong to the public key. The JDK can show this only with a
+     * signature.
+     */
     static PrivateKey privateKey(byte[] secret, PublicKey owner) throws GeneralSecurityException {
         if (!isScalar(secret, 0)) {
             throw new InvalidKeyException("not a secret of this curve");
         }
-        PrivateKey key = KeyFactory.getInstance("EC").generatePrivate(new ECPrivateKeySpec(number(secret, 0), CURVE));
+        PrivateKey key =
+                KeyFactory.getInstance("EC")
+                        .generatePrivate(new ECPrivateKeySpec(number(secret, 0), CURVE));
         if (!verify(owner, new byte[0], sign(key, new byte[0]))) {
             throw new InvalidKeyException("the secret does not belong to the point");
         }
@@ -91,12 +101,18 @@ final class P256 {
         return signer.sign();
     }
 
-    /** Java 17 before 17.0.3 accepts a signature of zeros (CVE-2022-21449), so this checks the range of r and s itself. */
-    static boolean verify(PublicKey key, byte[] text, byte[] signature) throws GeneralSecurityException {
+    /**
+     * Java 17 before 17.0.3 accepts a signature of zeros (CVE-2022-21449), so this checks the range
+     * of r and s itself.
+     */
+    static boolean verify(PublicKey key, byte[] text, byte[] signature)
+            throws GeneralSecurityException {
         Signature verifier = Signature.getInstance(ECDSA);
         verifier.initVerify(key);
         verifier.update(text);
-        return isScalar(signature, 0) && isScalar(signature, NUMBER_BYTES) && verifier.verify(signature);
+        return isScalar(signature, 0)
+                && isScalar(signature, NUMBER_BYTES)
+                && verifier.verify(signature);
     }
 
     private static boolean isScalar(byte[] data, int start) {

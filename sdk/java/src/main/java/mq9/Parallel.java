@@ -21,20 +21,23 @@ final class Parallel {
             function.accept(items.iterator().next());
             return;
         }
-        CompletableFuture.allOf(items.stream()
-                        .map(item -> CompletableFuture.runAsync(() -> function.accept(item), executor))
-                        .toArray(CompletableFuture[]::new))
+        CompletableFuture.allOf(
+                        items.stream()
+                                .map(
+                                        item ->
+                                                CompletableFuture.runAsync(
+                                                        () -> function.accept(item), executor))
+                                .toArray(CompletableFuture[]::new))
                 .join();
     }
 
     /**
-     * The results in the order of the items. When all calls have ended, throws the error of the first one that has failed. An
-     * interrupt of the caller ends the calls.
+     * The results in the order of the items. When all calls have ended, throws the error of the
+     * first one that has failed. An interrupt of the caller ends the calls.
      */
     static <T, R> List<R> map(Executor executor, List<T> items, Function<T, R> function) {
-        List<FutureTask<R>> calls = items.stream()
-                .map(item -> new FutureTask<>(() -> function.apply(item)))
-                .toList();
+        List<FutureTask<R>> calls =
+                items.stream().map(item -> new FutureTask<>(() -> function.apply(item))).toList();
         calls.forEach(executor::execute);
         List<R> results = new ArrayList<>();
         Throwable first = null;
@@ -49,7 +52,9 @@ final class Parallel {
             }
         }
         if (first != null) {
-            throw first instanceof RuntimeException failure ? failure : new CompletionException(first);
+            throw first instanceof RuntimeException failure
+                    ? failure
+                    : new CompletionException(first);
         }
         return results;
     }

@@ -14,9 +14,10 @@ import java.util.concurrent.locks.ReentrantLock;
 /**
  * Sends the live output of one attempt in its order. docs/build/web.md has the rules.
  *
- * <p>The function never waits for its parts. One request is in flight, and the parts that collect meanwhile share the next one.
- * Parts are a preview of the result, and must not cost the work. So if the broker rejects parts, or is not available at the end of
- * the attempt, the client drops them and logs a warning.
+ * <p>The function never waits for its parts. One request is in flight, and the parts that collect
+ * meanwhile share the next one. Parts are a preview of the result, and must not cost the work. So
+ * if the broker rejects parts, or is not available at the end of the attempt, the client drops them
+ * and logs a warning.
  */
 final class PartSender {
     private static final int PART_BYTES_MAX = 64 * 1024; // as JSON; the limit of the broker
@@ -32,7 +33,10 @@ final class PartSender {
             if (size > PART_BYTES_MAX) {
                 throw new Mq9Exception.RequestError(
                         "PAYLOAD_TOO_LARGE",
-                        "the part has " + size + " bytes as JSON, and the limit is " + PART_BYTES_MAX);
+                        "the part has "
+                                + size
+                                + " bytes as JSON, and the limit is "
+                                + PART_BYTES_MAX);
             }
             return new Unsent(part, size);
         }
@@ -59,25 +63,27 @@ final class PartSender {
 
     /** Sends a part. Any thread can call this. */
     void add(Unsent part) {
-        change(() -> {
-            unsent.add(part);
-            unsentBytes += part.sizeBytes;
-            while (unsentBytes > UNSENT_BYTES_MAX) {
-                takeOldest();
-                warn("the function emits them faster than the broker takes them");
-            }
-        });
+        change(
+                () -> {
+                    unsent.add(part);
+                    unsentBytes += part.sizeBytes;
+                    while (unsentBytes > UNSENT_BYTES_MAX) {
+                        takeOldest();
+                        warn("the function emits them faster than the broker takes them");
+                    }
+                });
     }
 
     /** Makes all earlier parts void. Any thread can call this. */
     void restart() {
-        change(() -> {
-            while (!unsent.isEmpty()) {
-                takeOldest();
-            }
-            first = number;
-            isRestartUnsent = true;
-        });
+        change(
+                () -> {
+                    while (!unsent.isEmpty()) {
+                        takeOldest();
+                    }
+                    first = number;
+                    isRestartUnsent = true;
+                });
     }
 
     /** Changes what is unsent, and begins to send it. */
@@ -121,7 +127,8 @@ final class PartSender {
             for (Batch batch = nextBatch(); batch != null; batch = nextBatch()) {
                 send(batch);
             }
-        } catch (RuntimeException | Error failure) { // for example an interrupt; the result must not wait for ever
+        } catch (RuntimeException
+                | Error failure) { // for example an interrupt; the result must not wait for ever
             close();
             idle.set();
             throw failure;
@@ -139,7 +146,9 @@ final class PartSender {
             isRestartUnsent = false;
             Batch batch = new Batch(number, first, new ArrayList<>());
             int room = REQUEST_BYTES_MAX;
-            while (!unsent.isEmpty() && batch.parts.size() < REQUEST_PARTS_MAX && unsent.element().sizeBytes <= room) {
+            while (!unsent.isEmpty()
+                    && batch.parts.size() < REQUEST_PARTS_MAX
+                    && unsent.element().sizeBytes <= room) {
                 Unsent part = takeOldest();
                 batch.parts.add(part.value);
                 room -= part.sizeBytes;
@@ -157,7 +166,10 @@ final class PartSender {
         return part;
     }
 
-    /** Repeats the request while the function runs and no broker is available: the broker ignores known numbers. */
+    /**
+     * Repeats the request while the function runs and no broker is available: the broker ignores
+     * known numbers.
+     */
     private void send(Batch batch) {
         while (true) {
             Lease lease = link.place.lease().get();
@@ -165,12 +177,15 @@ final class PartSender {
                 break;
             }
             try {
-                Map<String, Object> body = new HashMap<>(Map.of("number", batch.number, "first", batch.first));
+                Map<String, Object> body =
+                        new HashMap<>(Map.of("number", batch.number, "first", batch.first));
                 body.remove("first", 0L);
                 body.putAll(Map.of("fence", lease.fence, "parts", batch.parts));
                 link.client.call("TASK.EMIT", body, lease.mailAddress, link.name());
                 return;
-            } catch (Mq9Exception.Closed | Mq9Exception.DeliveryLost | Mq9Exception.TaskEnded ended) {
+            } catch (Mq9Exception.Closed
+                    | Mq9Exception.DeliveryLost
+                    | Mq9Exception.TaskEnded ended) {
                 break;
             } catch (Mq9Exception.UnavailableError unavailable) {
                 if (isFlushing) {

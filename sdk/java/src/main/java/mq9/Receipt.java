@@ -13,14 +13,17 @@ public record Receipt(long msgId, boolean duplicate, boolean delayed) {
 
     static Receipt from(Fields reply) {
         long msgId = reply.number("msg_id");
-        Receipt receipt = new Receipt(msgId, reply.flag("duplicate"), msgId < 0 && !reply.flag("quarantined"));
+        Receipt receipt =
+                new Receipt(
+                        msgId, reply.flag("duplicate"), msgId < 0 && !reply.flag("quarantined"));
         ADDRESSES.attach(receipt, reply.text("mail_address"));
         return DELAY_IDS.attach(receipt, reply.text("delay_id"));
     }
 
     /**
-     * The id of a delayed message for {@link Commands#delayedCancel} and {@code delayedMove}, or an empty text. It is a secret. A
-     * copy of the receipt, for example in JSON, does not have it: store this text.
+     * The id of a delayed message for {@link Commands#delayedCancel} and {@code delayedMove}, or an
+     * empty text. It is a secret. A copy of the receipt, for example in JSON, does not have it:
+     * store this text.
      */
     public String delayId() {
         return DELAY_IDS.of(this);
@@ -33,6 +36,7 @@ public record Receipt(long msgId, boolean duplicate, boolean delayed) {
 
     /** Whether the content policy holds the message back for a review. */
     public boolean quarantined() {
-        return msgId < 0 && !delayed; // another component would break the record patterns of programs
+        return msgId < 0
+                && !delayed; // another component would break the record patterns of programs
     }
 }

@@ -8,19 +8,27 @@ import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.stream.Stream;
 
 /**
- * A shutdown hook lets each loop with {@code receive} finish its message, for example after SIGTERM.
+ * A shutdown hook lets each loop with {@code receive} finish its message, for example after
+ * SIGTERM.
  *
- * <p>Meanwhile, {@code receive} acknowledges the previous message, and returns no other one. The hook waits for up to
- * 20 s, and not for a thread that has ended or has called {@code System.exit}.
+ * <p>Meanwhile, {@code receive} acknowledges the previous message, and returns no other one. The
+ * hook waits for up to 20 s, and not for a thread that has ended or has called {@code System.exit}.
  */
 final class ReceiveLoops {
-    private static final Duration CHECK = Duration.ofMillis(50); // between two checks whether the loops have finished
-    /** If the program still runs so long after the hook, one of its own hooks may need more messages. */
+    private static final Duration CHECK =
+            Duration.ofMillis(50); // between two checks whether the loops have finished
+
+    /**
+     * If the program still runs so long after the hook, one of its own hooks may need more
+     * messages.
+     */
     private static final Duration HALT = Duration.ofSeconds(1);
 
     private static final AtomicBoolean HAS_HOOK = new AtomicBoolean();
-    private static final Map<Inbox, Thread> WORKING = new ConcurrentHashMap<>(); // the inboxes with a message
-    private static final Set<Thread> PAUSED = ConcurrentHashMap.newKeySet(); // they have called receive again
+    private static final Map<Inbox, Thread> WORKING =
+            new ConcurrentHashMap<>(); // the inboxes with a message
+    private static final Set<Thread> PAUSED =
+            ConcurrentHashMap.newKeySet(); // they have called receive again
     private static volatile long endNs = System.nanoTime();
 
     private ReceiveLoops() {}
@@ -30,7 +38,8 @@ final class ReceiveLoops {
         WORKING.put(inbox, Thread.currentThread());
         if (!HAS_HOOK.getAndSet(true)) {
             try {
-                Runtime.getRuntime().addShutdownHook(new Thread(ReceiveLoops::awaitLoops, "mq9-receive"));
+                Runtime.getRuntime()
+                        .addShutdownHook(new Thread(ReceiveLoops::awaitLoops, "mq9-receive"));
             } catch (IllegalStateException isEnding) {
                 // A hook of the program has called receive.
             }
@@ -64,8 +73,9 @@ final class ReceiveLoops {
     }
 
     private static boolean isWorking(Thread thread) {
-        boolean isExiting = Stream.of(thread.getStackTrace())
-                .anyMatch(frame -> frame.getClassName().equals("java.lang.Shutdown"));
+        boolean isExiting =
+                Stream.of(thread.getStackTrace())
+                        .anyMatch(frame -> frame.getClassName().equals("java.lang.Shutdown"));
         return thread.isAlive() && !isExiting && !PAUSED.contains(thread);
     }
 }

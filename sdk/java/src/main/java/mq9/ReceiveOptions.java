@@ -9,12 +9,17 @@ public final class ReceiveOptions extends Options<ReceiveOptions> {
         return set("group_name", name);
     }
 
-    /** The call throws {@link Mq9Exception.RequestTimeout} after this time; unlimited by default. */
+    /**
+     * The call throws {@link Mq9Exception.RequestTimeout} after this time; unlimited by default.
+     */
     public ReceiveOptions timeout(Duration time) {
         return set("timeout", time);
     }
 
-    /** Messages that are not sealed become dead letters, like those that the client cannot open. It needs a key. */
+    /**
+     * Messages that are not sealed become dead letters, like those that the client cannot open. It
+     * needs a key.
+     */
     public ReceiveOptions sealedOnly(boolean value) {
         return set("sealed_only", value);
     }

@@ -18,25 +18,29 @@ import java.util.stream.Stream;
 import mq9.Mismatch.Code;
 
 /**
- * The state machine of one run: calls and outcomes in, "execute" and "deliver" out. No IO, no clock and no lock.
+ * The state machine of one run: calls and outcomes in, "execute" and "deliver" out. No IO, no clock
+ * and no lock.
  *
- * <p>Each method can throw a {@link Mismatch}, which pauses the task. sdk/conformance/vectors/replay.json has the scenarios of all
- * clients.
+ * <p>Each method can throw a {@link Mismatch}, which pauses the task.
+ * sdk/conformance/vectors/replay.json has the scenarios of all clients.
  */
 final class Replay {
-    private static final long FIRST_STALL_MS = 1000; // for code outside steps that was quick in the first run
+    private static final long FIRST_STALL_MS =
+            1000; // for code outside steps that was quick in the first run
     private static final long NEXT_STALL_MS = 20; // the order is lost already
 
     final Queue<Mismatch> warnings = new ArrayDeque<>(); // the client takes them
     final Set<Call> open = new LinkedHashSet<>(); // neither delivered nor dropped
     Journal journal;
     CallMatcher matcher;
-    boolean mayHaveRaced; // code outside steps can have given a race another winner; the client sets it
+    boolean mayHaveRaced; // code outside steps can have given a race another winner; the client
+    // sets it
     private final boolean isStrict;
     private final String version;
     private final List<JournalEvent> events;
     private final Set<Call> held = new LinkedHashSet<>(); // without a record
-    private final Set<Call> unstarted = new LinkedHashSet<>(); // with a record, but without an outcome
+    private final Set<Call> unstarted =
+            new LinkedHashSet<>(); // with a record, but without an outcome
     private final NavigableMap<Long, Call> outcomes = new TreeMap<>(); // by position
     private final Set<Call> unstored = new HashSet<>();
     private final Set<Call> undropped = new LinkedHashSet<>(); // the first run has canceled them
@@ -44,6 +48,7 @@ final class Replay {
     private final Map<String, Boolean> patches = new LinkedHashMap<>();
     private final List<Call> calls = new ArrayList<>();
     private final Set<Call> delivered = new HashSet<>();
+
     /** Errors and cancellations, each with the number of calls before it. */
     private final Map<Call, Integer> errors = new LinkedHashMap<>();
 
@@ -61,10 +66,8 @@ final class Replay {
         this.version = version;
         this.events = new ArrayList<>(journal.unwritten);
         this.last = journal.last;
-        this.lastAfter = journal.records.stream()
-                .mapToLong(each -> each.began.after)
-                .max()
-                .orElse(0);
+        this.lastAfter =
+                journal.records.stream().mapToLong(each -> each.began.after).max().orElse(0);
         if (!version.equals(journal.version)) {
             events.add(JournalEvent.marked(last, version));
         }
@@ -74,7 +77,8 @@ final class Replay {
                 .forEach(expected::add);
     }
 
-    // --- From the function ------------------------------------------------------------------------------------------
+    // --- From the function
+    // ------------------------------------------------------------------------------------------
 
     void call(Call call) {
         matcher.count(call);
@@ -130,7 +134,9 @@ final class Replay {
 
     /** Whether an earlier run has come further. */
     boolean isBehind() {
-        for (int index = journal.records.size() - 1; index >= 0 && position <= journal.last; index--) {
+        for (int index = journal.records.size() - 1;
+                index >= 0 && position <= journal.last;
+                index--) {
             Recorded record = journal.records.get(index);
             boolean isSkipped = record.isSaved && matcher.hasReadSnapshot;
             if (!record.isClaimed && !isSkipped && record.began.after >= position) {
@@ -150,7 +156,8 @@ final class Replay {
         }
     }
 
-    // --- From the work of a call ------------------------------------------------------------------------------------
+    // --- From the work of a call
+    // ------------------------------------------------------------------------------------
 
     /** The next row belongs to this call. */
     void wrote(Call call) {
@@ -173,14 +180,17 @@ final class Replay {
         return !events.isEmpty();
     }
 
-    /** The field {@code order} of the next row. The client stores rows in the order of these calls. */
+    /**
+     * The field {@code order} of the next row. The client stores rows in the order of these calls.
+     */
     List<JournalEvent> takeEvents() {
         List<JournalEvent> taken = List.copyOf(events);
         events.clear();
         return taken;
     }
 
-    // --- Decisions --------------------------------------------------------------------------------------------------
+    // --- Decisions
+    // --------------------------------------------------------------------------------------------------
 
     /** The calls whose work begins now. Nothing begins before the journal is used up. */
     List<Call> toExecute() {
@@ -195,9 +205,15 @@ final class Replay {
         return starting;
     }
 
-    /** The call that gets its outcome now, or null. The function must have reacted to the previous one. */
+    /**
+     * The call that gets its outcome now, or null. The function must have reacted to the previous
+     * one.
+     */
     Call toDeliver() {
-        held.stream().filter(each -> each.isMain).toList().forEach(each -> claim(each, matcher.inSequence(each)));
+        held.stream()
+                .filter(each -> each.isMain)
+                .toList()
+                .forEach(each -> claim(each, matcher.inSequence(each)));
         long next = nextOutcome();
         if (next == 0 || isBlocked(next) || unstored.contains(outcomes.get(next))) {
             return null;
@@ -212,7 +228,10 @@ final class Replay {
         return call;
     }
 
-    /** If there is nothing to execute or deliver: the silence after which the client calls {@link #stall}. 0: never. */
+    /**
+     * If there is nothing to execute or deliver: the silence after which the client calls {@link
+     * #stall}. 0: never.
+     */
     long patienceMs() {
         boolean holdsCalls = !held.isEmpty() || !unstarted.isEmpty() || !undropped.isEmpty();
         boolean holdsOutcome = nextOutcome() != 0 && missing() != null;
@@ -225,15 +244,21 @@ final class Replay {
     /** How long the first run has needed for the calls and cancellations that are due. */
     long lateMs() {
         Stream<JournalEvent> drops =
-                undropped.stream().map(each -> each.record.dropped).filter(each -> each.after <= position);
-        Stream<JournalEvent> due = expected.stream()
-                .takeWhile(each -> each.began.after <= position)
-                .filter(each -> each.isRequired && !each.isClaimed)
-                .map(each -> each.began);
+                undropped.stream()
+                        .map(each -> each.record.dropped)
+                        .filter(each -> each.after <= position);
+        Stream<JournalEvent> due =
+                expected.stream()
+                        .takeWhile(each -> each.began.after <= position)
+                        .filter(each -> each.isRequired && !each.isClaimed)
+                        .map(each -> each.began);
         return Stream.concat(drops, due).mapToLong(each -> each.lateMs).max().orElse(0);
     }
 
-    /** The expected call does not come. {@code hidden}: whether a branch waits for a lock or a queue; null if that is unknown. */
+    /**
+     * The expected call does not come. {@code hidden}: whether a branch waits for a lock or a
+     * queue; null if that is unknown.
+     */
     void stall(Boolean hidden) {
         hasStalled = true;
         for (JournalEvent patch : journal.patches.values()) {
@@ -242,7 +267,8 @@ final class Replay {
             }
         }
         long next = nextOutcome();
-        // Where timing counts, the other branches first get their outcomes, and claim their own records.
+        // Where timing counts, the other branches first get their outcomes, and claim their own
+        // records.
         boolean isOthersTurn = next != 0 && journal.isTimed && isBlocked(next);
         if (!isOthersTurn && claimSimilar(hidden)) {
             return;
@@ -282,7 +308,8 @@ final class Replay {
     /** Whether a call or a cancellation that has preceded this outcome is missing. */
     private boolean isBlocked(long at) {
         return at > journal.lastSaved
-                && (lacksCall(at) || undropped.stream().anyMatch(each -> each.record.dropped.after < at));
+                && (lacksCall(at)
+                        || undropped.stream().anyMatch(each -> each.record.dropped.after < at));
     }
 
     private boolean lacksCall(long at) {
@@ -353,20 +380,25 @@ final class Replay {
         warnings.add(mismatch);
     }
 
-    // --- Snapshots, and the end of the function ---------------------------------------------------------------------
+    // --- Snapshots, and the end of the function
+    // ---------------------------------------------------------------------
 
     /** Before a snapshot: the next row has what must outlast the earlier ones. */
     void mark() {
         events.add(JournalEvent.marked(last, version));
-        patches.keySet().stream().filter(patches::get).forEach(name -> events.add(JournalEvent.patched(name, 0)));
+        patches.keySet().stream()
+                .filter(patches::get)
+                .forEach(name -> events.add(JournalEvent.patched(name, 0)));
     }
 
     /** Directly after that row is made: continues like a run that starts from the snapshot. */
     void saved() {
-        // After an added step, a function that ignores its snapshot has not passed all recorded calls yet.
-        List<Recorded> ahead = journal.records.stream()
-                .filter(each -> !each.isClaimed && !matcher.hasReadSnapshot)
-                .toList();
+        // After an added step, a function that ignores its snapshot has not passed all recorded
+        // calls yet.
+        List<Recorded> ahead =
+                journal.records.stream()
+                        .filter(each -> !each.isClaimed && !matcher.hasReadSnapshot)
+                        .toList();
         journal = new Journal(List.of(), 0, 0);
         for (Recorded record : ahead) {
             record.isSaved = true;
@@ -376,7 +408,8 @@ final class Replay {
         journal.lastSaved = last;
         matcher = new CallMatcher(journal);
         patches.values().removeIf(isNew -> !isNew);
-        List.of(expected, blind.keySet(), calls, delivered, errors.keySet()).forEach(Collection::clear);
+        List.of(expected, blind.keySet(), calls, delivered, errors.keySet())
+                .forEach(Collection::clear);
         for (Call call : open) {
             calls.add(call);
             if (call.record != null) {
@@ -399,16 +432,26 @@ final class Replay {
         }
     }
 
-    /** A step that only an error has caused, such as a refund, although the failed call has run again. Or null. */
+    /**
+     * A step that only an error has caused, such as a refund, although the failed call has run
+     * again. Or null.
+     */
     private Recorded lostReaction() {
         return journal.records.stream()
                 .filter(each -> each.isAfterVoid && !each.isClaimed && !each.isSaved)
-                .filter(each -> each.began.kind.equals(Row.STEP) && each.ended != null && !each.began.isOptional)
+                .filter(
+                        each ->
+                                each.began.kind.equals(Row.STEP)
+                                        && each.ended != null
+                                        && !each.began.isOptional)
                 .findFirst()
                 .orElse(null);
     }
 
-    /** The function has thrown an exception, which comes from the errors of these calls. Returns the calls that run again. */
+    /**
+     * The function has thrown an exception, which comes from the errors of these calls. Returns the
+     * calls that run again.
+     */
     Set<Call> fail(Collection<Call> causes) {
         Set<Call> again = new LinkedHashSet<>();
         if (missing() != null) {
@@ -416,11 +459,12 @@ final class Replay {
         }
         errors.keySet().stream().filter(call -> !isHandled(call, causes)).forEach(again::add);
         // An error cancels the other branches of its group. If it runs again, so do they.
-        long first = again.stream()
-                .filter(Call::hasError)
-                .mapToLong(call -> call.record.ended.at)
-                .min()
-                .orElse(last + 1);
+        long first =
+                again.stream()
+                        .filter(Call::hasError)
+                        .mapToLong(call -> call.record.ended.at)
+                        .min()
+                        .orElse(last + 1);
         errors.keySet().stream()
                 .filter(call -> call.record.dropped != null && call.record.dropped.after >= first)
                 .forEach(again::add);

@@ -9,7 +9,9 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.Set;
 
-/** Replays the open tasks of a mailbox against a function. It executes no step, and changes no task. */
+/**
+ * Replays the open tasks of a mailbox against a function. It executes no step, and changes no task.
+ */
 record ReplayCheck(Commands client, String mailAddress, WorkFunction function, boolean isStrict) {
     private static final int CONCURRENCY = 16;
     private static final Duration REPLAY_MAX = Duration.ofMinutes(2); // of one task
@@ -40,9 +42,12 @@ record ReplayCheck(Commands client, String mailAddress, WorkFunction function, b
     /** Null if the task has nothing to replay. */
     private ReplayReport check(String name) {
         try {
-            Fields details = client.call("TASK.GET", Map.of("limit", 0, "details", true), mailAddress, name);
+            Fields details =
+                    client.call("TASK.GET", Map.of("limit", 0, "details", true), mailAddress, name);
             Message message =
-                    details.number("steps") == 0 || !details.has("input") ? null : firstMessage(details, name);
+                    details.number("steps") == 0 || !details.has("input")
+                            ? null
+                            : firstMessage(details, name);
             return message == null || message.has(Cleanup.HEADER) ? null : check(message);
         } catch (Mq9Exception.NotFound deleted) {
             return null;
@@ -64,30 +69,40 @@ record ReplayCheck(Commands client, String mailAddress, WorkFunction function, b
         if (!refusal.isEmpty()) {
             return new ReplayReport(message.task(), refusal, List.of());
         }
-        RunningTask task = new RunningTask(
-                Workplace.withoutWorker(client, mailAddress, isStrict), message, function, started -> {});
+        RunningTask task =
+                new RunningTask(
+                        Workplace.withoutWorker(client, mailAddress, isStrict),
+                        message,
+                        function,
+                        started -> {});
         TaskLink link = task.link;
         StepStore store = new StepStore(link, link.name()).load();
-        if (store.rows.values().stream().allMatch(row -> row.label.key().isEmpty() && row.order.isEmpty())) {
+        if (store.rows.values().stream()
+                .allMatch(row -> row.label.key().isEmpty() && row.order.isEmpty())) {
             throw Mq9Exception.invalidRequest(
                     "a replay needs the values of steps: use the agent key, or the grant `receive`");
         }
-        task.snapshot.loadFrom(link.read("TASK.STEPS", link.name(), Map.of("limit", 1, "snapshot", true)), true);
+        task.snapshot.loadFrom(
+                link.read("TASK.STEPS", link.name(), Map.of("limit", 1, "snapshot", true)), true);
         task.snapshot.forgetAnswersIn(store);
         Cleanup replay = new Cleanup(task, store, task.snapshot.floor, function);
-        Runnable cancelTimer = link.after(REPLAY_MAX.toMillis(), () -> link.stop(TimeLimits.tooLong(REPLAY_MAX)));
+        Runnable cancelTimer =
+                link.after(REPLAY_MAX.toMillis(), () -> link.stop(TimeLimits.tooLong(REPLAY_MAX)));
         String problem;
         try {
             Mismatch mismatch = task.check(replay);
-            problem = mismatch == null
-                    ? ""
-                    : mismatch.summary() + (mismatch.detail.isEmpty() ? "" : ": " + mismatch.detail);
+            problem =
+                    mismatch == null
+                            ? ""
+                            : mismatch.summary()
+                                    + (mismatch.detail.isEmpty() ? "" : ": " + mismatch.detail);
         } catch (Mq9Exception stopped) {
             problem = stopped.text();
         } finally {
             cancelTimer.run();
             link.ended.set();
         }
-        return new ReplayReport(message.task(), problem, List.copyOf(replay.collecting.dispatcher.warnings));
+        return new ReplayReport(
+                message.task(), problem, List.copyOf(replay.collecting.dispatcher.warnings));
     }
 }

@@ -6,8 +6,9 @@ import java.nio.file.Path;
 import java.util.Objects;
 
 /**
- * A file as the result of a task: {@code return ResultFile.of(path)}. The worker sends it after the end of the function, and
- * the caller reads it with {@link Task#saveResult} or {@link Task#openResult}. If the worker cannot read it, the task fails.
+ * A file as the result of a task: {@code return ResultFile.of(path)}. The worker sends it after the
+ * end of the function, and the caller reads it with {@link Task#saveResult} or {@link
+ * Task#openResult}. If the worker cannot read it, the task fails.
  */
 public final class ResultFile {
     private final Path file;

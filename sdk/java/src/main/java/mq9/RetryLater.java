@@ -4,9 +4,11 @@ import java.time.Duration;
 import java.time.Instant;
 
 /**
- * A function of a worker throws this if it cannot work now, for example because another service is not available.
+ * A function of a worker throws this if it cannot work now, for example because another service is
+ * not available.
  *
- * <p>The group gets the message again after the pause, or at the time. This does not count as an attempt, so it can last for days.
+ * <p>The group gets the message again after the pause, or at the time. This does not count as an
+ * attempt, so it can last for days.
  */
 public final class RetryLater extends RuntimeException {
     private static final long serialVersionUID = 1;

@@ -72,11 +72,13 @@ final class Row {
 
     /** A row in the reply to TASK.STEPS. */
     static Row from(Fields item) {
-        Row row = new Row(item.text("kind"), new Label(item.text("name"), item.text("key"), item.number("place")));
+        Row row =
+                new Row(
+                        item.text("kind"),
+                        new Label(item.text("name"), item.text("key"), item.number("place")));
         row.ref = item.number("ref");
         row.round = item.has("round") ? item.number("round") : null;
-        row.value =
-                item.map().get("value") instanceof Map ? item.object("value").map() : null;
+        row.value = item.map().get("value") instanceof Map ? item.object("value").map() : null;
         row.order = item.list("order").stream().map(JournalEvent::from).toList();
         row.error = item.text("error");
         row.isObject = item.flag("object");
@@ -85,7 +87,10 @@ final class Row {
         return row;
     }
 
-    /** The value of a row with this result, as a later run reads it. {@code name} is what an error calls the result. */
+    /**
+     * The value of a row with this result, as a later run reads it. {@code name} is what an error
+     * calls the result.
+     */
     static Map<String, Object> valueOf(Object result, String name) {
         Map<String, Object> value = new HashMap<>();
         if (result instanceof byte[] data) {

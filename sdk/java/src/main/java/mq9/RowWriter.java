@@ -14,15 +14,20 @@ import java.util.function.Supplier;
 import java.util.stream.Stream;
 import mq9.Mq9Exception.TaskFailed;
 
-/** Writes the rows of a run in their order. One request is in flight, and the rows that collect meanwhile share the next one. */
+/**
+ * Writes the rows of a run in their order. One request is in flight, and the rows that collect
+ * meanwhile share the next one.
+ */
 final class RowWriter {
     private static final int ROWS_MAX = 100; // of a request; the limit of the broker
     private static final int EVENTS_MAX = 100; // of a row
     private static final int RUNNING_MAX = 16; // the limit of the broker
-    private static final long RUNNING_AFTER_MS = 1000; // the broker learns the name of a step that runs for so long
+    private static final long RUNNING_AFTER_MS =
+            1000; // the broker learns the name of a step that runs for so long
 
     /** A row with its times, and with messages for the same commit. */
-    record Write(Row row, Map<String, Long> times, List<Send> sends, CompletableFuture<Void> stored) {
+    record Write(
+            Row row, Map<String, Long> times, List<Send> sends, CompletableFuture<Void> stored) {
         Write(Row row, Map<String, Long> times, List<Send> sends) {
             this(row, times, sends, new CompletableFuture<>());
         }
@@ -31,7 +36,10 @@ final class RowWriter {
             this(row, Map.of(), List.of());
         }
 
-        /** Throws the refusal of the broker. An interrupt does not end this, because the row can stand for finished work. */
+        /**
+         * Throws the refusal of the broker. An interrupt does not end this, because the row can
+         * stand for finished work.
+         */
         void await() {
             try {
                 stored.join();
@@ -62,7 +70,9 @@ final class RowWriter {
 
     void add(Write write, List<JournalEvent> events) {
         int start = 0;
-        for (; events.size() - start > EVENTS_MAX + 2; start += EVENTS_MAX) { // the last two belong to the row
+        for (;
+                events.size() - start > EVENTS_MAX + 2;
+                start += EVENTS_MAX) { // the last two belong to the row
             Row part = Row.calls();
             part.order = events.subList(start, start + EVENTS_MAX);
             queue.add(new Write(part));
@@ -87,10 +97,13 @@ final class RowWriter {
     /** Runs one try of a step. */
     <T> T whileRunning(Call step, Supplier<T> work) {
         running.add(step);
-        Runnable cancelTimer = link.after(RUNNING_AFTER_MS, () -> {
-            isRunningDue = true;
-            start();
-        });
+        Runnable cancelTimer =
+                link.after(
+                        RUNNING_AFTER_MS,
+                        () -> {
+                            isRunningDue = true;
+                            start();
+                        });
         try {
             return work.get();
         } finally {
@@ -120,8 +133,7 @@ final class RowWriter {
 
     private void reportRunning() {
         isRunningDue = false;
-        List<String> names =
-                running.stream().limit(RUNNING_MAX).map(step -> step.name).toList();
+        List<String> names = running.stream().limit(RUNNING_MAX).map(step -> step.name).toList();
         try {
             link.command("TASK.UPDATE", Map.of("running", names), Map.of());
         } catch (Mq9Exception | CancellationException failure) {
@@ -141,7 +153,8 @@ final class RowWriter {
         try {
             Fields reply = link.ownCall(() -> send(items));
             for (int behind = items.size() - 1; behind >= 0; behind--) {
-                onStored(queue.remove(), reply.number("last_step") - behind, reply.number("now_ms"));
+                onStored(
+                        queue.remove(), reply.number("last_step") - behind, reply.number("now_ms"));
             }
         } catch (RuntimeException | Error failure) { // the call gets it
             onRefused(items.size(), failure);
@@ -156,7 +169,11 @@ final class RowWriter {
             Map<String, Object> item = store.item(write.row);
             item.putAll(write.times);
             sizeBytes += Bytes.utf8(Json.write(item)).length;
-            boolean isAlone = aloneCount > 0 || !write.sends.isEmpty() || sizeBytes > bytesMax || store.isUnordered();
+            boolean isAlone =
+                    aloneCount > 0
+                            || !write.sends.isEmpty()
+                            || sizeBytes > bytesMax
+                            || store.isUnordered();
             if (items.isEmpty() || !isAlone) {
                 items.add(item);
             }
@@ -165,12 +182,14 @@ final class RowWriter {
             }
         }
         aloneCount = Math.max(aloneCount - 1, 0);
-        Map<String, String> headers = sizeBytes > bytesMax ? uploadIfLarge(items.get(0), bytesMax) : Map.of();
+        Map<String, String> headers =
+                sizeBytes > bytesMax ? uploadIfLarge(items.get(0), bytesMax) : Map.of();
         Map<String, Object> body = Send.request(queue.element().sends);
         body.put("steps", items);
         Fields reply = link.sendUpdate(body, headers);
         if (!reply.has("last_step")) {
-            throw new TaskFailed("the broker cannot store steps: upgrade it, and then retry the task");
+            throw new TaskFailed(
+                    "the broker cannot store steps: upgrade it, and then retry the task");
         }
         store.onReply(reply);
         store.format = store.format == 0 ? Math.max(reply.number("journal"), 1) : store.format;
@@ -205,9 +224,10 @@ final class RowWriter {
         } else if (isInvalid && row.isAboutReplay() && store.format == 0) {
             store.format = Journal.FORMAT - 1;
         } else {
-            orphans = row.order.stream()
-                    .takeWhile(event -> !event.is.equals(JournalEvent.ROW))
-                    .toList();
+            orphans =
+                    row.order.stream()
+                            .takeWhile(event -> !event.is.equals(JournalEvent.ROW))
+                            .toList();
             queue.remove().stored.completeExceptionally(failure);
         }
     }

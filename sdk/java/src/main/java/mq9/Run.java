@@ -9,13 +9,16 @@ import java.util.concurrent.TimeUnit;
 import java.util.function.Function;
 
 /**
- * What the steps, sleeps, signals, questions and subtasks of one run share: its replay, its rows and its waits.
+ * What the steps, sleeps, signals, questions and subtasks of one run share: its replay, its rows
+ * and its waits.
  *
- * <p>A run is durable if its task has rows, or from its first step, sleep, signal, clean-up or name on. Only then it stores rows,
- * and ends when it only waits. docs/design/replay.md#runs has the reasons.
+ * <p>A run is durable if its task has rows, or from its first step, sleep, signal, clean-up or name
+ * on. Only then it stores rows, and ends when it only waits. docs/design/replay.md#runs has the
+ * reasons.
  */
 final class Run {
-    private static final int SCOPE_DIGITS = 12; // hexadecimal; JSON keeps such a number exactly in every language
+    private static final int SCOPE_DIGITS =
+            12; // hexadecimal; JSON keeps such a number exactly in every language
 
     final RunningTask task;
     final TaskLink link;
@@ -28,19 +31,27 @@ final class Run {
     final Sends sends;
     final Trimming trimming = new Trimming(this);
     final RunEnd ending = new RunEnd(this);
+
     /** Hides the names and inputs of a sealed task. */
     final String secret;
+
     /** The run only replays, for a clean-up or a check: it writes and executes nothing. */
     final boolean isCollecting;
 
     final Queue<Step.Plan> cleanups = new ConcurrentLinkedQueue<>();
     volatile long floor; // the snapshot replaces the rows up to this number
     volatile boolean hasNewWork;
-    private final Set<List<String>> shapes = new HashSet<>(); // of the recorded calls, with their names
+    private final Set<List<String>> shapes =
+            new HashSet<>(); // of the recorded calls, with their names
     private Signals signals;
     private Subtasks subtasks;
 
-    Run(RunningTask task, FunctionCall function, StepStore store, long floor, Waits.Ending receiver) {
+    Run(
+            RunningTask task,
+            FunctionCall function,
+            StepStore store,
+            long floor,
+            Waits.Ending receiver) {
         this.task = task;
         this.link = task.link;
         this.function = function;
@@ -53,9 +64,11 @@ final class Run {
         this.writer = new RowWriter(link, store, waits);
         this.sends = new Sends(this);
         Journal journal = new Journal(List.copyOf(store.rows.values()), floor, store.retriedAt);
-        journal.records.forEach(record -> shapes.add(List.of(record.began.name, record.began.shape)));
+        journal.records.forEach(
+                record -> shapes.add(List.of(record.began.name, record.began.shape)));
         Workplace.Release release = link.place.release();
-        this.dispatcher = new Dispatcher(this, new Replay(journal, release.isStrict(), release.version()));
+        this.dispatcher =
+                new Dispatcher(this, new Replay(journal, release.isStrict(), release.version()));
     }
 
     synchronized Signals signals() {
@@ -90,7 +103,9 @@ final class Run {
         dispatcher.with(replay -> replay.matcher.hasReadSnapshot = true);
     }
 
-    /** Whether the function passes code that an earlier run has passed, and whose progress is known. */
+    /**
+     * Whether the function passes code that an earlier run has passed, and whose progress is known.
+     */
     boolean isRepeating() {
         return isCollecting || (!hasNewWork && dispatcher.with(Replay::isBehind));
     }
@@ -98,18 +113,26 @@ final class Run {
     /** Throws an error if the function cannot wait here. */
     void beginWait(String call) {
         if (!link.hasTask()) {
-            throw new Mq9Exception.TaskFailed("`" + call + "` needs a task, but the message was not sent with submit");
+            throw new Mq9Exception.TaskFailed(
+                    "`" + call + "` needs a task, but the message was not sent with submit");
         }
         if (step() != null) {
-            throw new Mq9Exception.TaskFailed("`" + call
-                    + "` cannot be inside a step, because the step would begin again: call it between two steps");
+            throw new Mq9Exception.TaskFailed(
+                    "`"
+                            + call
+                            + "` cannot be inside a step, because the step would begin again: call it between two steps");
         }
     }
 
     /** Names a step for other systems: the same text in each run, and another one for each call. */
     String stableKey(Row.Label label) {
         return Head.idFrom(
-                String.join("\n", link.current.task(), store.round + "\n" + floor, label.name(), label.key()));
+                String.join(
+                        "\n",
+                        link.current.task(),
+                        store.round + "\n" + floor,
+                        label.name(),
+                        label.key()));
     }
 
     /** At least 1. */
@@ -117,18 +140,23 @@ final class Run {
         return TimeUnit.NANOSECONDS.toMillis(System.nanoTime() - sinceNs) + 1;
     }
 
-    // --- Calls and rows ---------------------------------------------------------------------------------------------
+    // --- Calls and rows
+    // ---------------------------------------------------------------------------------------------
 
     /** A call that this thread is about to make. */
     Call describe(String kind, String name, byte[] input) {
         String scope = branches.current().scope;
         byte[] scoped = scope.isEmpty() ? input : Bytes.join(Bytes.utf8(scope + "\n"), input);
-        Call call = new Call(kind, CallNames.storedName(secret, name), CallNames.digest(secret, scoped));
+        Call call =
+                new Call(
+                        kind, CallNames.storedName(secret, name), CallNames.digest(secret, scoped));
         call.isBlind = input.length == 0;
         return call;
     }
 
-    /** Whether an earlier run has made a call with this name, and with the same fields in its input. */
+    /**
+     * Whether an earlier run has made a call with this name, and with the same fields in its input.
+     */
     boolean knowsShape(Call call) {
         return shapes.contains(List.of(call.name, call.shape));
     }
@@ -137,12 +165,19 @@ final class Run {
     <T> T perform(Call call, Function<OpenCall, T> body) {
         Branches.Branch branch = branches.current();
         branch.firstName = branch.firstName == null ? call.name : branch.firstName;
-        boolean isNextJob = branch.isForeign && branch.scope.isEmpty() && branch.firstName.equals(call.name);
+        boolean isNextJob =
+                branch.isForeign && branch.scope.isEmpty() && branch.firstName.equals(call.name);
         call.follows = isNextJob ? null : branch.last;
         call.isMain = branches.isMain(branch) && branch.scope.isEmpty();
         call.lateMs = ageMs(branch.sinceNs);
         if (!branch.scope.isEmpty()) {
-            call.cause = Long.parseLong(CallNames.digest(secret, Bytes.utf8(branch.scope)), 0, SCOPE_DIGITS, 16) + 1;
+            call.cause =
+                    Long.parseLong(
+                                    CallNames.digest(secret, Bytes.utf8(branch.scope)),
+                                    0,
+                                    SCOPE_DIGITS,
+                                    16)
+                            + 1;
         } else if (branch.last != null && !branch.isForeign) {
             call.cause = branch.last.record.began.id;
         }

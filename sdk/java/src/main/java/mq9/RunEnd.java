@@ -15,23 +15,25 @@ final class RunEnd {
     /** An older broker cannot pause a task, so the task returns after this time. */
     private static final Duration PAUSE = Duration.ofSeconds(30);
 
-    private static final List<Class<?>> BUGS = List.of(
-            NullPointerException.class,
-            ClassCastException.class,
-            IllegalArgumentException.class,
-            IndexOutOfBoundsException.class,
-            NoSuchElementException.class,
-            ArithmeticException.class,
-            UnsupportedOperationException.class,
-            AssertionError.class,
-            LinkageError.class);
+    private static final List<Class<?>> BUGS =
+            List.of(
+                    NullPointerException.class,
+                    ClassCastException.class,
+                    IllegalArgumentException.class,
+                    IndexOutOfBoundsException.class,
+                    NoSuchElementException.class,
+                    ArithmeticException.class,
+                    UnsupportedOperationException.class,
+                    AssertionError.class,
+                    LinkageError.class);
 
     /** The run is over, but the worker must still return its message. */
     volatile RetryLater release;
 
     volatile boolean isPaused;
     private final Run run;
-    private final Map<Throwable, Call> thrown = Collections.synchronizedMap(new IdentityHashMap<>());
+    private final Map<Throwable, Call> thrown =
+            Collections.synchronizedMap(new IdentityHashMap<>());
 
     RunEnd(Run run) {
         this.run = run;
@@ -46,13 +48,13 @@ final class RunEnd {
     }
 
     private List<Call> callsBehind(Throwable failure) {
-        return Failures.chain(failure).stream()
-                .map(thrown::get)
-                .filter(Objects::nonNull)
-                .toList();
+        return Failures.chain(failure).stream().map(thrown::get).filter(Objects::nonNull).toList();
     }
 
-    /** Why the task pauses although its function has ended, or null. The failure is null if the function has returned. */
+    /**
+     * Why the task pauses although its function has ended, or null. The failure is null if the
+     * function has returned.
+     */
     Mismatch mismatch(Throwable failure) {
         if (failure == null) {
             run.dispatcher.apply(Replay::complete);
@@ -60,11 +62,20 @@ final class RunEnd {
         if (failure == null || run.dispatcher.mismatch() != null) {
             return run.dispatcher.mismatch();
         }
-        return run.dispatcher.with(replay -> {
-            boolean isNew =
-                    !run.hasNewWork && replay.isBehind() && (run.task.isChecking() || blamesRelease(replay, failure));
-            return isNew ? new Mismatch(Mismatch.Code.RAISED, replay.missing(), null, Wire.describe(failure)) : null;
-        });
+        return run.dispatcher.with(
+                replay -> {
+                    boolean isNew =
+                            !run.hasNewWork
+                                    && replay.isBehind()
+                                    && (run.task.isChecking() || blamesRelease(replay, failure));
+                    return isNew
+                            ? new Mismatch(
+                                    Mismatch.Code.RAISED,
+                                    replay.missing(),
+                                    null,
+                                    Wire.describe(failure))
+                            : null;
+                });
     }
 
     /** Another error can come from IO outside steps, and pass. */
@@ -74,7 +85,10 @@ final class RunEnd {
         for (Throwable each : Failures.chain(failure)) {
             boolean isInvalid =
                     each instanceof Mq9Exception error && error.code().equals("INVALID_REQUEST");
-            boolean isBug = isInvalid || run.link.isFinal(each) || BUGS.stream().anyMatch(bug -> bug.isInstance(each));
+            boolean isBug =
+                    isInvalid
+                            || run.link.isFinal(each)
+                            || BUGS.stream().anyMatch(bug -> bug.isInstance(each));
             if (isBug || (isSuspect && each instanceof TaskFailed)) {
                 return true;
             }
@@ -82,31 +96,47 @@ final class RunEnd {
         return !callsBehind(failure).isEmpty() && replay.missing() != null;
     }
 
-    /** Lets the calls run again whose errors have ended the attempt. Returns what the worker reports. */
+    /**
+     * Lets the calls run again whose errors have ended the attempt. Returns what the worker
+     * reports.
+     */
     Throwable recordFailure(Throwable failure) {
         List<Call> causes = callsBehind(failure);
         Set<Call> again = run.dispatcher.with(replay -> replay.fail(causes));
         run.flush();
         Throwable reason = Failures.unwrapped(failure);
         boolean hasOwnMeaning = reason instanceof TaskFailed || reason instanceof RetryLater;
-        boolean mayDiffer = causes.isEmpty()
-                || !Collections.disjoint(causes, again)
-                || run.dispatcher.with(Replay::missing) != null;
+        boolean mayDiffer =
+                causes.isEmpty()
+                        || !Collections.disjoint(causes, again)
+                        || run.dispatcher.with(Replay::missing) != null;
         if (hasOwnMeaning || mayDiffer) {
             return failure;
         }
         Call call = causes.get(0);
-        String advice = call.kind.equals(Row.STEP) ? "give the step `attempts`" : "call it in a loop";
-        String text = Wire.describe(reason) + "; the function has reacted to this error of \"" + call.name
-                + "\", so it is final. To retry before `catch` or `finally`, " + advice;
+        String advice =
+                call.kind.equals(Row.STEP) ? "give the step `attempts`" : "call it in a loop";
+        String text =
+                Wire.describe(reason)
+                        + "; the function has reacted to this error of \""
+                        + call.name
+                        + "\", so it is final. To retry before `catch` or `finally`, "
+                        + advice;
         return new TaskFailed(text).initCause(failure);
     }
 
     void pause(Mismatch mismatch) {
         String actual = run.link.isSealed() ? mismatch.actual : mismatch.actualWithDetail();
-        Connection.log("a task of " + run.link.address() + " is paused: " + mismatch.summary(), null);
-        Map<String, String> fields = Map.of(
-                "reason", mismatch.getMessage(), "expected", mismatch.expected, "actual", Wire.shortReason(actual));
+        Connection.log(
+                "a task of " + run.link.address() + " is paused: " + mismatch.summary(), null);
+        Map<String, String> fields =
+                Map.of(
+                        "reason",
+                        mismatch.getMessage(),
+                        "expected",
+                        mismatch.expected,
+                        "actual",
+                        Wire.shortReason(actual));
         if (!run.link.sendUpdate(Map.of("pause", fields), Map.of()).has("journal")) {
             release = new RetryLater(PAUSE, mismatch.summary());
         }

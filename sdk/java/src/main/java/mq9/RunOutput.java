@@ -7,10 +7,11 @@ import java.util.List;
 import java.util.Queue;
 
 /**
- * The live output of one run, and where each part comes from: a try of a step, or the output of a subtask.
+ * The live output of one run, and where each part comes from: a try of a step, or the output of a
+ * subtask.
  *
- * <p>If such a source fails, its parts are void. The broker can only make all parts void, so the run then sends the others again.
- * {@link PartSender} sends them. Any thread can use this class.
+ * <p>If such a source fails, its parts are void. The broker can only make all parts void, so the
+ * run then sends the others again. {@link PartSender} sends them. Any thread can use this class.
  */
 final class RunOutput {
     private static final int KEPT_PARTS_MAX = 65_536; // the broker joins no more than these
@@ -73,20 +74,22 @@ final class RunOutput {
         if (!source.parts.isEmpty()) {
             source.parts.clear();
             sender.restart();
-            kept.stream().filter(part -> !part.isVoid()).forEach(part -> sender.add(asSent(part.value)));
+            kept.stream()
+                    .filter(part -> !part.isVoid())
+                    .forEach(part -> sender.add(asSent(part.value)));
         }
     }
 
     /** Those that are not void. */
     synchronized List<JsonElement> partsOf(Source source) {
-        return source.parts.stream()
-                .filter(part -> !part.isVoid())
-                .map(Emitted::value)
-                .toList();
+        return source.parts.stream().filter(part -> !part.isVoid()).map(Emitted::value).toList();
     }
 
     private PartSender.Unsent asSent(JsonElement value) {
-        Object sent = link.isSealed() ? link.sealForCaller(link.head("part", Head.newId()), value) : value;
+        Object sent =
+                link.isSealed()
+                        ? link.sealForCaller(link.head("part", Head.newId()), value)
+                        : value;
         return PartSender.Unsent.of(Json.tree(sent, "part"));
     }
 }

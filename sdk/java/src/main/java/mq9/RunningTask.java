@@ -16,19 +16,25 @@ import java.util.stream.Stream;
 import mq9.Mq9Exception.TaskFailed;
 
 /**
- * What a function can do while it processes a message: run steps, wait, ask, call other agents, and report progress.
+ * What a function can do while it processes a message: run steps, wait, ask, call other agents, and
+ * report progress.
  *
- * <p>After a crash, a question or a long wait, any worker runs the function again from its first line, with the same input. Each
- * call then returns or throws what it has before, in the same order. If the function differs from its journal, the task pauses.
- * A call that ends a run throws an {@link Error}, which the function must not catch.
+ * <p>After a crash, a question or a long wait, any worker runs the function again from its first
+ * line, with the same input. Each call then returns or throws what it has before, in the same
+ * order. If the function differs from its journal, the task pauses. A call that ends a run throws
+ * an {@link Error}, which the function must not catch.
  *
- * <p>If the message belongs to no task, it has no caller and cannot wait, and {@code step} and {@link #save} store nothing.
+ * <p>If the message belongs to no task, it has no caller and cannot wait, and {@code step} and
+ * {@link #save} store nothing.
  *
- * <p>A sealed task has a sealed first message. Its events, parts and result are sealed for the caller, and its snapshot and steps
- * for this agent.
+ * <p>A sealed task has a sealed first message. Its events, parts and result are sealed for the
+ * caller, and its snapshot and steps for this agent.
  */
 public final class RunningTask {
-    /** After an exception in one branch, the steps of the others have this time to end and to be stored. */
+    /**
+     * After an exception in one branch, the steps of the others have this time to end and to be
+     * stored.
+     */
     private static final Duration FINISH = Duration.ofSeconds(60);
 
     final TaskLink link;
@@ -40,7 +46,8 @@ public final class RunningTask {
     private final Object lock = new Object(); // the function may use the monitor of its task
     private volatile Run run; // most functions need none
     private volatile Run collecting; // if this is the clean-up of another task, or a replay check
-    private final AtomicReference<Lease> lease = new AtomicReference<>(); // of a run, until it has been stopped
+    private final AtomicReference<Lease> lease =
+            new AtomicReference<>(); // of a run, until it has been stopped
     private Throwable failure;
     private boolean isLoaded;
     private boolean isReplaced; // another worker has taken the place of this one
@@ -48,20 +55,25 @@ public final class RunningTask {
     private volatile long limitEndNs = System.nanoTime() + Task.NO_LIMIT.toNanos();
 
     RunningTask(
-            Workplace place, Message message, WorkFunction function, java.util.function.Consumer<RunningTask> onStart) {
+            Workplace place,
+            Message message,
+            WorkFunction function,
+            java.util.function.Consumer<RunningTask> onStart) {
         this.link = new TaskLink(place, message, this::onStop);
         this.loader = function.getClass().getClassLoader();
         this.snapshot = new Snapshot(link);
         this.output = link.hasTask() ? new RunOutput(link) : null;
-        this.call = new FunctionCall(() -> {
-            onStart.accept(this);
-            return execute(function);
-        });
+        this.call =
+                new FunctionCall(
+                        () -> {
+                            onStart.accept(this);
+                            return execute(function);
+                        });
     }
 
     /**
-     * The running task, for code that the function of a worker calls, for example a tool. Other threads need to come from {@link
-     * #executor}.
+     * The running task, for code that the function of a worker calls, for example a tool. Other
+     * threads need to come from {@link #executor}.
      */
     public static RunningTask current() {
         Scope scope = Scope.current();
@@ -74,7 +86,9 @@ public final class RunningTask {
 
     /** The id of the task, or an empty text. */
     public String id() {
-        return collecting == null ? link.current.task() : link.address() + "/" + collecting.store.name;
+        return collecting == null
+                ? link.current.task()
+                : link.address() + "/" + collecting.store.name;
     }
 
     /** The first message of the task. */
@@ -83,8 +97,9 @@ public final class RunningTask {
     }
 
     /**
-     * The content of the first message: as {@code byte[]}, as a {@code String}, as an {@code Object} like {@link Message#value},
-     * or as another type like {@link Message#json(Class)}. Unlike those methods, it also loads a file of up to 256 MiB.
+     * The content of the first message: as {@code byte[]}, as a {@code String}, as an {@code
+     * Object} like {@link Message#value}, or as another type like {@link Message#json(Class)}.
+     * Unlike those methods, it also loads a file of up to 256 MiB.
      */
     @SuppressWarnings("unchecked")
     public <T> T input(Class<T> type) {
@@ -115,33 +130,41 @@ public final class RunningTask {
         return snapshot.value;
     }
 
-    // --- Steps and waits --------------------------------------------------------------------------------------------
+    // --- Steps and waits
+    // --------------------------------------------------------------------------------------------
 
     /**
-     * Calls a function, and stores its result for all later runs: {@code task.step("draft", String.class, () -> write(topic))}.
+     * Calls a function, and stores its result for all later runs: {@code task.step("draft",
+     * String.class, () -> write(topic))}.
      *
-     * <p>The result passes through JSON, also in the first run. Steps with the same name in several threads need a {@link
-     * StepOptions#input} or a {@link #branch}.
+     * <p>The result passes through JSON, also in the first run. Steps with the same name in several
+     * threads need a {@link StepOptions#input} or a {@link #branch}.
      */
-    public <T, E extends Exception> T step(String name, Class<T> type, StepFunction<? extends T, E> function) throws E {
+    public <T, E extends Exception> T step(
+            String name, Class<T> type, StepFunction<? extends T, E> function) throws E {
         return runStep(name, type, new StepOptions(), function);
     }
 
     /** The same for a type with parameters. */
-    public <T, E extends Exception> T step(String name, JsonType<T> type, StepFunction<? extends T, E> function)
-            throws E {
+    public <T, E extends Exception> T step(
+            String name, JsonType<T> type, StepFunction<? extends T, E> function) throws E {
         return runStep(name, type.type, new StepOptions(), function);
     }
 
     /** The same with retries, a time limit or an input. */
     public <T, E extends Exception> T step(
-            String name, Class<T> type, StepOptions options, StepFunction<? extends T, E> function) throws E {
+            String name, Class<T> type, StepOptions options, StepFunction<? extends T, E> function)
+            throws E {
         return runStep(name, type, options, function);
     }
 
     /** The same for a type with parameters. */
     public <T, E extends Exception> T step(
-            String name, JsonType<T> type, StepOptions options, StepFunction<? extends T, E> function) throws E {
+            String name,
+            JsonType<T> type,
+            StepOptions options,
+            StepFunction<? extends T, E> function)
+            throws E {
         return runStep(name, type.type, options, function);
     }
 
@@ -151,11 +174,13 @@ public final class RunningTask {
     }
 
     /** The same with options. */
-    public <E extends Exception> void step(String name, StepOptions options, StepAction<E> action) throws E {
+    public <E extends Exception> void step(String name, StepOptions options, StepAction<E> action)
+            throws E {
         runStep(name, Object.class, options, functionOf(action));
     }
 
-    private <T> T runStep(String name, Type type, StepOptions options, StepFunction<?, ?> function) {
+    private <T> T runStep(
+            String name, Type type, StepOptions options, StepFunction<?, ?> function) {
         Step.Plan plan = get("step", () -> Step.Plan.of("step", name, options, function));
         return new Step(runOfCaller(), plan, type).result();
     }
@@ -167,20 +192,26 @@ public final class RunningTask {
         };
     }
 
-    /** Names the running step for other systems, as their idempotency key: the same text in each try and each run. */
+    /**
+     * Names the running step for other systems, as their idempotency key: the same text in each try
+     * and each run.
+     */
     public String stepKey() {
-        return link.ownCall(() -> {
-            Scope.Try step = Scope.stepOf(this);
-            if (step == null) {
-                throw Mq9Exception.invalidRequest("only the function of a step of a task has a `stepKey`");
-            }
-            return step.ownKey;
-        });
+        return link.ownCall(
+                () -> {
+                    Scope.Try step = Scope.stepOf(this);
+                    if (step == null) {
+                        throw Mq9Exception.invalidRequest(
+                                "only the function of a step of a task has a `stepKey`");
+                    }
+                    return step.ownKey;
+                });
     }
 
     /**
-     * Starts threads that belong to this run, and to the step of the caller: {@code CompletableFuture.supplyAsync(work,
-     * task.executor())}. {@link #current} works in them, and the end of the run interrupts them.
+     * Starts threads that belong to this run, and to the step of the caller: {@code
+     * CompletableFuture.supplyAsync(work, task.executor())}. {@link #current} works in them, and
+     * the end of the run interrupts them.
      */
     public Executor executor() {
         Scope scope = new Scope(this, Scope.stepOf(this));
@@ -194,34 +225,43 @@ public final class RunningTask {
     }
 
     /**
-     * Runs code in this thread, and tells its calls from equal ones of other threads: {@code pool.submit(() -> task.branch(customer,
-     * () -> write(customer)))}. The name must be the same in each run. {@link #current} works in the code.
+     * Runs code in this thread, and tells its calls from equal ones of other threads: {@code
+     * pool.submit(() -> task.branch(customer, () -> write(customer)))}. The name must be the same
+     * in each run. {@link #current} works in the code.
      */
     public <T, E extends Exception> T branch(String name, StepFunction<T, E> code) throws E {
         perform("branch", () -> CallNames.checkName(name, "branch"));
         if (Scope.stepOf(this) != null) {
             return code.call();
         }
-        return new Scope(this, null).call(() -> runOfCaller().branches.current().inScope(name, code));
+        return new Scope(this, null)
+                .call(() -> runOfCaller().branches.current().inScope(name, code));
     }
 
     /**
-     * Waits until one of the futures has ended, and returns its index. Each replay gets the same one. The others continue, and the
-     * task needs no worker while all of them only wait.
+     * Waits until one of the futures has ended, and returns its index. Each replay gets the same
+     * one. The others continue, and the task needs no worker while all of them only wait.
      */
     public int first(String name, List<? extends CompletableFuture<?>> futures) {
         return get("first", () -> Races.first(runOfCaller(), name, futures));
     }
 
-    /** Marks a deliberate change: {@code if (task.patched("fraud check")) ...}. False if the task has passed here without it. */
+    /**
+     * Marks a deliberate change: {@code if (task.patched("fraud check")) ...}. False if the task
+     * has passed here without it.
+     */
     public boolean patched(String name) {
         perform("patched", () -> CallNames.checkName(name, "patched"));
         Run current = runOfCaller();
         return current.step() != null
-                || current.dispatcher.with(replay -> replay.patched(CallNames.storedName(current.secret, name)));
+                || current.dispatcher.with(
+                        replay -> replay.patched(CallNames.storedName(current.secret, name)));
     }
 
-    /** Waits for up to a year. The task needs no worker meanwhile: the run ends here, and in the next one this call returns. */
+    /**
+     * Waits for up to a year. The task needs no worker meanwhile: the run ends here, and in the
+     * next one this call returns.
+     */
     public void sleep(String name, Duration duration) {
         perform("sleep", () -> Sleeps.sleep(runOfCaller(), name, duration));
     }
@@ -232,8 +272,8 @@ public final class RunningTask {
     }
 
     /**
-     * The value of the next signal with this name, from {@link Task#signal}. The task waits for it without a worker, and ignores
-     * values that do not have the type.
+     * The value of the next signal with this name, from {@link Task#signal}. The task waits for it
+     * without a worker, and ignores values that do not have the type.
      */
     public <T> T waitFor(String name, Class<T> type) {
         return signal(name, type, null, null);
@@ -244,7 +284,10 @@ public final class RunningTask {
         return signal(name, type.type, null, null);
     }
 
-    /** The same with a deadline, after which it returns {@code otherwise}. With {@link Duration#ZERO}, it only looks. */
+    /**
+     * The same with a deadline, after which it returns {@code otherwise}. With {@link
+     * Duration#ZERO}, it only looks.
+     */
     public <T> T waitFor(String name, Class<T> type, Duration timeout, T otherwise) {
         return signal(name, type, Objects.requireNonNull(timeout, "timeout"), otherwise);
     }
@@ -255,14 +298,16 @@ public final class RunningTask {
     }
 
     private <T> T signal(String name, Type type, Duration timeout, T otherwise) {
-        return get("waitFor", () -> runOfCaller().signals().waitFor(name, type, timeout, otherwise));
+        return get(
+                "waitFor", () -> runOfCaller().signals().waitFor(name, type, timeout, otherwise));
     }
 
     /**
      * Asks the caller, and returns the answer.
      *
-     * <p>The first call does not return: the run ends here. When the answer has arrived, the function starts again, and this call
-     * returns. Without {@link AskOptions#name}, the question must be the same in each run.
+     * <p>The first call does not return: the run ends here. When the answer has arrived, the
+     * function starts again, and this call returns. Without {@link AskOptions#name}, the question
+     * must be the same in each run.
      */
     public <T> T ask(Object question, Class<T> type) {
         return answerTo(question, type, new AskOptions());
@@ -273,7 +318,10 @@ public final class RunningTask {
         return answerTo(question, type.type, new AskOptions());
     }
 
-    /** The same with choices or a deadline. The question stays open after an answer that does not fit. */
+    /**
+     * The same with choices or a deadline. The question stays open after an answer that does not
+     * fit.
+     */
     public <T> T ask(Object question, Class<T> type, AskOptions options) {
         return answerTo(question, type, options.expecting(type));
     }
@@ -288,8 +336,9 @@ public final class RunningTask {
     }
 
     /**
-     * Adds a step that runs only if the task is canceled or fails, also while it waits. The last one runs first. Call this before
-     * the step that it undoes, because the task can end during that step.
+     * Adds a step that runs only if the task is canceled or fails, also while it waits. The last
+     * one runs first. Call this before the step that it undoes, because the task can end during
+     * that step.
      */
     public void onAbort(String name, StepAction<?> action) {
         onAbort(name, new StepOptions(), action);
@@ -299,19 +348,27 @@ public final class RunningTask {
     public void onAbort(String name, StepOptions options, StepAction<?> action) {
         perform(
                 "onAbort",
-                () -> Cleanup.add(runOfCaller(), Step.Plan.of("onAbort", name, options, functionOf(action))));
+                () ->
+                        Cleanup.add(
+                                runOfCaller(),
+                                Step.Plan.of("onAbort", name, options, functionOf(action))));
     }
 
-    // --- Other agents -----------------------------------------------------------------------------------------------
+    // --- Other agents
+    // -----------------------------------------------------------------------------------------------
 
-    /** Sends a message together with the running step, or else with the result, the next wait or the next {@link #save}. */
+    /**
+     * Sends a message together with the running step, or else with the result, the next wait or the
+     * next {@link #save}.
+     */
     public void send(String mailAddress, Object payload) {
         send(mailAddress, payload, new SendOptions());
     }
 
     /**
-     * The same with options. The broker stores both or nothing. So the message is sent exactly once, also if the function runs
-     * several times. Also in a sealed task, it is sealed only with its own {@code sealFor}.
+     * The same with options. The broker stores both or nothing. So the message is sent exactly
+     * once, also if the function runs several times. Also in a sealed task, it is sealed only with
+     * its own {@code sealFor}.
      */
     public void send(String mailAddress, Object payload, SendOptions options) {
         Send send = get("send", () -> Send.of(link, mailAddress, payload, options));
@@ -329,10 +386,12 @@ public final class RunningTask {
     }
 
     /**
-     * Opens a subtask, which the broker cancels when this task ends. In a later run, the same call finds the same subtask. If the
-     * payload can differ then, the call needs a {@link SendOptions#name}.
+     * Opens a subtask, which the broker cancels when this task ends. In a later run, the same call
+     * finds the same subtask. If the payload can differ then, the call needs a {@link
+     * SendOptions#name}.
      *
-     * <p>With a name, or after a step, the task waits for {@link Task#result(Class)} without a worker.
+     * <p>With a name, or after a step, the task waits for {@link Task#result(Class)} without a
+     * worker.
      */
     public Task submit(String mailAddress, Object payload, SendOptions options) {
         return get("submit", () -> runOfCaller().subtasks().submit(mailAddress, payload, options));
@@ -346,7 +405,8 @@ public final class RunningTask {
     /**
      * The same with options.
      *
-     * @throws Mq9Exception.TaskFailed if there is no result. Unless the function catches it, this task fails too.
+     * @throws Mq9Exception.TaskFailed if there is no result. Unless the function catches it, this
+     *     task fails too.
      */
     public <T> T call(String mailAddress, Object payload, Class<T> type, SendOptions options) {
         Task child = submit(mailAddress, payload, options);
@@ -357,7 +417,10 @@ public final class RunningTask {
         }
     }
 
-    /** Passes on the live output of a subtask, and returns its result as {@code call} does. Failed attempts are withdrawn. */
+    /**
+     * Passes on the live output of a subtask, and returns its result as {@code call} does. Failed
+     * attempts are withdrawn.
+     */
     public <T> T relay(Task child, Class<T> type) {
         return relayed(child, type);
     }
@@ -393,55 +456,75 @@ public final class RunningTask {
     }
 
     private static TaskFailed failureOfChild(String mailAddress, TaskFailed failure) {
-        TaskFailed own = new TaskFailed(
-                "subtask of " + Capability.rowName(mailAddress) + " is " + failure.state() + ": " + failure.text());
+        TaskFailed own =
+                new TaskFailed(
+                        "subtask of "
+                                + Capability.rowName(mailAddress)
+                                + " is "
+                                + failure.state()
+                                + ": "
+                                + failure.text());
         own.initCause(failure);
         return own;
     }
 
-    // --- Progress and output ----------------------------------------------------------------------------------------
+    // --- Progress and output
+    // ----------------------------------------------------------------------------------------
 
     /**
-     * Stores the state of the work, which JSON can represent. After a crash, the next run gets it. Null removes the earlier
-     * state. For a run that has read it, it replaces the steps and answers before it, and the broker frees them.
-     * So the function must continue from there.
+     * Stores the state of the work, which JSON can represent. After a crash, the next run gets it.
+     * Null removes the earlier state. For a run that has read it, it replaces the steps and answers
+     * before it, and the broker frees them. So the function must continue from there.
      */
     public void save(Object state) {
-        perform("save", () -> {
-            snapshot.value = Json.normalized(state, "snapshot");
-            if (link.hasTask()) {
-                snapshot.save(runOfCaller(), Json.tree(snapshot.value, "snapshot"));
-            }
-        });
-    }
-
-    /** Tells everyone who watches the task how far it is. The value is anything that JSON can represent. */
-    public void progress(Object value) {
-        perform("progress", () -> {
-            Map<String, Object> body = Map.of("event", Json.tree(value, "progress"));
-            Run current = runOfCaller();
-            if (link.hasTask() && !current.isRepeating()) {
-                Supplier<Void> request = Waits.withoutResult(() -> link.update(body, Map.of()));
-                if (current.step() == null) {
-                    current.dispatcher.holding(request);
-                } else {
-                    current.waits.work(request);
-                }
-            }
-        });
+        perform(
+                "save",
+                () -> {
+                    snapshot.value = Json.normalized(state, "snapshot");
+                    if (link.hasTask()) {
+                        snapshot.save(runOfCaller(), Json.tree(snapshot.value, "snapshot"));
+                    }
+                });
     }
 
     /**
-     * Adds a part to the live output that {@link Task#stream} returns, for example some words of a model.
+     * Tells everyone who watches the task how far it is. The value is anything that JSON can
+     * represent.
+     */
+    public void progress(Object value) {
+        perform(
+                "progress",
+                () -> {
+                    Map<String, Object> body = Map.of("event", Json.tree(value, "progress"));
+                    Run current = runOfCaller();
+                    if (link.hasTask() && !current.isRepeating()) {
+                        Supplier<Void> request =
+                                Waits.withoutResult(() -> link.update(body, Map.of()));
+                        if (current.step() == null) {
+                            current.dispatcher.holding(request);
+                        } else {
+                            current.waits.work(request);
+                        }
+                    }
+                });
+    }
+
+    /**
+     * Adds a part to the live output that {@link Task#stream} returns, for example some words of a
+     * model.
      *
-     * <p>This never waits, and any thread can call it. The value is anything that JSON can represent, up to 64 KiB. The broker
-     * stores parts only with their step, so the result must be complete without them.
+     * <p>This never waits, and any thread can call it. The value is anything that JSON can
+     * represent, up to 64 KiB. The broker stores parts only with their step, so the result must be
+     * complete without them.
      */
     public void emit(Object value) {
         emit(value, runOfCaller(), sourceOfCaller());
     }
 
-    /** An {@link #emit} whose parts belong to the running step in any thread, for example in the callback of a library. */
+    /**
+     * An {@link #emit} whose parts belong to the running step in any thread, for example in the
+     * callback of a library.
+     */
     public java.util.function.Consumer<Object> emitter() {
         Run current = runOfCaller();
         RunOutput.Source source = sourceOfCaller();
@@ -457,7 +540,8 @@ public final class RunningTask {
         }
     }
 
-    // --- The parts of a run -----------------------------------------------------------------------------------------
+    // --- The parts of a run
+    // -----------------------------------------------------------------------------------------
 
     /** Makes a call of the function. */
     private <T> T get(String name, Supplier<T> body) {
@@ -469,7 +553,10 @@ public final class RunningTask {
         get(name, Waits.withoutResult(body));
     }
 
-    /** In a clean-up, only its steps may do something new. Threads that the function has left running may not. */
+    /**
+     * In a clean-up, only its steps may do something new. Threads that the function has left
+     * running may not.
+     */
     private Run runOfCaller() {
         return collecting == null || Scope.stepOf(this) != null ? ownRun() : collecting;
     }
@@ -515,7 +602,10 @@ public final class RunningTask {
         return new Scope(this, null).call(replay::collect);
     }
 
-    /** Another task needs the place of this one, such as its child. A new worker begins, and the old one ends with the run. */
+    /**
+     * Another task needs the place of this one, such as its child. A new worker begins, and the old
+     * one ends with the run.
+     */
     void giveUpPlace() {
         synchronized (lock) {
             if (!isReplaced && !link.ended.isSet()) {
@@ -525,7 +615,8 @@ public final class RunningTask {
         }
     }
 
-    // --- For the worker ---------------------------------------------------------------------------------------------
+    // --- For the worker
+    // ---------------------------------------------------------------------------------------------
 
     /** Runs the function in this thread. */
     void run() {
@@ -546,7 +637,8 @@ public final class RunningTask {
             run = newRun(new StepStore(link, link.name()).load());
         }
         isLoaded = true;
-        String aborted = link.hasTask() ? Wire.header(link.current.headers(), Cleanup.HEADER, null) : null;
+        String aborted =
+                link.hasTask() ? Wire.header(link.current.headers(), Cleanup.HEADER, null) : null;
         if (aborted == null) {
             return function.run(this);
         }
@@ -569,7 +661,8 @@ public final class RunningTask {
         try {
             closeJournal(own);
         } catch (Mq9Exception refusal) {
-            Connection.log("the end of a run of " + link.address() + " is not in its journal", refusal);
+            Connection.log(
+                    "the end of a run of " + link.address() + " is not in its journal", refusal);
             failure = failure == null ? refusal : failure;
         }
     }
@@ -582,7 +675,9 @@ public final class RunningTask {
         } else if (failure != null) {
             failure = own.ending.recordFailure(failure);
         } else if (snapshot.answered.stream().anyMatch(each -> !each.isUsed && !each.isSaved)) {
-            Connection.log("a task ends without using all of its answers: its questions have changed", null);
+            Connection.log(
+                    "a task ends without using all of its answers: its questions have changed",
+                    null);
         }
     }
 
@@ -615,8 +710,8 @@ public final class RunningTask {
         }
         call.interrupt();
         Lease last = lease.getAndSet(null);
-        boolean hasCleanup = run != null
-                && !(run.cleanups.isEmpty() && run.store.all(Row.CLEANUP).isEmpty());
+        boolean hasCleanup =
+                run != null && !(run.cleanups.isEmpty() && run.store.all(Row.CLEANUP).isEmpty());
         if (last != null && hasCleanup && !isSuspended()) {
             link.executor.execute(() -> Cleanup.hold(run, last));
         }
@@ -628,8 +723,8 @@ public final class RunningTask {
     }
 
     /**
-     * Sends the rest of the live output, which the broker would reject after the end of the attempt. With a time limit, half of
-     * the remaining time is reserved for the result.
+     * Sends the rest of the live output, which the broker would reject after the end of the
+     * attempt. With a time limit, half of the remaining time is reserved for the result.
      */
     void flushOutput() {
         if (output != null) {
@@ -644,7 +739,10 @@ public final class RunningTask {
         }
     }
 
-    /** Whether the broker has the task back, because it asks, waits or is paused. Then the end of the function is void. */
+    /**
+     * Whether the broker has the task back, because it asks, waits or is paused. Then the end of
+     * the function is void.
+     */
     boolean isSuspended() {
         return run != null && (run.waits.isSuspended() || run.ending.isPaused);
     }
@@ -654,7 +752,10 @@ public final class RunningTask {
         return isLoaded;
     }
 
-    /** The worker has finished with this run. Returns whether another one has taken its place; none does so afterwards. */
+    /**
+     * The worker has finished with this run. Returns whether another one has taken its place; none
+     * does so afterwards.
+     */
     boolean leavePlace() {
         synchronized (lock) {
             boolean wasReplaced = isReplaced;
@@ -663,7 +764,10 @@ public final class RunningTask {
         }
     }
 
-    /** Called at regular times. Most functions have ended before the second call, and need no further request. */
+    /**
+     * Called at regular times. Most functions have ended before the second call, and need no
+     * further request.
+     */
     void watch() {
         if (++watchTicks == 2 && link.hasTask()) {
             link.executor.execute(watcher);
@@ -673,7 +777,15 @@ public final class RunningTask {
     /** Stops the function when somebody cancels the task, or its deadline passes. */
     private void waitForEnd() {
         Map<String, Object> body =
-                Map.of("after", Task.GENERATION_MAX, "limit", 0, "max_wait_ms", Task.WAIT.toMillis(), "objects", true);
+                Map.of(
+                        "after",
+                        Task.GENERATION_MAX,
+                        "limit",
+                        0,
+                        "max_wait_ms",
+                        Task.WAIT.toMillis(),
+                        "objects",
+                        true);
         while (!link.isStopped()) {
             link.command("TASK.GET", body, Map.of());
         }

@@ -15,7 +15,10 @@ public final class ScheduleOptions extends Options<ScheduleOptions> {
         return setAlsoEmpty("name", name); // an empty name must not replace the default schedule
     }
 
-    /** The IANA name of the time zone of a cron expression, for example {@code Europe/Berlin}; UTC by default. */
+    /**
+     * The IANA name of the time zone of a cron expression, for example {@code Europe/Berlin}; UTC
+     * by default.
+     */
     public ScheduleOptions timezone(String name) {
         return set("timezone", name);
     }
@@ -26,8 +29,8 @@ public final class ScheduleOptions extends Options<ScheduleOptions> {
     }
 
     /**
-     * What happens with runs whose time has passed while the broker was not available: {@code once} (the default), {@code all}
-     * or {@code skip}.
+     * What happens with runs whose time has passed while the broker was not available: {@code once}
+     * (the default), {@code all} or {@code skip}.
      */
     public ScheduleOptions missed(String rule) {
         return set("missed", rule);
@@ -40,8 +43,8 @@ public final class ScheduleOptions extends Options<ScheduleOptions> {
     }
 
     /**
-     * The options of the message of each run. It cannot have {@code delay}, {@code session}, {@code context} or {@code sealFor},
-     * and {@code msgId} has no effect.
+     * The options of the message of each run. It cannot have {@code delay}, {@code session}, {@code
+     * context} or {@code sealFor}, and {@code msgId} has no effect.
      */
     public ScheduleOptions message(SendOptions options) {
         message = options;

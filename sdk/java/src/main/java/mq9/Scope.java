@@ -28,7 +28,10 @@ record Scope(RunningTask task, Try step) {
         private final boolean sharesKey;
         private final Map<String, Integer> nestedCalls = new ConcurrentHashMap<>();
 
-        /** {@code sharesKey}: an earlier release has begun the step, and has given its key to nested steps. */
+        /**
+         * {@code sharesKey}: an earlier release has begun the step, and has given its key to nested
+         * steps.
+         */
         Try(String key, boolean sharesKey) {
             this.key = key;
             this.ownKey = key;
@@ -50,8 +53,11 @@ record Scope(RunningTask task, Try step) {
 
         /** Counts the call of a nested step, and returns its key. */
         String nestedKey(String name, byte[] input) {
-            String call = String.join("\n", ownKey, name, HexFormat.of().formatHex(Bytes.sha256(input)));
-            return sharesKey ? key : Head.idFrom(call + "\n" + nestedCalls.merge(call, 1, Integer::sum));
+            String call =
+                    String.join("\n", ownKey, name, HexFormat.of().formatHex(Bytes.sha256(input)));
+            return sharesKey
+                    ? key
+                    : Head.idFrom(call + "\n" + nestedCalls.merge(call, 1, Integer::sum));
         }
     }
 

@@ -10,19 +10,31 @@ import java.util.function.Predicate;
  * Seals and opens messages and the values of tasks with the keys of one client.
  * docs/design/encryption.md has the rules and their reasons.
  *
- * <p>The broker is not trusted here. The signed head says what an envelope is and where it belongs, and each reader compares
- * this with the place where it has found the envelope. {@link Envelope} has the cryptography.
+ * <p>The broker is not trusted here. The signed head says what an envelope is and where it belongs,
+ * and each reader compares this with the place where it has found the envelope. {@link Envelope}
+ * has the cryptography.
  */
 final class Sealer {
     static final String SEALED = "mq9-sealed"; // the header
 
     private static final String VALUE = "$sealed"; // the only key of a sealed value
     private static final String VERSION = "1";
-    /** With these headers, the broker would need to read the message, or could give it to another agent. */
-    private static final List<String> EXCLUDED = List.of(ContextHeader.NAME, "mq9-alternatives", "mq9-capability");
+
+    /**
+     * With these headers, the broker would need to read the message, or could give it to another
+     * agent.
+     */
+    private static final List<String> EXCLUDED =
+            List.of(ContextHeader.NAME, "mq9-alternatives", "mq9-capability");
+
     /** An opened message does not have these headers of the broker. */
     private static final List<String> NOT_SIGNED =
-            List.of(SEALED, Values.TYPE, ContextHeader.NAME, ObjectReference.HEADER, FileFields.HEADER);
+            List.of(
+                    SEALED,
+                    Values.TYPE,
+                    ContextHeader.NAME,
+                    ObjectReference.HEADER,
+                    FileFields.HEADER);
 
     /**
      * What the values of a sealed task belong to.
@@ -41,24 +53,31 @@ final class Sealer {
     /** Reads the keys of the options, or of the environment. */
     Sealer(ConnectOptions options) {
         tenant = options.get("tenant", "");
-        keys = KeyFiles.knownKeys(source(options, "key", "MQ9_KEY"), source(options, "agents", "MQ9_AGENTS"));
+        keys =
+                KeyFiles.knownKeys(
+                        source(options, "key", "MQ9_KEY"), source(options, "agents", "MQ9_AGENTS"));
     }
 
     private static String source(ConnectOptions options, String name, String variable) {
         return options.get(name, Objects.requireNonNullElse(System.getenv(variable), ""));
     }
 
-    /** The key that signs: the first one, because other agents may not know a newer one yet. Throws NO_KEY. */
+    /**
+     * The key that signs: the first one, because other agents may not know a newer one yet. Throws
+     * NO_KEY.
+     */
     SealKey ownKey() {
         if (keys.isEmpty() || !keys.get(0).isOwn()) {
-            throw Mq9Exception.noKey("the client has none: set `key` or MQ9_KEY to a file from `mq9 key new`");
+            throw Mq9Exception.noKey(
+                    "the client has none: set `key` or MQ9_KEY to a file from `mq9 key new`");
         }
         return keys.get(0);
     }
 
     /** The newest key of an agent. Throws NO_KEY. */
     SealKey recipient(String name) {
-        String agent = KeyFiles.mayBeKey(name) ? "this name, which looks like a key" : Json.write(name);
+        String agent =
+                KeyFiles.mayBeKey(name) ? "this name, which looks like a key" : Json.write(name);
         return find(key -> key.name.equals(name), "for " + agent);
     }
 
@@ -72,8 +91,11 @@ final class Sealer {
         return keys.stream()
                 .filter(isWanted)
                 .reduce((earlier, later) -> later)
-                .orElseThrow(() ->
-                        Mq9Exception.noKey("the list of agents (`agents` or MQ9_AGENTS) has no line " + description));
+                .orElseThrow(
+                        () ->
+                                Mq9Exception.noKey(
+                                        "the list of agents (`agents` or MQ9_AGENTS) has no line "
+                                                + description));
     }
 
     private static String label(SealKey recipient) {
@@ -83,11 +105,14 @@ final class Sealer {
     private Envelope.Content open(String label, byte[] envelope) {
         String[] parts = label.split(" ", 2);
         check(parts[0].equals(VERSION), "this client does not know its version");
-        check(!keys.isEmpty(), "it is encrypted, and this program has no key: set `key` or MQ9_KEY");
+        check(
+                !keys.isEmpty(),
+                "it is encrypted, and this program has no key: set `key` or MQ9_KEY");
         return Envelope.open(keys, parts.length == 2 ? parts[1] : "", envelope);
     }
 
-    // --- Messages ---------------------------------------------------------------------------------------------------
+    // --- Messages
+    // ---------------------------------------------------------------------------------------------------
 
     /** The key for which a message is sealed. Throws NO_KEY, and if the headers exclude a seal. */
     SealKey recipientOf(String name, Head head, Map<String, String> headers) {
@@ -107,12 +132,19 @@ final class Sealer {
         SealKey recipient = recipientOf(name, head, headers);
         Head complete = head.withType(Wire.header(headers, Values.TYPE, "")).withObjects(headers);
         byte[] envelope = Envelope.seal(ownKey(), recipient, complete, payload);
-        headers.keySet().removeIf(each -> each.equalsIgnoreCase(Values.TYPE) || each.equalsIgnoreCase(SEALED));
+        headers.keySet()
+                .removeIf(
+                        each ->
+                                each.equalsIgnoreCase(Values.TYPE)
+                                        || each.equalsIgnoreCase(SEALED));
         headers.put(SEALED, label(recipient));
         return envelope;
     }
 
-    /** Replaces the payload of a sealed message by its content. If that fails, sets {@code sealError} and changes nothing else. */
+    /**
+     * Replaces the payload of a sealed message by its content. If that fails, sets {@code
+     * sealError} and changes nothing else.
+     */
     void openMessage(Message message, String address, boolean hasGroup) {
         Map<String, String> headers = message.headers();
         String label = Wire.header(headers, SEALED, null);
@@ -120,7 +152,8 @@ final class Sealer {
             return;
         }
         // The broker has copied a message with one of these headers from the mailbox that it names.
-        String origin = Wire.header(headers, "mq9-to", Wire.header(headers, "mq9-dead-letter-from", null));
+        String origin =
+                Wire.header(headers, "mq9-to", Wire.header(headers, "mq9-dead-letter-from", null));
         try {
             check(
                     origin == null || !hasGroup,
@@ -129,7 +162,8 @@ final class Sealer {
             Head head = content.head();
             check(List.of("message", "answer").contains(head.kind()), "it is not a message");
             String to = Head.signedAddress(origin == null ? address : origin);
-            boolean isInTenant = origin != null && !tenant.isEmpty() && to.equals(tenant + "." + head.to());
+            boolean isInTenant =
+                    origin != null && !tenant.isEmpty() && to.equals(tenant + "." + head.to());
             check(to.equals(head.to()) || isInTenant, "it was sent to another address");
             ObjectReference reference = head.isObject() ? referenceIn(content.body()) : null;
             removeNotSigned(headers);
@@ -164,7 +198,9 @@ final class Sealer {
     /** Why a message becomes a dead letter before the program sees it; empty if it does not. */
     static String refusal(Message message, boolean isSealedOnly) {
         boolean isPlain = message.sealError.isEmpty() && !message.isSealed();
-        return isSealedOnly && isPlain ? "this reader accepts only sealed messages" : message.sealError;
+        return isSealedOnly && isPlain
+                ? "this reader accepts only sealed messages"
+                : message.sealError;
     }
 
     /** Makes a message a dead letter at once, because another delivery would not change it. */
@@ -182,7 +218,8 @@ final class Sealer {
         headers.keySet().removeIf(name -> NOT_SIGNED.stream().anyMatch(name::equalsIgnoreCase));
     }
 
-    // --- Values of tasks --------------------------------------------------------------------------------------------
+    // --- Values of tasks
+    // --------------------------------------------------------------------------------------------
 
     /** A result, an event or a snapshot as the broker gets it. */
     Map<String, String> sealValue(String name, Head head, Object value) {
@@ -193,10 +230,15 @@ final class Sealer {
 
     /** Whether a value of a task has the form that {@link #sealValue} returns. */
     static boolean isSealedValue(Object value) {
-        return value instanceof Map<?, ?> fields && fields.size() == 1 && fields.get(VALUE) instanceof String;
+        return value instanceof Map<?, ?> fields
+                && fields.size() == 1
+                && fields.get(VALUE) instanceof String;
     }
 
-    /** The value, if the agent of the task has sealed it as this kind for this task. Throws NOT_SEALED. */
+    /**
+     * The value, if the agent of the task has sealed it as this kind for this task. Throws
+     * NOT_SEALED.
+     */
     Opened openValue(Object value, String kind, TaskSeal task) {
         check(isSealedValue(value), "the " + kind + " of a sealed task is missing or plain");
         String text = Fields.of(value).text(VALUE);
@@ -205,10 +247,11 @@ final class Sealer {
             byte[] envelope = Base64.getDecoder().decode(text.substring(space + 1));
             Envelope.Content content = open(text.substring(0, Math.max(0, space)), envelope);
             Head head = content.head();
-            boolean isExpected = content.sender().equals(task.agent)
-                    && head.kind().equals(kind)
-                    && head.to().equals(Head.signedAddress(task.address))
-                    && (task.id.isEmpty() || head.re().equals(task.id));
+            boolean isExpected =
+                    content.sender().equals(task.agent)
+                            && head.kind().equals(kind)
+                            && head.to().equals(Head.signedAddress(task.address))
+                            && (task.id.isEmpty() || head.re().equals(task.id));
             check(isExpected, "the " + kind + " belongs to another task, or is from another agent");
             return new Opened(Json.parseUtf8(content.body()), head);
         } catch (IllegalArgumentException altered) {

@@ -23,9 +23,12 @@ public final class SendItem {
         encoded.addTo(client == null ? headers : client.names.inHeaders(headers));
         if (options.recipient != null) {
             if (client == null) {
-                throw Mq9Exception.noKey("a SendItem has none; for `sealFor`, use RunningTask.send");
+                throw Mq9Exception.noKey(
+                        "a SendItem has none; for `sealFor`, use RunningTask.send");
             }
-            data = client.sealer.sealMessage(options.recipient, Head.ofMessage(mailAddress, options), data, headers);
+            data =
+                    client.sealer.sealMessage(
+                            options.recipient, Head.ofMessage(mailAddress, options), data, headers);
         }
         fields = Capability.sendItem(mailAddress, data, headers);
     }

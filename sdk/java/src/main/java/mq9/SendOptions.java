@@ -9,12 +9,13 @@ import java.util.StringJoiner;
 /** The options of a message. */
 public final class SendOptions extends Options<SendOptions> {
     final Map<String, String> headers = new LinkedHashMap<>();
-    String recipient; // of a sealed message. It is no header, and an empty name must not mean a plain message
+    String recipient; // of a sealed message. It is no header, and an empty name must not mean a
+    // plain message
     String name; // of a subtask, or null
 
     /**
-     * Only for {@link RunningTask#submit} and {@code call}: names the subtask, so that a later run finds it also if the payload
-     * differs. The run then stores steps.
+     * Only for {@link RunningTask#submit} and {@code call}: names the subtask, so that a later run
+     * finds it also if the payload differs. The run then stores steps.
      */
     public SendOptions name(String text) {
         name = text;
@@ -47,8 +48,8 @@ public final class SendOptions extends Options<SendOptions> {
     }
 
     /**
-     * The idempotency key: the broker stores two sends with the same id as one message. By default, each call has its
-     * own.
+     * The idempotency key: the broker stores two sends with the same id as one message. By default,
+     * each call has its own.
      */
     public SendOptions msgId(String id) {
         return set("mq9-msg-id", id);
@@ -59,26 +60,36 @@ public final class SendOptions extends Options<SendOptions> {
         return set("mq9-session", mailAddress);
     }
 
-    /** The recipient also gets up to this many bytes of earlier messages of the session: {@link Message#context}. */
+    /**
+     * The recipient also gets up to this many bytes of earlier messages of the session: {@link
+     * Message#context}.
+     */
     public SendOptions context(int sizeBytes) {
         return set(ContextHeader.NAME, sizeBytes == 0 ? null : Integer.toString(sizeBytes));
     }
 
     /**
-     * Signs the payload, and encrypts it for the agent with this name in the list of agents. It excludes {@link #context} and
-     * {@link Mq9#capability}. The call fails with {@code NO_KEY} if the client has no key, or does not know the name.
+     * Signs the payload, and encrypts it for the agent with this name in the list of agents. It
+     * excludes {@link #context} and {@link Mq9#capability}. The call fails with {@code NO_KEY} if
+     * the client has no key, or does not know the name.
      */
     public SendOptions sealFor(String agent) {
         recipient = Objects.requireNonNull(agent, "sealFor needs the name of an agent");
         return this;
     }
 
-    /** "memory" for a signal that may be lost with the broker, "archive" for a message that the mailbox keeps for years. */
+    /**
+     * "memory" for a signal that may be lost with the broker, "archive" for a message that the
+     * mailbox keeps for years.
+     */
     public SendOptions storage(String storage) {
         return set("mq9-storage", storage);
     }
 
-    /** Messages with different fair keys take turns, for example those of different customers. Up to 128 bytes. */
+    /**
+     * Messages with different fair keys take turns, for example those of different customers. Up to
+     * 128 bytes.
+     */
     public SendOptions fairKey(String key) {
         return set("mq9-fair-key", key);
     }
@@ -88,7 +99,10 @@ public final class SendOptions extends Options<SendOptions> {
         return set(TimeLimits.HEADER, Wire.headerSeconds(TimeLimits.HEADER, time));
     }
 
-    /** The maximum number of deliveries to a group. If the mailbox has one too, the smaller one applies. */
+    /**
+     * The maximum number of deliveries to a group. If the mailbox has one too, the smaller one
+     * applies.
+     */
     public SendOptions maxDeliver(int count) {
         if (count < 0) {
             throw Wire.invalidHeader("mq9-max-deliver", "`maxDeliver` is a number of attempts");
@@ -96,7 +110,10 @@ public final class SendOptions extends Options<SendOptions> {
         return set("mq9-max-deliver", count == 0 ? null : Integer.toString(count));
     }
 
-    /** The pauses before the second attempt, the third, and so on. They replace those of the mailbox. */
+    /**
+     * The pauses before the second attempt, the third, and so on. They replace those of the
+     * mailbox.
+     */
     public SendOptions retryDelay(Duration... pauses) {
         StringJoiner text = new StringJoiner(",");
         for (Duration pause : pauses) {

@@ -7,7 +7,10 @@ import java.util.List;
 import java.util.Map;
 import java.util.Set;
 
-/** The messages that a run sends outside steps. They are no calls: a row is found by its key, and then by its place. */
+/**
+ * The messages that a run sends outside steps. They are no calls: a row is found by its key, and
+ * then by its place.
+ */
 final class Sends {
     /** A message with its new row. */
     record Unsent(Send send, Row row) {}
@@ -27,20 +30,26 @@ final class Sends {
     }
 
     private Set<Row> rowsAt(Row row, Object keyOrPlace) {
-        return sent.computeIfAbsent(List.of(row.label.name(), keyOrPlace), missing -> new LinkedHashSet<>());
+        return sent.computeIfAbsent(
+                List.of(row.label.name(), keyOrPlace), missing -> new LinkedHashSet<>());
     }
 
     synchronized void add(Send send) {
         uncounted.add(send);
     }
 
-    /** The messages that no earlier run has sent. Each is counted once, because a run continues after a refused wait. */
+    /**
+     * The messages that no earlier run has sent. Each is counted once, because a run continues
+     * after a refused wait.
+     */
     synchronized List<Unsent> unsent() {
-        long floorForKeys = run.dispatcher.with(replay -> replay.matcher.usesSaved()) ? 0 : run.floor;
-        List<Unsent> changed = uncounted.stream()
-                .map(this::counted)
-                .filter(each -> !takeRow(each.row, each.row.label.key(), floorForKeys))
-                .toList();
+        long floorForKeys =
+                run.dispatcher.with(replay -> replay.matcher.usesSaved()) ? 0 : run.floor;
+        List<Unsent> changed =
+                uncounted.stream()
+                        .map(this::counted)
+                        .filter(each -> !takeRow(each.row, each.row.label.key(), floorForKeys))
+                        .toList();
         changed.stream()
                 .filter(each -> !takeRow(each.row, each.row.label.place(), run.floor))
                 .forEach(unsent::add);
@@ -48,7 +57,9 @@ final class Sends {
         return List.copyOf(unsent);
     }
 
-    /** For a snapshot or the result, after which no run calls {@code send} for these messages again. */
+    /**
+     * For a snapshot or the result, after which no run calls {@code send} for these messages again.
+     */
     synchronized List<Send> take() {
         List<Send> taken = unsent().stream().map(Unsent::send).toList();
         unsent.clear();

@@ -30,7 +30,8 @@ record Server(URI url, String host, int port, Origin origin) {
 
         /** Before release 0.6, brokers have no id. */
         boolean isSameCluster(Fields greeting) {
-            return cluster.equals(greeting.text("cluster")) && (!cluster.isEmpty() || greeting.has("connect_urls"));
+            return cluster.equals(greeting.text("cluster"))
+                    && (!cluster.isEmpty() || greeting.has("connect_urls"));
         }
     }
 
@@ -57,7 +58,9 @@ record Server(URI url, String host, int port, Origin origin) {
     private static Server parse(String text) {
         try {
             URI url = new URI(text);
-            if (url.getHost() == null || url.getScheme() == null || !SCHEMES.contains(url.getScheme())) {
+            if (url.getHost() == null
+                    || url.getScheme() == null
+                    || !SCHEMES.contains(url.getScheme())) {
                 return null;
             }
             int port = url.getPort() < 0 ? DEFAULT_PORT : url.getPort();

@@ -9,7 +9,10 @@ import java.util.List;
 import java.util.Objects;
 import java.util.concurrent.CompletableFuture;
 
-/** The addresses that the client may dial: those of the program and, unless this would leave its path, the announced ones. */
+/**
+ * The addresses that the client may dial: those of the program and, unless this would leave its
+ * path, the announced ones.
+ */
 final class Servers {
     private final List<Server> configured;
     private final AnnouncedServers policy;
@@ -46,10 +49,14 @@ final class Servers {
     synchronized void onLogin(Link link) {
         lastUsed = link.server.address();
         if (link.server.origin() == null) {
-            origin = new Server.Origin(link.server.url(), link.info().text("cluster"), link.isTls());
+            origin =
+                    new Server.Origin(link.server.url(), link.info().text("cluster"), link.isTls());
             announced = List.of();
-            follows = CompletableFuture.completedFuture(
-                    policy == AnnouncedServers.AUTO ? link.isUnrelayed() : policy == AnnouncedServers.FOLLOW);
+            follows =
+                    CompletableFuture.completedFuture(
+                            policy == AnnouncedServers.AUTO
+                                    ? link.isUnrelayed()
+                                    : policy == AnnouncedServers.FOLLOW);
         }
         onInfo(link);
     }
@@ -59,22 +66,27 @@ final class Servers {
         if (!(link.info().map().get("connect_urls") instanceof List<?> addresses)) {
             return;
         }
-        List<Server> servers = addresses.stream()
-                .map(address -> origin.at(String.valueOf(address)))
-                .filter(Objects::nonNull)
-                .toList();
+        List<Server> servers =
+                addresses.stream()
+                        .map(address -> origin.at(String.valueOf(address)))
+                        .filter(Objects::nonNull)
+                        .toList();
         announced = servers;
         if (policy == AnnouncedServers.AUTO && link.server.origin() == null) {
-            follows = follows.thenApplyAsync(isDirect -> isDirect || isAmong(servers, link), Connection.EXECUTOR);
+            follows =
+                    follows.thenApplyAsync(
+                            isDirect -> isDirect || isAmong(servers, link), Connection.EXECUTOR);
         }
     }
 
     private static boolean isAmong(List<Server> servers, Link link) {
-        List<String> hosts = servers.stream()
-                .filter(server -> server.port() == link.server.port())
-                .map(Server::host)
-                .toList();
-        return hosts.contains(link.server.host()) || hosts.stream().anyMatch(host -> resolvesTo(host, link.ip));
+        List<String> hosts =
+                servers.stream()
+                        .filter(server -> server.port() == link.server.port())
+                        .map(Server::host)
+                        .toList();
+        return hosts.contains(link.server.host())
+                || hosts.stream().anyMatch(host -> resolvesTo(host, link.ip));
     }
 
     static boolean resolvesTo(String host, InetAddress ip) {

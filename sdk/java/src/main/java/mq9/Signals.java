@@ -12,7 +12,10 @@ import java.util.TreeMap;
 import java.util.concurrent.CancellationException;
 import java.util.stream.Collectors;
 
-/** Gives the signals of a task to its function, each to one call of {@code waitFor}. A row says which signal a call has got. */
+/**
+ * Gives the signals of a task to its function, each to one call of {@code waitFor}. A row says
+ * which signal a call has got.
+ */
 final class Signals {
     private static final long NO_SIGNAL = 0;
 
@@ -21,33 +24,42 @@ final class Signals {
     private final Run run;
     // The monitor protects the next fields.
     private final Map<Long, Signal> byNumber = new HashMap<>();
-    private final Map<String, NavigableMap<Long, Signal>> untaken = new HashMap<>(); // by name and number
+    private final Map<String, NavigableMap<Long, Signal>> untaken =
+            new HashMap<>(); // by name and number
     private final Set<Long> taken = new HashSet<>();
     private final Set<String> envelopes = new HashSet<>();
     private long last; // the number of the newest signal
 
     Signals(Run run) {
         this.run = run;
-        Set<Row> unread = run.dispatcher.with(replay -> replay.journal.records.stream()
-                .filter(record -> record.dropped != null)
-                .flatMap(record -> record.rows.stream())
-                .collect(Collectors.toSet()));
-        run.store.all(Row.SIGNAL).stream().filter(row -> !unread.contains(row)).forEach(row -> taken.add(row.ref));
+        Set<Row> unread =
+                run.dispatcher.with(
+                        replay ->
+                                replay.journal.records.stream()
+                                        .filter(record -> record.dropped != null)
+                                        .flatMap(record -> record.rows.stream())
+                                        .collect(Collectors.toSet()));
+        run.store.all(Row.SIGNAL).stream()
+                .filter(row -> !unread.contains(row))
+                .forEach(row -> taken.add(row.ref));
     }
 
     /** The timeout can be null. */
     <T> T waitFor(String name, Type type, Duration timeout, T otherwise) {
         CallNames.checkName(name, "waitFor");
-        Long timeoutMs = timeout == null ? null : Sleeps.checkedMs(timeout, "the wait for a signal");
+        Long timeoutMs =
+                timeout == null ? null : Sleeps.checkedMs(timeout, "the wait for a signal");
         run.beginWait("waitFor");
         run.becomeDurable();
-        return run.perform(run.describe(Row.SIGNAL, name, CallNames.NO_INPUT), opened -> {
-            if (opened.isNew) {
-                opened.beginNewWork();
-                end(opened, await(opened, type, timeoutMs));
-            }
-            return opened.lastRow().ref == NO_SIGNAL ? otherwise : value(opened, type);
-        });
+        return run.perform(
+                run.describe(Row.SIGNAL, name, CallNames.NO_INPUT),
+                opened -> {
+                    if (opened.isNew) {
+                        opened.beginNewWork();
+                        end(opened, await(opened, type, timeoutMs));
+                    }
+                    return opened.lastRow().ref == NO_SIGNAL ? otherwise : value(opened, type);
+                });
     }
 
     private void end(OpenCall opened, long number) {
@@ -115,7 +127,8 @@ final class Signals {
                 return number;
             }
             if (begun == null) {
-                Map<String, Long> times = timeoutMs == null ? Map.of() : Map.of("delay_ms", timeoutMs);
+                Map<String, Long> times =
+                        timeoutMs == null ? Map.of() : Map.of("delay_ms", timeoutMs);
                 opened.note(opened.label().row(Row.WAIT, null), times);
             } else {
                 opened.beginWaiting();
@@ -136,7 +149,9 @@ final class Signals {
                 taken.add(signal.number);
                 return signals.remove(signal.number).number;
             } catch (Mq9Exception.RequestError invalid) {
-                Connection.log("signal " + signal.number + " of a task is ignored: " + invalid.text(), null);
+                Connection.log(
+                        "signal " + signal.number + " of a task is ignored: " + invalid.text(),
+                        null);
             }
         }
         return NO_SIGNAL;
@@ -146,11 +161,18 @@ final class Signals {
         return Json.as(signal.value, type, run.link.isSealed());
     }
 
-    /** Returns when there is a new signal with this name, or the deadline has passed. Another branch may have read it. */
+    /**
+     * Returns when there is a new signal with this name, or the deadline has passed. Another branch
+     * may have read it.
+     */
     private void awaitName(Wait wait) {
         while (!hasNews(wait)) {
-            long remainingMs = wait.untilMs == 0 ? Long.MAX_VALUE : wait.untilMs - run.store.nowMs();
-            boolean hasMore = read(wait.signalsAfter, Math.min(Math.max(remainingMs, 0), Task.WAIT.toMillis()));
+            long remainingMs =
+                    wait.untilMs == 0 ? Long.MAX_VALUE : wait.untilMs - run.store.nowMs();
+            boolean hasMore =
+                    read(
+                            wait.signalsAfter,
+                            Math.min(Math.max(remainingMs, 0), Task.WAIT.toMillis()));
             if (remainingMs <= 0 && !hasMore) {
                 return;
             }
@@ -167,16 +189,21 @@ final class Signals {
     }
 
     private void readAll() {
-        run.waits.run(() -> {
-            while (read(last(), 0)) {
-                // There is a further page.
-            }
-        });
+        run.waits.run(
+                () -> {
+                    while (read(last(), 0)) {
+                        // There is a further page.
+                    }
+                });
     }
 
     /** Reads the next page. Returns whether there is a further one. */
     private boolean read(long after, long waitMs) {
-        Fields reply = run.link.read("TASK.SIGNALS", run.store.name, Map.of("after", after, "max_wait_ms", waitMs));
+        Fields reply =
+                run.link.read(
+                        "TASK.SIGNALS",
+                        run.store.name,
+                        Map.of("after", after, "max_wait_ms", waitMs));
         run.store.onReply(reply);
         reply.list("signals").forEach(this::add);
         return reply.flag("more");
@@ -201,14 +228,21 @@ final class Signals {
     /** Null if the caller has not sealed the signal under this name, or the broker repeats it. */
     private Fields opened(Fields item) {
         TaskLink link = run.link;
-        Sealer.TaskSeal seal = new Sealer.TaskSeal(link.current.head.to(), link.first.sealedId, link.first.sender);
+        Sealer.TaskSeal seal =
+                new Sealer.TaskSeal(link.current.head.to(), link.first.sealedId, link.first.sender);
         try {
-            Sealer.Opened opened = link.client.sealer.openValue(item.map().get("value"), "signal", seal);
+            Sealer.Opened opened =
+                    link.client.sealer.openValue(item.map().get("value"), "signal", seal);
             Fields content = Fields.of(opened.value());
             boolean hasName = content.text("name").equals(item.text("name"));
             return hasName && envelopes.add(opened.head().id()) ? content : null;
         } catch (Mq9Exception refusal) {
-            Connection.log("signal " + item.number("number") + " of a sealed task is ignored: " + refusal.text(), null);
+            Connection.log(
+                    "signal "
+                            + item.number("number")
+                            + " of a sealed task is ignored: "
+                            + refusal.text(),
+                    null);
             return null;
         }
     }
@@ -220,7 +254,8 @@ final class Signals {
     private synchronized Signal signal(long number) {
         Signal signal = byNumber.get(number);
         if (signal == null) {
-            throw new Mq9Exception.NotSealed("the broker withholds a signal that the task has taken");
+            throw new Mq9Exception.NotSealed(
+                    "the broker withholds a signal that the task has taken");
         }
         return signal;
     }

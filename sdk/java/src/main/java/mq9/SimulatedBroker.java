@@ -8,7 +8,10 @@ import java.util.List;
 import java.util.Map;
 import java.util.Queue;
 
-/** Answers the commands of a running task from memory, for a {@link Simulation}. Its clock jumps to the end of each wait. */
+/**
+ * Answers the commands of a running task from memory, for a {@link Simulation}. Its clock jumps to
+ * the end of each wait.
+ */
 final class SimulatedBroker extends Connection {
     static final String ADDRESS = "simulation";
 
@@ -41,7 +44,8 @@ final class SimulatedBroker extends Connection {
     private final Map<Object, Queue<Object>> answers;
     private final Map<Object, Queue<Object>> subtasks;
     private final List<Map<String, Object>> signals;
-    private final Map<String, Map<String, Object>> children = new HashMap<>(); // their states, by their names
+    private final Map<String, Map<String, Object>> children =
+            new HashMap<>(); // their states, by their names
     private long skippedMs;
     private String missing; // what the function needs, and the script does not have
 
@@ -71,7 +75,8 @@ final class SimulatedBroker extends Connection {
         }
     }
 
-    // --- Deliveries -------------------------------------------------------------------------------------------------
+    // --- Deliveries
+    // -------------------------------------------------------------------------------------------------
 
     synchronized Message deliver(Stored stored) {
         Values.Encoded content = stored.next == null ? input : stored.next;
@@ -108,13 +113,15 @@ final class SimulatedBroker extends Connection {
         }
         stored.next = with(input, Snapshot.CONTINUED);
         boolean hasNews =
-                wait.has("children") || (wait.has("signals") && wait.number("signals_after") < signals.size());
+                wait.has("children")
+                        || (wait.has("signals") && wait.number("signals_after") < signals.size());
         if (!hasNews && wait.has("until_ms")) {
             advance(wait.number("until_ms") - nowMs());
         } else if (!hasNews) {
-            missing = isAsking
-                    ? "answer to " + update.map().get("event")
-                    : "signal " + wait.map().get("signals");
+            missing =
+                    isAsking
+                            ? "answer to " + update.map().get("event")
+                            : "signal " + wait.map().get("signals");
             checkScript();
         }
     }
@@ -123,8 +130,7 @@ final class SimulatedBroker extends Connection {
     private Values.Encoded answerTo(Fields update, long untilMs) {
         List<Fields> marks = update.object("snapshot").object(Snapshot.RECORD).list("marks");
         String name = marks.isEmpty() ? "" : marks.get(marks.size() - 1).text("name");
-        Queue<Object> scripted =
-                answers.getOrDefault(name, answers.get(update.map().get("event")));
+        Queue<Object> scripted = answers.getOrDefault(name, answers.get(update.map().get("event")));
         if (scripted != null && !scripted.isEmpty()) {
             return Values.encode(scripted.remove());
         }
@@ -143,7 +149,8 @@ final class SimulatedBroker extends Connection {
         return new Values.Encoded(content.data(), headers);
     }
 
-    // --- Commands ---------------------------------------------------------------------------------------------------
+    // --- Commands
+    // ---------------------------------------------------------------------------------------------------
 
     @Override
     long maxPayload() {
@@ -164,8 +171,9 @@ final class SimulatedBroker extends Connection {
         }
         byte[] reply = reply(command, tokens.get(tokens.size() - 1), body);
         // After a failed try, a crash would let the step begin again for ever.
-        boolean hasRow = body.list("steps").stream()
-                .anyMatch(row -> !row.has("error") && !row.text("kind").equals(Row.CALLS));
+        boolean hasRow =
+                body.list("steps").stream()
+                        .anyMatch(row -> !row.has("error") && !row.text("kind").equals(Row.CALLS));
         if (hasRow && !body.has("wait") && !body.has("state")) {
             onRow.run();
         }
@@ -174,12 +182,13 @@ final class SimulatedBroker extends Connection {
 
     private synchronized byte[] reply(String command, String name, Fields body) {
         Stored stored = name.equals(cleanup.name) ? cleanup : task;
-        Map<String, Object> reply = new HashMap<>(Map.of("now_ms", nowMs(), "journal", Journal.FORMAT));
+        Map<String, Object> reply =
+                new HashMap<>(Map.of("now_ms", nowMs(), "journal", Journal.FORMAT));
         switch (command) {
             case "TASK.UPDATE" -> reply.put("last_step", update(stored, body));
             case "TASK.STEPS" -> reply.put("steps", stored.rows);
-            case "TASK.SIGNALS" -> reply.put(
-                    "signals", signals.stream().skip(body.number("after")).toList());
+            case "TASK.SIGNALS" ->
+                    reply.put("signals", signals.stream().skip(body.number("after")).toList());
             case "TASK.SUBMIT" -> reply.putAll(submit(body));
             case "TASK.STREAM" -> reply.put("ended", true);
             case "TASK.GET" -> {
@@ -195,14 +204,27 @@ final class SimulatedBroker extends Connection {
     private int update(Stored stored, Fields body) {
         for (Fields item : body.list("steps")) {
             Map<String, Object> row = new HashMap<>(item.map());
-            row.putAll(Map.of("number", stored.rows.size() + 1, "time_ms", nowMs(), "attempt", stored.runs));
-            row.put("due_ms", item.has("delay_ms") ? nowMs() + item.number("delay_ms") : item.number("at_ms"));
+            row.putAll(
+                    Map.of(
+                            "number",
+                            stored.rows.size() + 1,
+                            "time_ms",
+                            nowMs(),
+                            "attempt",
+                            stored.runs));
+            row.put(
+                    "due_ms",
+                    item.has("delay_ms")
+                            ? nowMs() + item.number("delay_ms")
+                            : item.number("at_ms"));
             stored.rows.add(row);
         }
         for (Fields item : body.list("sends")) {
             String text = item.text("payload");
             byte[] data =
-                    item.text("encoding").equals("base64") ? Base64.getDecoder().decode(text) : Bytes.utf8(text);
+                    item.text("encoding").equals("base64")
+                            ? Base64.getDecoder().decode(text)
+                            : Bytes.utf8(text);
             sent.computeIfAbsent(recipientOf(item), address -> new ArrayList<>())
                     .add(Values.decode(data, item.texts("headers")));
         }

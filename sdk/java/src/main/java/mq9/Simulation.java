@@ -11,14 +11,16 @@ import java.util.concurrent.atomic.AtomicBoolean;
 import mq9.Mq9Exception.TaskFailed;
 
 /**
- * Runs the function of a worker in a unit test: without a broker, with scripted answers, subtasks and signals. Sleeps pass at once.
+ * Runs the function of a worker in a unit test: without a broker, with scripted answers, subtasks
+ * and signals. Sleeps pass at once.
  *
  * <pre>{@code
  * Simulation.Outcome outcome = new Simulation(Writer::write).answer("approval", true).run("bees");
  * }</pre>
  *
- * <p>An exception of the function fails the task, without further attempts. If the function needs something that the script does
- * not have, or the task would pause, {@link #run} throws an {@link AssertionError}. Files and sealed messages need a broker.
+ * <p>An exception of the function fails the task, without further attempts. If the function needs
+ * something that the script does not have, or the task would pause, {@link #run} throws an {@link
+ * AssertionError}. Files and sealed messages need a broker.
  */
 public final class Simulation {
     /** For {@link #subtask}: no agent fits this capability. */
@@ -43,9 +45,10 @@ public final class Simulation {
          */
         public <T> T result(Class<T> type) {
             if (failure != null) {
-                TaskFailed end = failure instanceof TaskFailed failed
-                        ? new TaskFailed(failed.text(), failed.state())
-                        : new TaskFailed(Wire.describe(failure));
+                TaskFailed end =
+                        failure instanceof TaskFailed failed
+                                ? new TaskFailed(failed.text(), failed.state())
+                                : new TaskFailed(Wire.describe(failure));
                 end.initCause(failure);
                 throw end;
             }
@@ -83,15 +86,18 @@ public final class Simulation {
         this.function = function;
     }
 
-    /** The answers to the questions with this name, or else with this text, in order. A further question gets its default. */
+    /**
+     * The answers to the questions with this name, or else with this text, in order. A further
+     * question gets its default.
+     */
     public Simulation answer(String question, Object... values) {
         answers.put(question, Arrays.asList(values));
         return this;
     }
 
     /**
-     * The results of the subtasks for this address or capability, in order. The last one repeats. A {@link TaskFailed} is a
-     * failure.
+     * The results of the subtasks for this address or capability, in order. The last one repeats. A
+     * {@link TaskFailed} is a failure.
      */
     public Simulation subtask(String mailAddress, Object... results) {
         subtasks.put(
@@ -102,7 +108,14 @@ public final class Simulation {
 
     /** A signal that has arrived before the task begins. */
     public Simulation signal(String name, Object value) {
-        signals.add(Map.of("number", signals.size() + 1, "name", name, "value", Json.tree(value, "value")));
+        signals.add(
+                Map.of(
+                        "number",
+                        signals.size() + 1,
+                        "name",
+                        name,
+                        "value",
+                        Json.tree(value, "value")));
         return this;
     }
 
@@ -112,15 +125,16 @@ public final class Simulation {
     }
 
     /**
-     * The same with a crash after each step, and after everything else that the function stores. So code outside steps runs again
-     * and again, and the test can count its effects.
+     * The same with a crash after each step, and after everything else that the function stores. So
+     * code outside steps runs again and again, and the test can count its effects.
      */
     public Outcome runWithCrashes(Object payload) {
         return simulate(payload, true);
     }
 
     private Outcome simulate(Object payload, boolean hasCrashes) {
-        SimulatedBroker broker = new SimulatedBroker(payload, queues(answers), queues(subtasks), signals);
+        SimulatedBroker broker =
+                new SimulatedBroker(payload, queues(answers), queues(subtasks), signals);
         Throwable failure = runToEnd(broker, broker.task, hasCrashes);
         boolean needsCleanup =
                 broker.task.steps().stream().anyMatch(step -> step.kind().equals(Row.CLEANUP));
@@ -136,25 +150,37 @@ public final class Simulation {
     /** Each task begins with the whole script. */
     private static Map<Object, Queue<Object>> queues(Map<Object, List<Object>> script) {
         Map<Object, Queue<Object>> queues = new HashMap<>();
-        script.forEach((name, values) -> queues.put(name, new LinkedList<>(values))); // a value can be null
+        script.forEach(
+                (name, values) ->
+                        queues.put(name, new LinkedList<>(values))); // a value can be null
         return queues;
     }
 
     /** Returns why the task has failed, or null. */
-    private Throwable runToEnd(SimulatedBroker broker, SimulatedBroker.Stored stored, boolean hasCrashes) {
+    private Throwable runToEnd(
+            SimulatedBroker broker, SimulatedBroker.Stored stored, boolean hasCrashes) {
         Sealer sealer = new Sealer(new ConnectOptions());
-        Commands client = new Commands(
-                broker, Task.WAIT, new Wire.IdSource(), new AtomicBoolean(), OwnAgents.of(broker.where), sealer);
+        Commands client =
+                new Commands(
+                        broker,
+                        Task.WAIT,
+                        new Wire.IdSource(),
+                        new AtomicBoolean(),
+                        OwnAgents.of(broker.where),
+                        sealer);
         Workplace place = Workplace.withoutWorker(client, SimulatedBroker.ADDRESS, false);
         while (stored.runs < RUNS_MAX) {
-            RunningTask task = new RunningTask(place, broker.deliver(stored), function, started -> {});
+            RunningTask task =
+                    new RunningTask(place, broker.deliver(stored), function, started -> {});
             AtomicBoolean hasCrashed = new AtomicBoolean();
-            broker.onRow = () -> {
-                if (hasCrashes) { // the run begins nothing new, and steps that run at the same time still end
-                    hasCrashed.set(true);
-                    task.ownRun().waits.close();
-                }
-            };
+            broker.onRow =
+                    () -> {
+                        if (hasCrashes) { // the run begins nothing new, and steps that run at the
+                            // same time still end
+                            hasCrashed.set(true);
+                            task.ownRun().waits.close();
+                        }
+                    };
             task.run();
             broker.checkScript();
             Throwable failure = task.failure() == null ? null : Failures.unwrapped(task.failure());

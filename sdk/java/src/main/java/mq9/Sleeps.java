@@ -11,7 +11,10 @@ final class Sleeps {
 
     private Sleeps() {}
 
-    /** The milliseconds of a time that a task waits. Throws INVALID_REQUEST, which calls it {@code name}. */
+    /**
+     * The milliseconds of a time that a task waits. Throws INVALID_REQUEST, which calls it {@code
+     * name}.
+     */
     static long checkedMs(Duration time, String name) {
         if (time.isNegative() || time.compareTo(DURATION_MAX) > 0) {
             throw Mq9Exception.invalidRequest(
@@ -40,21 +43,32 @@ final class Sleeps {
         run.becomeDurable();
         Call call = run.describe(Row.SLEEP, name, CallNames.NO_INPUT);
         call.hint = CallNames.digest(run.secret, CallNames.input(times));
-        run.perform(call, opened -> {
-            if (opened.isNew && opened.rows().isEmpty()) {
-                opened.beginNewWork();
-                opened.note(opened.label().row(Row.SLEEP, run.link.isSealed() ? Map.of("end_ms", endMs) : null), times);
-            }
-            if (opened.isNew) {
-                awaitEnd(run, opened);
-            }
-            return null;
-        });
+        run.perform(
+                call,
+                opened -> {
+                    if (opened.isNew && opened.rows().isEmpty()) {
+                        opened.beginNewWork();
+                        opened.note(
+                                opened.label()
+                                        .row(
+                                                Row.SLEEP,
+                                                run.link.isSealed()
+                                                        ? Map.of("end_ms", endMs)
+                                                        : null),
+                                times);
+                    }
+                    if (opened.isNew) {
+                        awaitEnd(run, opened);
+                    }
+                    return null;
+                });
     }
 
     private static void awaitEnd(Run run, OpenCall opened) {
         Row row = opened.rows().get(0);
-        if (run.isCollecting && !row.order.isEmpty()) { // the task has not seen its end. Format 1 does not say this
+        if (run.isCollecting
+                && !row.order
+                        .isEmpty()) { // the task has not seen its end. Format 1 does not say this
             opened.beginNewWork();
         }
         long dueMs = row.dueMs;

@@ -10,7 +10,8 @@ import java.util.Set;
 import java.util.stream.Collectors;
 
 /**
- * The snapshot of a task as the broker stores it: that of the function, or a record that contains it.
+ * The snapshot of a task as the broker stores it: that of the function, or a record that contains
+ * it.
  *
  * <pre>
  * {"$mq9": {"snapshot": ...,
@@ -20,14 +21,18 @@ import java.util.stream.Collectors;
  *           "steps": 7}}                         the snapshot replaces the rows up to this number
  * </pre>
  *
- * <p>A durable run moves the answers into rows. Clients of earlier releases know only the first three fields.
+ * <p>A durable run moves the answers into rows. Clients of earlier releases know only the first
+ * three fields.
  */
 final class Snapshot {
-    static final String RECORD = "$mq9"; // the key that distinguishes a record from the snapshot of a function
+    static final String RECORD =
+            "$mq9"; // the key that distinguishes a record from the snapshot of a function
     private static final String BASE64 = "base64"; // marks an answer that is bytes
-    private static final String DEFAULT = "default"; // marks an answer that the broker has given at the deadline
+    private static final String DEFAULT =
+            "default"; // marks an answer that the broker has given at the deadline
     static final String IS_DEFAULT = "mq9-default"; // the header of such an answer
-    static final String CONTINUED = "mq9-continued"; // the header of the first message, if the task has waited
+    static final String CONTINUED =
+            "mq9-continued"; // the header of the first message, if the task has waited
 
     /** A question of the task. Its row has a value if it has an answer. */
     static final class Asked {
@@ -59,11 +64,21 @@ final class Snapshot {
             return entry;
         }
 
-        /** Its element of {@code marks}. Without a {@code ref}, that of its row is its position, from 1. */
+        /**
+         * Its element of {@code marks}. Without a {@code ref}, that of its row is its position,
+         * from 1.
+         */
         Map<String, Object> marks(int position, boolean isSaving) {
             Map<String, Object> marks = new HashMap<>();
             if (row.label.place() != 0) {
-                marks.putAll(Map.of("name", row.label.name(), "key", row.label.key(), "place", row.label.place()));
+                marks.putAll(
+                        Map.of(
+                                "name",
+                                row.label.name(),
+                                "key",
+                                row.label.key(),
+                                "place",
+                                row.label.place()));
             }
             marks.put("ref", row.ref == position ? 0L : row.ref);
             marks.put("until_ms", row.value == null ? untilMs : 0L);
@@ -85,15 +100,20 @@ final class Snapshot {
     Asked interrupted; // another wait has ended before the answer has come
     volatile JsonElement json = JsonNull.INSTANCE; // the value before the function could change it
     volatile long floor;
-    volatile boolean isRead; // only then the function can skip the steps and questions before the snapshot
+    volatile boolean
+            isRead; // only then the function can skip the steps and questions before the snapshot
 
     Snapshot(TaskLink link) {
         this.link = link;
     }
 
-    /** The snapshot can have answers that are rows too: the previous run has stored them, and has not written it again. */
+    /**
+     * The snapshot can have answers that are rows too: the previous run has stored them, and has
+     * not written it again.
+     */
     void forgetAnswersIn(StepStore store) {
-        Set<Long> known = store.all(Row.ANSWER).stream().map(row -> row.ref).collect(Collectors.toSet());
+        Set<Long> known =
+                store.all(Row.ANSWER).stream().map(row -> row.ref).collect(Collectors.toSet());
         answered.removeIf(each -> known.contains(each.row.ref));
     }
 
@@ -101,7 +121,8 @@ final class Snapshot {
         return answered.stream().mapToLong(each -> each.row.ref).max().orElse(0) + 1;
     }
 
-    // --- Writing ----------------------------------------------------------------------------------------------------
+    // --- Writing
+    // ----------------------------------------------------------------------------------------------------
 
     /** Stores the state of the function, which replaces what the run has used. */
     void save(Run run, JsonElement state) {
@@ -111,7 +132,10 @@ final class Snapshot {
         } else if (!run.isCollecting) {
             run.floor = run.dispatcher.with(run.trimming::recordedFloor);
         }
-        run.dispatcher.apply(replay -> replay.matcher.restartCounts()); // as in a run that starts from the snapshot
+        run.dispatcher.apply(
+                replay ->
+                        replay.matcher
+                                .restartCounts()); // as in a run that starts from the snapshot
         run.branches.current().last = null;
     }
 
@@ -133,9 +157,13 @@ final class Snapshot {
         run.trimming.onFreed(replaced);
     }
 
-    /** The snapshot for the end of a run. Without a question, the next run gets the first message, and no answer. */
+    /**
+     * The snapshot for the end of a run. Without a question, the next run gets the first message,
+     * and no answer.
+     */
     Object forNextRun(Asked question, boolean isDurable) {
-        // The next run repeats what a durable one has done to the saved object. Other runs store their changes.
+        // The next run repeats what a durable one has done to the saved object. Other runs store
+        // their changes.
         Map<String, Object> record = record(isDurable ? json : value, question, false);
         record.put("steps", floor);
         return stored(record, question != null);
@@ -143,7 +171,8 @@ final class Snapshot {
 
     private Map<String, Object> record(Object state, Asked question, boolean isSaving) {
         List<Asked> kept = new ArrayList<>(answered);
-        // The record needs no answer that has a row in the broker, or whose question the function has skipped.
+        // The record needs no answer that has a row in the broker, or whose question the function
+        // has skipped.
         kept.removeIf(each -> each.row.number != 0 || (each.isSaved && !each.isUsed));
         if (question != null) {
             kept.add(question);
@@ -165,15 +194,20 @@ final class Snapshot {
         if (needsMessage) {
             record.put("message", Wire.item(link.first));
         }
-        boolean isNeeded = needsMessage
-                || record.containsKey("steps")
-                || !questionsIn(new Fields(record)).isEmpty();
+        boolean isNeeded =
+                needsMessage
+                        || record.containsKey("steps")
+                        || !questionsIn(new Fields(record)).isEmpty();
         return isNeeded ? Map.of(RECORD, record) : record.get("snapshot");
     }
 
-    // --- Reading ----------------------------------------------------------------------------------------------------
+    // --- Reading
+    // ----------------------------------------------------------------------------------------------------
 
-    /** Also sets the first message of the link. Throws NOT_SEALED if the message and the snapshot do not belong together. */
+    /**
+     * Also sets the first message of the link. Throws NOT_SEALED if the message and the snapshot do
+     * not belong together.
+     */
     void load() {
         Message current = link.current;
         boolean isContinued = current.has(CONTINUED);
@@ -232,10 +266,13 @@ final class Snapshot {
     }
 
     private Asked asked(List<?> entry, Fields mark, String secret) {
-        Row.Label label = mark.has("name")
-                ? new Row.Label(mark.text("name"), mark.text("key"), mark.number("place"))
-                : CallNames.unnamedQuestion(secret, entry.get(0));
-        Row row = label.referring(Row.ANSWER, mark.has("ref") ? mark.number("ref") : answered.size() + 1);
+        Row.Label label =
+                mark.has("name")
+                        ? new Row.Label(mark.text("name"), mark.text("key"), mark.number("place"))
+                        : CallNames.unnamedQuestion(secret, entry.get(0));
+        Row row =
+                label.referring(
+                        Row.ANSWER, mark.has("ref") ? mark.number("ref") : answered.size() + 1);
         if (entry.size() > 1) {
             row.value = Row.valueOf(entry.get(1), "answer");
         }
@@ -258,22 +295,30 @@ final class Snapshot {
         return message;
     }
 
-    /** Returns the id of the first message. That needs its own snapshot or none; an answer needs its question. */
+    /**
+     * Returns the id of the first message. That needs its own snapshot or none; an answer needs its
+     * question.
+     */
     private String open(Head head, boolean isContinued) {
         boolean isAnswer = head.kind().equals("answer");
         if (value == null && !isAnswer) {
             return head.id();
         }
         Sealer sealer = link.client.sealer;
-        Sealer.TaskSeal seal = new Sealer.TaskSeal(head.to(), isAnswer ? "" : head.id(), sealer.ownKey().name);
+        Sealer.TaskSeal seal =
+                new Sealer.TaskSeal(head.to(), isAnswer ? "" : head.id(), sealer.ownKey().name);
         Sealer.Opened opened = sealer.openValue(value, "snapshot", seal);
         Head saved = opened.head();
         Fields record = recordIn(opened.value());
         boolean expectsAnswer = record != null && record.has("message") && !isContinued;
         boolean isWaiting =
-                expectsAnswer && questionsIn(record).stream().anyMatch(each -> ((List<?>) each).size() == 1);
+                expectsAnswer
+                        && questionsIn(record).stream()
+                                .anyMatch(each -> ((List<?>) each).size() == 1);
         boolean isForOtherQuestion = isWaiting && !head.re().equals(saved.id());
-        if (!saved.caller().equals(link.current.sender) || expectsAnswer != isAnswer || isForOtherQuestion) {
+        if (!saved.caller().equals(link.current.sender)
+                || expectsAnswer != isAnswer
+                || isForOtherQuestion) {
             throw new Mq9Exception.NotSealed("the message and the snapshot do not belong together");
         }
         value = opened.value();
@@ -282,7 +327,9 @@ final class Snapshot {
 
     /** Null for the snapshot of a function. */
     private static Fields recordIn(Object snapshot) {
-        return snapshot instanceof Map<?, ?> saved && saved.containsKey(RECORD) ? Fields.of(saved.get(RECORD)) : null;
+        return snapshot instanceof Map<?, ?> saved && saved.containsKey(RECORD)
+                ? Fields.of(saved.get(RECORD))
+                : null;
     }
 
     private static List<?> questionsIn(Fields record) {

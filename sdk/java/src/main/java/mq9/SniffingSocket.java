@@ -37,16 +37,17 @@ final class SniffingSocket extends Socket {
     @Override
     public PushbackInputStream getInputStream() throws IOException {
         if (input == null) {
-            input = new PushbackInputStream(super.getInputStream()) {
-                @Override
-                public int read(byte[] data, int offset, int length) throws IOException {
-                    int count = super.read(data, offset, length);
-                    if (firstByte < 0 && count > 0) {
-                        firstByte = Byte.toUnsignedInt(data[offset]);
-                    }
-                    return count;
-                }
-            };
+            input =
+                    new PushbackInputStream(super.getInputStream()) {
+                        @Override
+                        public int read(byte[] data, int offset, int length) throws IOException {
+                            int count = super.read(data, offset, length);
+                            if (firstByte < 0 && count > 0) {
+                                firstByte = Byte.toUnsignedInt(data[offset]);
+                            }
+                            return count;
+                        }
+                    };
         }
         return input;
     }

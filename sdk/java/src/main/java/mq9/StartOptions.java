@@ -5,7 +5,10 @@ import java.util.List;
 
 /** Where a reader or a new group starts, and which messages it gets. */
 abstract class StartOptions<T extends StartOptions<T>> extends Options<T> {
-    /** Where to start: {@code earliest} (the default), {@code latest}, {@code from_id} or {@code from_time}. */
+    /**
+     * Where to start: {@code earliest} (the default), {@code latest}, {@code from_id} or {@code
+     * from_time}.
+     */
     public T deliver(String start) {
         return set("deliver", start);
     }

@@ -15,7 +15,8 @@ import java.util.stream.LongStream;
 import mq9.Mq9Exception.TaskFailed;
 
 /**
- * Runs one step: it returns the stored result, or calls the function of the step and stores its result.
+ * Runs one step: it returns the stored result, or calls the function of the step and stores its
+ * result.
  *
  * <pre>
  * the function of the step    row        then
@@ -30,6 +31,7 @@ final class Step {
     private static final String UNFIT = "unfit"; // the result has never had its type
     private static final String CLASS = "class"; // of the result, if that extends the declared one
     private static final String NESTED_KEYS = "nested_keys"; // in the value of a failure
+
     /** Those of the attempts of an agent. */
     private static final List<Duration> RETRY_DELAYS =
             LongStream.of(1, 2, 5, 10, 30, 60).mapToObj(Duration::ofSeconds).toList();
@@ -60,8 +62,17 @@ final class Step {
             List<Duration> delays = options.get("retry_delay", RETRY_DELAYS);
             delays.forEach(pause -> Sleeps.checkedMs(pause, "`retryDelay`"));
             long timeoutMs = Sleeps.checkedMs(options.get("timeout", Duration.ZERO), "`timeout`");
-            byte[] input = fields.containsKey("input") ? CallNames.input(fields.get("input")) : CallNames.NO_INPUT;
-            return new Plan(name, function, input, options.get("attempts", 0), delays, Duration.ofMillis(timeoutMs));
+            byte[] input =
+                    fields.containsKey("input")
+                            ? CallNames.input(fields.get("input"))
+                            : CallNames.NO_INPUT;
+            return new Plan(
+                    name,
+                    function,
+                    input,
+                    options.get("attempts", 0),
+                    delays,
+                    Duration.ofMillis(timeoutMs));
         }
 
         /** The pause after so many failed tries. */
@@ -90,9 +101,13 @@ final class Step {
         Call call = run.describe(Row.STEP, plan.name, plan.input);
         call.shape = CallNames.shape(run.secret, plan.input);
         // A text or a number names an item, for example of a set whose order differs between runs.
-        call.isExact = plan.input.length > 0 && "{[".indexOf(plan.input[0]) < 0 && run.knowsShape(call);
+        call.isExact =
+                plan.input.length > 0 && "{[".indexOf(plan.input[0]) < 0 && run.knowsShape(call);
         List<Object> parts = new ArrayList<>();
-        T result = run.perform(call, opened -> opened.isNew ? tryUntilEnded(opened) : replayed(opened, parts));
+        T result =
+                run.perform(
+                        call,
+                        opened -> opened.isNew ? tryUntilEnded(opened) : replayed(opened, parts));
         if (!run.isCollecting) {
             parts.forEach(part -> run.task.output.add(Json.tree(part, "part"), null));
         }
@@ -105,7 +120,9 @@ final class Step {
             Throwable failure = StoredException.restore(value.object("exception"), run.task.loader);
             boolean isOfOtherClient = value.has("reason") && !(failure instanceof TaskFailed);
             throw Failures.<RuntimeException>rethrow(
-                    isOfOtherClient ? new TaskFailed(value.text("reason"), value.text("state")) : failure);
+                    isOfOtherClient
+                            ? new TaskFailed(value.text("reason"), value.text("state"))
+                            : failure);
         }
         parts.addAll(value.items("parts", Object.class));
         try {
@@ -123,12 +140,16 @@ final class Step {
             Type actual = type;
             if (value.has(CLASS) && type instanceof Class<?> declared && isOwnClass(declared)) {
                 actual =
-                        Class.forName(value.text(CLASS), false, run.task.loader).asSubclass(declared);
+                        Class.forName(value.text(CLASS), false, run.task.loader)
+                                .asSubclass(declared);
             }
             return Json.as(Row.resultIn(value), actual, run.link.isSealed());
-        } catch (ClassNotFoundException | RuntimeException invalid) { // a constructor can throw anything
-            String text = invalid instanceof Mq9Exception error ? error.text() : Wire.describe(invalid);
-            throw new TaskFailed("the result of the step " + plan.name + " does not have its type: " + text);
+        } catch (ClassNotFoundException
+                | RuntimeException invalid) { // a constructor can throw anything
+            String text =
+                    invalid instanceof Mq9Exception error ? error.text() : Wire.describe(invalid);
+            throw new TaskFailed(
+                    "the result of the step " + plan.name + " does not have its type: " + text);
         }
     }
 
@@ -137,13 +158,16 @@ final class Step {
     }
 
     private <T> T tryUntilEnded(OpenCall opened) {
-        sharesKey = opened.rows().isEmpty()
-                ? run.task.snapshot.hasSharedKeys
-                : !run.value(opened.rows().get(0)).flag(NESTED_KEYS);
+        sharesKey =
+                opened.rows().isEmpty()
+                        ? run.task.snapshot.hasSharedKeys
+                        : !run.value(opened.rows().get(0)).flag(NESTED_KEYS);
         while (true) {
-            int failures = (int) opened.rows().stream()
-                    .filter(row -> row.number > run.store.retriedAt)
-                    .count();
+            int failures =
+                    (int)
+                            opened.rows().stream()
+                                    .filter(row -> row.number > run.store.retriedAt)
+                                    .count();
             opened.sleepUntil(failures == 0 ? 0 : opened.lastRow().dueMs);
             opened.beginNewWork();
             if (run.link.place.isDraining().getAsBoolean()) {
@@ -157,13 +181,18 @@ final class Step {
         }
     }
 
-    /** Calls the function once, and stores its row. Throws the failure, or returns null if there is a further try. */
+    /**
+     * Calls the function once, and stores its row. Throws the failure, or returns null if there is
+     * a further try.
+     */
     private <T> T tryOnce(OpenCall opened, int number) {
         Scope.Try step = new Scope.Try(run.stableKey(opened.label()), sharesKey);
         long startNs = System.nanoTime();
         Map<String, Object> value;
         try {
-            value = run.writer.whileRunning(opened.call, () -> callFunction(new Scope(run.task, step)));
+            value =
+                    run.writer.whileRunning(
+                            opened.call, () -> callFunction(new Scope(run.task, step)));
         } catch (Throwable failure) {
             run.task.output.withdraw(step.output);
             if (!isFailedTry(failure)) {
@@ -183,7 +212,10 @@ final class Step {
             value.put(UNFIT, true);
             throw unfit;
         } finally { // the work is done, also if its result has the wrong type
-            opened.end(new RowWriter.Write(opened.label().row(Row.STEP, value), times, List.copyOf(step.sends)), false);
+            opened.end(
+                    new RowWriter.Write(
+                            opened.label().row(Row.STEP, value), times, List.copyOf(step.sends)),
+                    false);
         }
     }
 
@@ -201,20 +233,33 @@ final class Step {
     private void onFailure(OpenCall opened, int number, Throwable failure, long durationMs) {
         Throwable reason = Failures.unwrapped(failure);
         Row row = opened.label().row(Row.FAILURE, new HashMap<>(Map.of(NESTED_KEYS, !sharesKey)));
-        row.error = run.link.isSealed() ? reason.getClass().getName() : Wire.shortReason(Wire.describe(reason));
+        row.error =
+                run.link.isSealed()
+                        ? reason.getClass().getName()
+                        : Wire.shortReason(Wire.describe(reason));
         TaskFailed last = finalFailure(reason, number);
         if (last == null && plan.attempts != 0) {
-            Connection.log("try " + number + " of the step " + opened.call.name + " has failed: " + row.error, null);
+            Connection.log(
+                    "try "
+                            + number
+                            + " of the step "
+                            + opened.call.name
+                            + " has failed: "
+                            + row.error,
+                    null);
             long delayMs = Wire.millis(plan.delay(number));
             opened.note(row, Map.of("duration_ms", durationMs, "delay_ms", delayMs));
             return;
         }
         if (last != null) {
             row.ref = Row.LAST_TRY;
-            row.value.putAll(Map.of("reason", Wire.shortReason(last.text()), "state", last.state()));
+            row.value.putAll(
+                    Map.of("reason", Wire.shortReason(last.text()), "state", last.state()));
         }
         row.value.put("exception", StoredException.of(last == null ? failure : last));
-        opened.end(new RowWriter.Write(row, Map.of("duration_ms", durationMs), List.of()), last != null);
+        opened.end(
+                new RowWriter.Write(row, Map.of("duration_ms", durationMs), List.of()),
+                last != null);
         throw Failures.<RuntimeException>rethrow(last == null ? failure : last);
     }
 
@@ -227,7 +272,13 @@ final class Step {
             return null;
         }
         TaskFailed last =
-                new TaskFailed("the step " + plan.name + " has failed in try " + number + ": " + Wire.describe(reason));
+                new TaskFailed(
+                        "the step "
+                                + plan.name
+                                + " has failed in try "
+                                + number
+                                + ": "
+                                + Wire.describe(reason));
         last.initCause(reason);
         return last;
     }
@@ -238,7 +289,8 @@ final class Step {
         String key = outer == null ? "" : outer.nestedKey(plan.name, plan.input);
         for (int number = 1; ; number++) {
             try {
-                return callFunction(new Scope(run.task, outer == null ? null : new Scope.Try(outer, key)));
+                return callFunction(
+                        new Scope(run.task, outer == null ? null : new Scope.Try(outer, key)));
             } catch (Throwable failure) {
                 if (plan.attempts == 0 || !isFailedTry(failure)) {
                     throw failure;
@@ -258,12 +310,22 @@ final class Step {
         try {
             Map<String, Object> value = Row.valueOf(result, "its result");
             boolean mayBeUnion = type instanceof Class<?> declared && isOwnClass(declared);
-            if (mayBeUnion && result != null && result.getClass() != type && isOwnClass(result.getClass())) {
+            if (mayBeUnion
+                    && result != null
+                    && result.getClass() != type
+                    && isOwnClass(result.getClass())) {
                 value.put(CLASS, result.getClass().getName());
             }
             return value;
-        } catch (Mq9Exception invalid) { // another try would repeat the work, and return the same kind of value
-            throw new TaskFailed("the step " + plan.name + " has ended, but cannot be stored: " + invalid.text());
+        } catch (
+                Mq9Exception
+                        invalid) { // another try would repeat the work, and return the same kind of
+            // value
+            throw new TaskFailed(
+                    "the step "
+                            + plan.name
+                            + " has ended, but cannot be stored: "
+                            + invalid.text());
         }
     }
 
@@ -278,7 +340,10 @@ final class Step {
         }
     }
 
-    /** An interrupt does not end every call, for example a read from a socket. So the function gets another thread. */
+    /**
+     * An interrupt does not end every call, for example a read from a socket. So the function gets
+     * another thread.
+     */
     private Object callWithLimit(Scope scope) {
         FutureTask<Object> call = new FutureTask<>(() -> scope.call(this::callHere));
         run.link.executor.execute(call);
@@ -289,9 +354,10 @@ final class Step {
         } catch (InterruptedException interrupt) {
             throw Event.interrupted();
         } catch (TimeoutException late) {
-            String seconds = BigDecimal.valueOf(plan.timeout.toMillis(), 3)
-                    .stripTrailingZeros()
-                    .toPlainString();
+            String seconds =
+                    BigDecimal.valueOf(plan.timeout.toMillis(), 3)
+                            .stripTrailingZeros()
+                            .toPlainString();
             throw new Mq9Exception.RequestTimeout(
                     "TIMEOUT", "the step " + plan.name + " took longer than " + seconds + " s");
         } finally {

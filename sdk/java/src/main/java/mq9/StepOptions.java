@@ -6,26 +6,33 @@ import java.util.List;
 /** The options of {@link RunningTask#step(String, Class, StepOptions, StepFunction)}. */
 public final class StepOptions extends Options<StepOptions> {
     /**
-     * The step has its own retries, and throws {@link Mq9Exception.TaskFailed} after this number of tries. Those of earlier runs
-     * count too.
+     * The step has its own retries, and throws {@link Mq9Exception.TaskFailed} after this number of
+     * tries. Those of earlier runs count too.
      */
     public StepOptions attempts(int count) {
         return set("attempts", count);
     }
 
-    /** The pauses before the second try, the third one and so on. The last one applies to all later tries. */
+    /**
+     * The pauses before the second try, the third one and so on. The last one applies to all later
+     * tries.
+     */
     public StepOptions retryDelay(Duration... pauses) {
         return set("retry_delay", List.of(pauses));
     }
 
-    /** The time limit of each try. Its thread is interrupted then, and the try fails with the code {@code TIMEOUT}. */
+    /**
+     * The time limit of each try. Its thread is interrupted then, and the try fails with the code
+     * {@code TIMEOUT}.
+     */
     public StepOptions timeout(Duration time) {
         return set("timeout", time);
     }
 
     /**
-     * Distinguishes steps with the same name, for example in threads that begin in any order. It is anything that JSON can
-     * represent. Another text or number is another step. If a release changes an object, the step keeps its result, with a warning.
+     * Distinguishes steps with the same name, for example in threads that begin in any order. It is
+     * anything that JSON can represent. Another text or number is another step. If a release
+     * changes an object, the step keeps its result, with a warning.
      */
     public StepOptions input(Object value) {
         fields.put("input", value);

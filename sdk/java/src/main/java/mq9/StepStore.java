@@ -7,7 +7,10 @@ import java.util.NavigableMap;
 import java.util.concurrent.ConcurrentSkipListMap;
 import java.util.concurrent.TimeUnit;
 
-/** Reads and encodes the rows of a task: large values are objects, and those of a sealed task are sealed for this agent. */
+/**
+ * Reads and encodes the rows of a task: large values are objects, and those of a sealed task are
+ * sealed for this agent.
+ */
 final class StepStore {
     /** Each later run loads all rows, and a larger value only if it needs it. */
     static final int INLINE_BYTES_MAX = 128 * 1024;
@@ -86,12 +89,13 @@ final class StepStore {
             return Fields.of(value == null ? Map.of() : value);
         }
         Sealer sealer = link.client.sealer;
-        Sealer.TaskSeal seal = new Sealer.TaskSeal(link.current.head.to(), link.first.sealedId, sealer.ownKey().name);
+        Sealer.TaskSeal seal =
+                new Sealer.TaskSeal(
+                        link.current.head.to(), link.first.sealedId, sealer.ownKey().name);
         Sealer.Opened opened = sealer.openValue(value, "step", seal);
         Fields content = Fields.of(opened.value());
         boolean isOfRow = signedFields(row).equals(content.map().get("row"));
-        List<JournalEvent> signed =
-                content.list("order").stream().map(JournalEvent::from).toList();
+        List<JournalEvent> signed = content.list("order").stream().map(JournalEvent::from).toList();
         boolean hasItsOrder = row.order.isEmpty() || encoded(row.order).equals(encoded(signed));
         if (!isOfRow || !hasItsOrder || !opened.head().caller().equals(link.first.sender)) {
             throw new Mq9Exception.NotSealed("the value belongs to another step");
@@ -101,8 +105,18 @@ final class StepStore {
 
     /** A row as an element of {@code steps}. */
     Map<String, Object> item(Row row) {
-        Map<String, Object> item = new HashMap<>(Map.of("kind", row.kind, "name", row.label.name()));
-        item.putAll(Map.of("key", row.label.key(), "place", row.label.place(), "ref", row.ref, "error", row.error));
+        Map<String, Object> item =
+                new HashMap<>(Map.of("kind", row.kind, "name", row.label.name()));
+        item.putAll(
+                Map.of(
+                        "key",
+                        row.label.key(),
+                        "place",
+                        row.label.place(),
+                        "ref",
+                        row.ref,
+                        "error",
+                        row.error));
         item.put("order", isUnordered() ? List.of() : encoded(row.order));
         Fields.removeEmpty(item);
         if (link.isSealed()) {

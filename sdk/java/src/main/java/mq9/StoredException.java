@@ -13,21 +13,26 @@ import java.util.Map;
 import java.util.concurrent.Callable;
 import java.util.stream.Stream;
 
-/** An exception as the value of a row, so that a replay takes the same {@code catch}: its class, text, fields and cause. */
+/**
+ * An exception as the value of a row, so that a replay takes the same {@code catch}: its class,
+ * text, fields and cause.
+ */
 final class StoredException {
     private static final int CAUSES_MAX = 4;
     private static final int CHARS_MAX = 16_384; // of the text, and of each field
-    private static final String SQL = "java.sql.SQLException"; // its module is closed, and can be absent
-    private static final List<Class<?>> DATA = List.of(
-            String.class,
-            Number.class,
-            Boolean.class,
-            Enum.class,
-            Record.class,
-            Collection.class,
-            Map.class,
-            Duration.class,
-            Instant.class);
+    private static final String SQL =
+            "java.sql.SQLException"; // its module is closed, and can be absent
+    private static final List<Class<?>> DATA =
+            List.of(
+                    String.class,
+                    Number.class,
+                    Boolean.class,
+                    Enum.class,
+                    Record.class,
+                    Collection.class,
+                    Map.class,
+                    Duration.class,
+                    Instant.class);
 
     private StoredException() {}
 
@@ -38,14 +43,20 @@ final class StoredException {
     private static Map<String, Object> of(Throwable failure, int causes) {
         List<String> names = classesOf(failure.getClass()).map(Class::getName).toList();
         Map<String, Object> stored =
-                new HashMap<>(Map.of("type", names.get(0), "bases", names.subList(1, names.size())));
+                new HashMap<>(
+                        Map.of("type", names.get(0), "bases", names.subList(1, names.size())));
         String text = failure.getMessage();
         stored.put(
                 "message",
-                text == null ? null : Json.decode(Bytes.utf8(text.substring(0, Math.min(text.length(), CHARS_MAX)))));
+                text == null
+                        ? null
+                        : Json.decode(
+                                Bytes.utf8(text.substring(0, Math.min(text.length(), CHARS_MAX)))));
         Map<String, Object> fields = new HashMap<>();
-        fieldsOf(failure.getClass()).forEach(field -> keep(fields, field.getName(), () -> field.get(failure)));
-        for (String getter : names.contains(SQL) ? List.of("getSQLState", "getErrorCode") : List.<String>of()) {
+        fieldsOf(failure.getClass())
+                .forEach(field -> keep(fields, field.getName(), () -> field.get(failure)));
+        for (String getter :
+                names.contains(SQL) ? List.of("getSQLState", "getErrorCode") : List.<String>of()) {
             keep(fields, getter, () -> Class.forName(SQL).getMethod(getter).invoke(failure));
         }
         stored.put("fields", fields);
@@ -74,7 +85,10 @@ final class StoredException {
     private static List<Field> fieldsOf(Class<?> type) {
         return classesOf(type)
                 .flatMap(each -> Stream.of(each.getDeclaredFields()))
-                .filter(field -> !Modifier.isStatic(field.getModifiers()) && field.trySetAccessible())
+                .filter(
+                        field ->
+                                !Modifier.isStatic(field.getModifiers())
+                                        && field.trySetAccessible())
                 .toList();
     }
 
@@ -106,19 +120,31 @@ final class StoredException {
         }
     }
 
-    /** Runs only a constructor of the JDK, as deserialization does. That of the class could do anything with the text. */
-    private static Throwable allocate(Class<?> type, Fields stored) throws ReflectiveOperationException {
+    /**
+     * Runs only a constructor of the JDK, as deserialization does. That of the class could do
+     * anything with the text.
+     */
+    private static Throwable allocate(Class<?> type, Fields stored)
+            throws ReflectiveOperationException {
         Constructor<?> base = Exception.class.getConstructor(String.class);
         Object[] arguments = {stored.map().get("message")};
         if (classesOf(type).anyMatch(each -> each.getName().equals(SQL))) {
             Fields fields = stored.object("fields");
             base = Class.forName(SQL).getConstructor(String.class, String.class, int.class);
             arguments =
-                    new Object[] {arguments[0], fields.map().get("getSQLState"), (int) fields.number("getErrorCode")};
+                    new Object[] {
+                        arguments[0],
+                        fields.map().get("getSQLState"),
+                        (int) fields.number("getErrorCode")
+                    };
         }
-        Class<?> factory = Class.forName("sun.reflect.ReflectionFactory"); // exported, but javac warns about its name
-        Object made = factory.getMethod("newConstructorForSerialization", Class.class, Constructor.class)
-                .invoke(factory.getMethod("getReflectionFactory").invoke(null), type, base);
+        Class<?> factory =
+                Class.forName(
+                        "sun.reflect.ReflectionFactory"); // exported, but javac warns about its
+        // name
+        Object made =
+                factory.getMethod("newConstructorForSerialization", Class.class, Constructor.class)
+                        .invoke(factory.getMethod("getReflectionFactory").invoke(null), type, base);
         return (Throwable) ((Constructor<?>) made).newInstance(arguments);
     }
 
@@ -126,7 +152,12 @@ final class StoredException {
         for (Field field : fieldsOf(failure.getClass())) {
             try {
                 if (values.has(field.getName())) {
-                    field.set(failure, Json.as(values.map().get(field.getName()), field.getGenericType(), true));
+                    field.set(
+                            failure,
+                            Json.as(
+                                    values.map().get(field.getName()),
+                                    field.getGenericType(),
+                                    true));
                 }
             } catch (Mq9Exception otherType) {
                 // The class has changed, and is still the right one to catch.

@@ -2,7 +2,10 @@ package mq9;
 
 /** The options of {@link Task#stream(StreamOptions)}. */
 public final class StreamOptions extends Options<StreamOptions> {
-    /** Continues behind the item with this {@link Part#cursor}. Null or an empty text is the beginning. */
+    /**
+     * Continues behind the item with this {@link Part#cursor}. Null or an empty text is the
+     * beginning.
+     */
     public StreamOptions after(String cursor) {
         return set("after", cursor);
     }

@@ -6,7 +6,10 @@ import java.util.Map;
 import java.util.function.Supplier;
 import mq9.Mq9Exception.TaskFailed;
 
-/** A child as its parent has it: the run can end while it waits for the result, and a row keeps the result for later runs. */
+/**
+ * A child as its parent has it: the run can end while it waits for the result, and a row keeps the
+ * result for later runs.
+ */
 final class Subtask extends Task {
     static final Fields NOTHING = new Fields(Map.of());
 
@@ -41,9 +44,13 @@ final class Subtask extends Task {
             return read(() -> super.awaitCompleted(timeout));
         }
         try {
-            completed = run.perform(
-                    resultCall(label),
-                    opened -> opened.isNew ? recordEnd(opened, timeout) : replayed(opened.value(), timeout));
+            completed =
+                    run.perform(
+                            resultCall(label),
+                            opened ->
+                                    opened.isNew
+                                            ? recordEnd(opened, timeout)
+                                            : replayed(opened.value(), timeout));
             return completed;
         } catch (TaskFailed failure) {
             failed = failure;
@@ -69,21 +76,29 @@ final class Subtask extends Task {
 
     private TaskStatus recordEnd(OpenCall opened, Duration timeout) {
         opened.beginNewWork();
-        // On a slow connection, each run would otherwise end before it has the result of a child that has ended.
+        // On a slow connection, each run would otherwise end before it has the result of a child
+        // that has ended.
         long endMs = receipt.flag("duplicate") ? run.waits.work(this::endMs) : 0;
         TaskStatus status;
         try {
-            status = endMs == 0 ? awaitEnd(opened, timeout) : read(() -> super.awaitCompleted(timeout));
+            status =
+                    endMs == 0
+                            ? awaitEnd(opened, timeout)
+                            : read(() -> super.awaitCompleted(timeout));
         } catch (Mq9Exception.RequestTimeout late) {
             Row row = opened.label().row(Row.CALLS, Map.of("exception", StoredException.of(late)));
             row.error = late.code();
             opened.end(row);
             throw late;
         } catch (TaskFailed failure) {
-            end(opened, endMs, Map.of("reason", Wire.shortReason(failure.text()), "state", failure.state()));
+            end(
+                    opened,
+                    endMs,
+                    Map.of("reason", Wire.shortReason(failure.text()), "state", failure.state()));
             throw failure;
         }
-        boolean isPlain = !status.resultFiles() && !status.resultObject(); // others stay with the child
+        boolean isPlain =
+                !status.resultFiles() && !status.resultObject(); // others stay with the child
         end(opened, endMs, isPlain ? Row.valueOf(status.result(), "result") : Map.of());
         return status;
     }
@@ -98,7 +113,8 @@ final class Subtask extends Task {
     }
 
     private void end(OpenCall opened, long endMs, Map<String, Object> fields) {
-        boolean isSecret = isSealed() && !run.link.isSealed(); // the rows of a plain parent are plain
+        boolean isSecret =
+                isSealed() && !run.link.isSealed(); // the rows of a plain parent are plain
         Row row = opened.label().row(Row.RESULT, new HashMap<>(isSecret ? Map.of() : fields));
         row.value.putAll(Map.of("id", id(), "node", receipt.text("node")));
         row.error = new Fields(fields).text("state");

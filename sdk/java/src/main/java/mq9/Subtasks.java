@@ -13,7 +13,8 @@ import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.Supplier;
 
 /**
- * Submits the children of one run. The broker knows a child by its address and a key, so a later run finds it again:
+ * Submits the children of one run. The broker knows a child by its address and a key, so a later
+ * run finds it again:
  *
  * <pre>
  * the call has    the key is
@@ -22,10 +23,11 @@ import java.util.function.Supplier;
  * neither         a hash of the payload, with a count of equal calls
  * </pre>
  *
- * <p>The position of a call would not do: a run that continues from a snapshot skips calls, and would get another result.
+ * <p>The position of a call would not do: a run that continues from a snapshot skips calls, and
+ * would get another result.
  *
- * <p>The description of a capability stands for the address. A refusal, such as NO_AGENT, is stored like a failure, so a
- * replay takes the same branch.
+ * <p>The description of a capability stands for the address. A refusal, such as NO_AGENT, is stored
+ * like a failure, so a replay takes the same branch.
  */
 final class Subtasks {
     /** Most parents have ended before they would ask whether their children are blocked. */
@@ -40,7 +42,10 @@ final class Subtasks {
         }
     }
 
-    /** What a run knows of a child: the task, or else the refusal of the broker, which is null if a row has it. */
+    /**
+     * What a run knows of a child: the task, or else the refusal of the broker, which is null if a
+     * row has it.
+     */
     private record Found(Row.Label result, Task task, Mq9Exception refusal) {}
 
     private final Run run;
@@ -56,25 +61,33 @@ final class Subtasks {
         this.client = link.client;
         for (Row row : run.store.all(Row.SUBTASK)) {
             numbers.accumulateAndGet(row.ref, Math::max);
-            rounds.put(row.label.name() + "." + row.ref, row.round == null ? run.store.round : row.round);
+            rounds.put(
+                    row.label.name() + "." + row.ref,
+                    row.round == null ? run.store.round : row.round);
         }
     }
 
     /** Starts a child, or finds it. */
     Task submit(String mailAddress, Object payload, SendOptions options) {
         check(mailAddress, options);
-        Supplier<Request> request = () -> {
-            String address = link.repeat(lease -> client.names.verify(mailAddress));
-            return new Request(address, client.inputOf(address, payload, options, link), options);
-        };
+        Supplier<Request> request =
+                () -> {
+                    String address = link.repeat(lease -> client.names.verify(mailAddress));
+                    return new Request(
+                            address, client.inputOf(address, payload, options, link), options);
+                };
         if (run.step() != null) {
             return submitInStep(request.get(), run.step());
         }
         Found found;
         if (options.name != null) {
-            Object shown = options.recipient == null ? payload : null; // a hash would let the broker guess a sealed one
+            Object shown =
+                    options.recipient == null
+                            ? payload
+                            : null; // a hash would let the broker guess a sealed one
             found = submitNamed(namedCall(options.name, mailAddress, shown), request);
-        } else if (run.task.isChecking() && outline(payload).length == 0) { // it must not upload files
+        } else if (run.task.isChecking()
+                && outline(payload).length == 0) { // it must not upload files
             found = run.waits.halt();
         } else {
             found = submitUnnamed(run.dispatcher.holding(request));
@@ -84,7 +97,8 @@ final class Subtasks {
 
     private void check(String mailAddress, SendOptions options) {
         if (!link.hasTask()) {
-            throw new Mq9Exception.TaskFailed("a subtask needs a task, but the message was not sent with submit");
+            throw new Mq9Exception.TaskFailed(
+                    "a subtask needs a task, but the message was not sent with submit");
         }
         if (options.recipient != null && Capability.is(mailAddress)) {
             throw Mq9Exception.invalidRequest("`sealFor` and `capability` exclude each other");
@@ -104,7 +118,11 @@ final class Subtasks {
     private Call namedCall(String name, String mailAddress, Object payload) {
         String recipient = Capability.rowName(mailAddress) + Capability.selection(mailAddress);
         byte[] outline = outline(payload);
-        Call call = run.describe(Row.SUBTASK, name, Bytes.join(CallNames.input(recipient), Bytes.utf8(","), outline));
+        Call call =
+                run.describe(
+                        Row.SUBTASK,
+                        name,
+                        Bytes.join(CallNames.input(recipient), Bytes.utf8(","), outline));
         call.isPlaced = true;
         call.isBlind = payload == null || outline.length == 0;
         call.shape = CallNames.shape(run.secret, outline);
@@ -113,20 +131,28 @@ final class Subtasks {
 
     private Found submitNamed(Call call, Supplier<Request> request) {
         run.becomeDurable();
-        return run.perform(call, opened -> {
-            if (opened.isNew) {
-                opened.beginNewWork();
-                long number = numbers.updateAndGet(last -> Math.max(last + 1, call.record.began.id));
-                RowWriter.Write write = new RowWriter.Write(opened.label().referring(Row.SUBTASK, number));
-                opened.end(write, false);
-                write.await();
-            }
-            String number = Long.toString(opened.lastRow().ref);
-            return find(new Row.Label(call.name, number, 0), request, call.name + "." + number);
-        });
+        return run.perform(
+                call,
+                opened -> {
+                    if (opened.isNew) {
+                        opened.beginNewWork();
+                        long number =
+                                numbers.updateAndGet(
+                                        last -> Math.max(last + 1, call.record.began.id));
+                        RowWriter.Write write =
+                                new RowWriter.Write(opened.label().referring(Row.SUBTASK, number));
+                        opened.end(write, false);
+                        write.await();
+                    }
+                    String number = Long.toString(opened.lastRow().ref);
+                    return find(
+                            new Row.Label(call.name, number, 0), request, call.name + "." + number);
+                });
     }
 
-    /** A payload with files has no JSON before their upload. Then only the place of the call counts. */
+    /**
+     * A payload with files has no JSON before their upload. Then only the place of the call counts.
+     */
     private static byte[] outline(Object payload) {
         try {
             return CallNames.input(payload);
@@ -147,22 +173,33 @@ final class Subtasks {
     /** A snapshot must not change the counts of other calls. Neither must a branch scope. */
     private Found submitUnnamed(Request request) {
         String stem = stem(request);
-        Call call = run.describe(Row.SUBTASK, Capability.rowName(request.address), Bytes.utf8(stem));
+        Call call =
+                run.describe(Row.SUBTASK, Capability.rowName(request.address), Bytes.utf8(stem));
         call.isExact = true;
-        return run.perform(call, opened -> {
-            String scope = opened.branch.scope.isEmpty() ? "" : "." + call.input;
-            String floor = run.floor == 0 ? "" : "." + run.floor;
-            String count = opened.label().key().substring(call.input.length());
-            Found found = find(
-                    opened.label(), () -> request, request.msgId().isEmpty() ? stem + scope + floor + count : stem);
-            if (opened.isNew) {
-                opened.end(null);
-            }
-            return found;
-        });
+        return run.perform(
+                call,
+                opened -> {
+                    String scope = opened.branch.scope.isEmpty() ? "" : "." + call.input;
+                    String floor = run.floor == 0 ? "" : "." + run.floor;
+                    String count = opened.label().key().substring(call.input.length());
+                    Found found =
+                            find(
+                                    opened.label(),
+                                    () -> request,
+                                    request.msgId().isEmpty()
+                                            ? stem + scope + floor + count
+                                            : stem);
+                    if (opened.isNew) {
+                        opened.end(null);
+                    }
+                    return found;
+                });
     }
 
-    /** The row of the step contains what it has made of the result. A skipped step must not change the counts of other calls. */
+    /**
+     * The row of the step contains what it has made of the result. A skipped step must not change
+     * the counts of other calls.
+     */
     private Task submitInStep(Request request, Scope.Try step) {
         if (!request.msgId().isEmpty()) {
             return start(request, request.msgId(), null);
@@ -183,12 +220,17 @@ final class Subtasks {
 
     /** This needs no request if an earlier run has seen the end of the child. */
     private Found find(Row.Label result, Supplier<Request> request, String key) {
-        Recorded record = run.dispatcher.with(replay -> replay.matcher.keyed(Subtask.resultCall(result)));
+        Recorded record =
+                run.dispatcher.with(replay -> replay.matcher.keyed(Subtask.resultCall(result)));
         boolean hasEnded = record != null && record.ended != null && record.dropped == null;
         Fields outcome = hasEnded ? run.value(record.lastRow()) : Subtask.NOTHING;
-        if (outcome.has("id") || run.isCollecting) { // a function that collects may need nothing but the object
+        if (outcome.has("id")
+                || run.isCollecting) { // a function that collects may need nothing but the object
             String id = outcome.has("id") ? outcome.text("id") : link.address() + "/unknown";
-            return new Found(result, id.isEmpty() ? null : new Subtask(run, id, result, Subtask.NOTHING), null);
+            return new Found(
+                    result,
+                    id.isEmpty() ? null : new Subtask(run, id, result, Subtask.NOTHING),
+                    null);
         }
         try {
             return new Found(result, start(run.waits.work(request), key, result), null);
@@ -199,33 +241,53 @@ final class Subtasks {
     }
 
     private Task throwRefusal(Found found) {
-        return run.perform(Subtask.resultCall(found.result), opened -> {
-            if (opened.isNew) {
-                Row row = refusalRow(opened.label(), found.refusal);
-                opened.end(new RowWriter.Write(row), row.error.equals(Mq9Exception.NO_AGENT));
-            }
-            Map<String, Object> reply = new HashMap<>(opened.value().map());
-            reply.putAll(Map.of(
-                    "code", opened.lastRow().error, "error", opened.value().text("reason")));
-            Mq9Exception refusal = found.refusal == null ? Mq9Exception.fromReply(new Fields(reply)) : found.refusal;
-            throw refusal.code().equals(Mq9Exception.NO_AGENT) ? link.asFinal(refusal) : refusal;
-        });
+        return run.perform(
+                Subtask.resultCall(found.result),
+                opened -> {
+                    if (opened.isNew) {
+                        Row row = refusalRow(opened.label(), found.refusal);
+                        opened.end(
+                                new RowWriter.Write(row), row.error.equals(Mq9Exception.NO_AGENT));
+                    }
+                    Map<String, Object> reply = new HashMap<>(opened.value().map());
+                    reply.putAll(
+                            Map.of(
+                                    "code",
+                                    opened.lastRow().error,
+                                    "error",
+                                    opened.value().text("reason")));
+                    Mq9Exception refusal =
+                            found.refusal == null
+                                    ? Mq9Exception.fromReply(new Fields(reply))
+                                    : found.refusal;
+                    throw refusal.code().equals(Mq9Exception.NO_AGENT)
+                            ? link.asFinal(refusal)
+                            : refusal;
+                });
     }
 
     private static Row refusalRow(Row.Label label, Mq9Exception refusal) {
-        Row row = label.row(Row.RESULT, new HashMap<>(Map.of("id", "", "state", "failed", "reason", refusal.text())));
+        Row row =
+                label.row(
+                        Row.RESULT,
+                        new HashMap<>(
+                                Map.of("id", "", "state", "failed", "reason", refusal.text())));
         if (refusal instanceof Mq9Exception.NotFound missing && missing.details != null) {
-            row.value.put("candidates", missing.details.map().getOrDefault("candidates", List.of()));
+            row.value.put(
+                    "candidates", missing.details.map().getOrDefault("candidates", List.of()));
         }
         row.error = refusal.code();
         return row;
     }
 
-    /** After a retry from a step, a child is new unless the task has kept the row of its submission. */
+    /**
+     * After a retry from a step, a child is new unless the task has kept the row of its submission.
+     */
     private String keyInRound(Request request, String first) {
         long round = rounds.getOrDefault(first, run.store.round);
         String key = round == 0 ? first : first + ".r" + round;
-        boolean isTooLong = Bytes.utf8(key).length > CallNames.NAME_BYTES_MAX && !key.equals(request.msgId());
+        boolean isTooLong =
+                Bytes.utf8(key).length > CallNames.NAME_BYTES_MAX && !key.equals(request.msgId());
         return isTooLong ? HexFormat.of().formatHex(Bytes.sha256(Bytes.utf8(key))) : key;
     }
 
@@ -242,12 +304,22 @@ final class Subtasks {
         Head head = null;
         byte[] data = request.input.data();
         if (options.recipient != null) {
-            head = Head.of("message", request.address, Head.idFrom(link.current.task() + "/" + key), "");
+            head =
+                    Head.of(
+                            "message",
+                            request.address,
+                            Head.idFrom(link.current.task() + "/" + key),
+                            "");
             data = client.sealer.sealMessage(options.recipient, head, data, headers);
         }
         Map<String, Object> item = Capability.sendItem(request.address, data, headers);
         Fields reply =
-                run.waits.work(() -> link.command("TASK.SUBMIT", Map.of("key", key, "sends", List.of(item)), Map.of()));
+                run.waits.work(
+                        () ->
+                                link.command(
+                                        "TASK.SUBMIT",
+                                        Map.of("key", key, "sends", List.of(item)),
+                                        Map.of()));
         if (isOwn || reply.text("mail_address").equals(link.address())) {
             run.task.giveUpPlace();
         } else if (link.place.yieldsPlace() && isWatched.compareAndSet(false, true)) {
@@ -262,7 +334,10 @@ final class Subtasks {
                 .execute(() -> makeRoomIfBlocked(pause.multipliedBy(2)));
     }
 
-    /** A run that cannot end while it waits must not stop its agent, for example while a child waits for a person. */
+    /**
+     * A run that cannot end while it waits must not stop its agent, for example while a child waits
+     * for a person.
+     */
     private void makeRoomIfBlocked(Duration nextPause) {
         try {
             if (link.ended.isSet()) {

@@ -7,13 +7,15 @@ import java.util.List;
 /**
  * A position in a mailbox, and all messages after it.
  *
- * <p>A FETCH without a group returns the messages from a position on, the most urgent first, limited in number and size.
- * A reply clearly below the limits contains all messages. A reply near the limits may lack less urgent messages with
- * smaller ids. Then the tail reads with QUERY, which returns messages in order of their ids.
+ * <p>A FETCH without a group returns the messages from a position on, the most urgent first,
+ * limited in number and size. A reply clearly below the limits contains all messages. A reply near
+ * the limits may lack less urgent messages with smaller ids. Then the tail reads with QUERY, which
+ * returns messages in order of their ids.
  */
 final class Tail extends BatchIterator<Message> {
     private static final int COUNT_MAX = 1000;
-    private static final int COMPLETE_BELOW = 2 << 20; // bytes; the size limit did not cut a smaller reply
+    private static final int COMPLETE_BELOW =
+            2 << 20; // bytes; the size limit did not cut a smaller reply
 
     private final Commands client;
     private final String mailAddress;
@@ -39,7 +41,9 @@ final class Tail extends BatchIterator<Message> {
                 if (!unavailable.isRetryable()) {
                     throw unavailable;
                 }
-                Connection.log("cannot read " + Wire.publicAddress(mailAddress) + "; retrying", unavailable);
+                Connection.log(
+                        "cannot read " + Wire.publicAddress(mailAddress) + "; retrying",
+                        unavailable);
                 Event.sleep(pauses.next());
             }
         }
@@ -62,13 +66,13 @@ final class Tail extends BatchIterator<Message> {
         }
         if (messages.size() >= COUNT_MAX || batch.sizeBytes() >= COMPLETE_BELOW) {
             long first = start.get("from_id", 0L);
-            List<Message> page = client.query(mailAddress, query).stream()
-                    .filter(message -> message.msgId() >= first)
-                    .toList();
+            List<Message> page =
+                    client.query(mailAddress, query).stream()
+                            .filter(message -> message.msgId() >= first)
+                            .toList();
             messages = page.isEmpty() ? messages : page;
         }
-        messages =
-                messages.stream().sorted(Comparator.comparing(Message::msgId)).toList();
+        messages = messages.stream().sorted(Comparator.comparing(Message::msgId)).toList();
         Message last = messages.get(messages.size() - 1);
         Instant since = last.createTime();
         continueAfter(last.msgId());

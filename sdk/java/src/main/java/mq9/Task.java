@@ -18,19 +18,22 @@ import java.util.function.Function;
 import java.util.function.Supplier;
 
 /**
- * A task as its caller sees it. The caller can disconnect, and any client can continue with the {@link #id}.
+ * A task as its caller sees it. The caller can disconnect, and any client can continue with the
+ * {@link #id}.
  *
- * <p>The id is a secret: who knows it can read the task, answer its questions, and cancel it. The id of a sealed task also
- * names its agent and its first message: the client then accepts only values that this agent has sealed for this task. Any
- * other value is the error {@code NOT_SEALED}.
+ * <p>The id is a secret: who knows it can read the task, answer its questions, and cancel it. The
+ * id of a sealed task also names its agent and its first message: the client then accepts only
+ * values that this agent has sealed for this task. Any other value is the error {@code NOT_SEALED}.
  */
 public sealed class Task permits Subtask {
     static final Duration WAIT = Duration.ofSeconds(30); // one TASK.GET waits this long
-    static final long GENERATION_MAX = 1L << 53; // no task has so many events: waits for the end of the task
+    static final long GENERATION_MAX =
+            1L << 53; // no task has so many events: waits for the end of the task
     static final Duration NO_LIMIT = Duration.ofDays(36_500);
 
     private static final int EVENTS_MAX = 1000;
-    private static final Duration WHY_TIMEOUT = Duration.ofSeconds(1); // after the deadline of the caller
+    private static final Duration WHY_TIMEOUT =
+            Duration.ofSeconds(1); // after the deadline of the caller
     private static final Map<String, Object> WHY = Map.of("limit", 0, "why", true);
     private static final Map<String, Object> DETAILS = Map.of("limit", 0, "details", true);
 
@@ -45,7 +48,8 @@ public sealed class Task permits Subtask {
     private volatile Fields lastEvent; // that the program has got, as the broker has it
     private volatile Object question;
     private volatile String questionId; // if that is the question of a subtask
-    private volatile boolean knowsOwnQuestion; // then an answer without an id is never for a subtask
+    private volatile boolean
+            knowsOwnQuestion; // then an answer without an id is never for a subtask
 
     Task(Commands client, TaskId id, int index) {
         this.client = client;
@@ -54,10 +58,13 @@ public sealed class Task permits Subtask {
         this.firstAddress = id.address();
         this.address = firstAddress;
         this.task = id.name();
-        this.seal = id.keyId() == null
-                ? null
-                : new Sealer.TaskSeal(
-                        Wire.publicAddress(firstAddress), id.sealedId(), client.sealer.nameOf(id.keyId()));
+        this.seal =
+                id.keyId() == null
+                        ? null
+                        : new Sealer.TaskSeal(
+                                Wire.publicAddress(firstAddress),
+                                id.sealedId(),
+                                client.sealer.nameOf(id.keyId()));
     }
 
     /** The id, which {@link Commands#task} accepts. */
@@ -70,7 +77,10 @@ public sealed class Task permits Subtask {
         return index;
     }
 
-    /** What the task asks, as in {@link TaskEvent#value}, if {@link TaskGroup#questions} has returned it; otherwise null. */
+    /**
+     * What the task asks, as in {@link TaskEvent#value}, if {@link TaskGroup#questions} has
+     * returned it; otherwise null.
+     */
     public Object question() {
         return question;
     }
@@ -79,7 +89,8 @@ public sealed class Task permits Subtask {
     boolean readQuestion(long generation) {
         Map<String, Object> body = Map.of("after", generation - 1, "limit", 1);
         try {
-            Fields reply = follow(() -> get(Duration.ZERO, body), System.nanoTime() + NO_LIMIT.toNanos());
+            Fields reply =
+                    follow(() -> get(Duration.ZERO, body), System.nanoTime() + NO_LIMIT.toNanos());
             if (reply.number("generation") != generation) {
                 return false;
             }
@@ -105,18 +116,23 @@ public sealed class Task permits Subtask {
         return status(get(Duration.ZERO, WHY));
     }
 
-    /** The input as a function gets it, but a large file as an {@link Mq9File}. Null if it is gone or sealed. */
+    /**
+     * The input as a function gets it, but a large file as an {@link Mq9File}. Null if it is gone
+     * or sealed.
+     */
     @SuppressWarnings("unchecked")
     public <T> T input(Class<T> type) {
-        Map<String, Object> item =
-                new HashMap<>(get(Duration.ZERO, DETAILS).object("input").map());
+        Map<String, Object> item = new HashMap<>(get(Duration.ZERO, DETAILS).object("input").map());
         item.put("msg_id", 0);
         Message message = Json.as(item, WireMessage.class).message();
         message.client = client;
         if (!item.containsKey("payload") || seal != null || message.has(Sealer.SEALED)) {
             return null;
         }
-        return (T) (type == Object.class && message.isByReference() ? message.file() : message.load(type));
+        return (T)
+                (type == Object.class && message.isByReference()
+                        ? message.file()
+                        : message.load(type));
     }
 
     /** The latest runs of the task. */
@@ -134,8 +150,18 @@ public sealed class Task permits Subtask {
         List<TaskNode> nodes = new ArrayList<>();
         String after = "";
         do {
-            Fields reply = client.call("TASK.TREE", after.isEmpty() ? Map.of() : Map.of("after", after), address, task);
-            reply.list("tasks").forEach(each -> nodes.add(TaskNode.from(each, questionOf(each.object("question")))));
+            Fields reply =
+                    client.call(
+                            "TASK.TREE",
+                            after.isEmpty() ? Map.of() : Map.of("after", after),
+                            address,
+                            task);
+            reply.list("tasks")
+                    .forEach(
+                            each ->
+                                    nodes.add(
+                                            TaskNode.from(
+                                                    each, questionOf(each.object("question")))));
             after = reply.text("next");
         } while (!after.isEmpty());
         return nodes;
@@ -153,7 +179,8 @@ public sealed class Task permits Subtask {
         List<TaskStep> steps = new ArrayList<>();
         long next = after;
         do {
-            Fields reply = client.call("TASK.STEPS", Map.of("after", next, "values", true), address, task);
+            Fields reply =
+                    client.call("TASK.STEPS", Map.of("after", next, "values", true), address, task);
             steps.addAll(TaskStep.allIn(reply));
             next = reply.number("next");
         } while (next != 0);
@@ -171,7 +198,8 @@ public sealed class Task permits Subtask {
             return asked;
         }
         Object value = client.sealer.openValue(asked.value(), "event", seal).value();
-        return new TaskQuestion(asked.id(), value, asked.agent(), List.of(), "", null, asked.deadline());
+        return new TaskQuestion(
+                asked.id(), value, asked.agent(), List.of(), "", null, asked.deadline());
     }
 
     /**
@@ -184,7 +212,10 @@ public sealed class Task permits Subtask {
         retryWith(Map.of());
     }
 
-    /** The same, but the task forgets the first step with this name and all later ones; with an empty name, all steps. */
+    /**
+     * The same, but the task forgets the first step with this name and all later ones; with an
+     * empty name, all steps.
+     */
     public void retry(String fromStep) {
         retryWith(Map.of("from_step", fromStep.isEmpty() ? "" : storedName(fromStep)));
     }
@@ -200,7 +231,10 @@ public sealed class Task permits Subtask {
         return client.call("TASK.RESUME", Map.of(), address, task).flag("resumed");
     }
 
-    /** Deletes a task that has ended, with its subtasks, steps, files, dead letters and copies in its conversation. */
+    /**
+     * Deletes a task that has ended, with its subtasks, steps, files, dead letters and copies in
+     * its conversation.
+     */
     public void delete() {
         current(); // finds the current address
         String owned = Wire.publicAddress(givenAddress).equals(address) ? givenAddress : address;
@@ -220,15 +254,21 @@ public sealed class Task permits Subtask {
     }
 
     /**
-     * A text with which a web page can read this task on the HTTP port, and with {@code mayAnswer} also answer its questions.
-     * Unlike the id, it permits nothing else, and it expires after {@code ttl}.
+     * A text with which a web page can read this task on the HTTP port, and with {@code mayAnswer}
+     * also answer its questions. Unlike the id, it permits nothing else, and it expires after
+     * {@code ttl}.
      */
     public String token(Duration ttl, boolean mayAnswer) {
         if (seal != null) {
-            throw Mq9Exception.invalidRequest("a sealed task has no token, because a page could not decrypt it");
+            throw Mq9Exception.invalidRequest(
+                    "a sealed task has no token, because a page could not decrypt it");
         }
         current(); // finds the current address
-        return client.call("TASK.TOKEN", Map.of("ttl_ms", ttl.toMillis(), "may_answer", mayAnswer), address, task)
+        return client.call(
+                        "TASK.TOKEN",
+                        Map.of("ttl_ms", ttl.toMillis(), "may_answer", mayAnswer),
+                        address,
+                        task)
                 .text("token");
     }
 
@@ -242,7 +282,8 @@ public sealed class Task permits Subtask {
     }
 
     /**
-     * Sends a named value, which the function gets from {@link RunningTask#waitFor}, also if it calls this later.
+     * Sends a named value, which the function gets from {@link RunningTask#waitFor}, also if it
+     * calls this later.
      *
      * @return false if the task has ended
      */
@@ -256,7 +297,8 @@ public sealed class Task permits Subtask {
         Map<String, Object> body = signal.fields(client, seal);
         current(); // finds the current address
         try {
-            client.call(Duration.ZERO, signal.requestId(client), "TASK.SIGNAL", body, address, task);
+            client.call(
+                    Duration.ZERO, signal.requestId(client), "TASK.SIGNAL", body, address, task);
             return true;
         } catch (Mq9Exception.TaskEnded ended) {
             return false;
@@ -279,15 +321,15 @@ public sealed class Task permits Subtask {
         } else if (sealed != null) {
             fields.put(
                     "reason",
-                    String.valueOf(
-                            client.sealer.openValue(sealed, "reason", seal).value()));
+                    String.valueOf(client.sealer.openValue(sealed, "reason", seal).value()));
         }
         return TaskStatus.from(id, new Fields(fields));
     }
 
     /**
-     * Waits until the task has ended, and returns its result as a record, a class, a map, a list or a simple type. A file
-     * is a {@code byte[]}. This loads up to 256 MiB; {@link #openResult} and {@link #saveResult} read results of any size.
+     * Waits until the task has ended, and returns its result as a record, a class, a map, a list or
+     * a simple type. A file is a {@code byte[]}. This loads up to 256 MiB; {@link #openResult} and
+     * {@link #saveResult} read results of any size.
      *
      * @throws Mq9Exception.TaskFailed if there is no result
      */
@@ -315,8 +357,8 @@ public sealed class Task permits Subtask {
     }
 
     /**
-     * Waits until the task has ended, and returns its result as a stream: a file as it is, text as UTF-8, and another value as
-     * JSON. {@link Message#open} describes the errors of the stream.
+     * Waits until the task has ended, and returns its result as a stream: a file as it is, text as
+     * UTF-8, and another value as JSON. {@link Message#open} describes the errors of the stream.
      *
      * @throws Mq9Exception.TaskFailed if there is no result
      */
@@ -331,10 +373,16 @@ public sealed class Task permits Subtask {
             return new Download(client, ObjectReference.from(status.result()));
         }
         return new ByteArrayInputStream(
-                Bytes.utf8(status.result() instanceof String text ? text : Json.write(status.result())));
+                Bytes.utf8(
+                        status.result() instanceof String text
+                                ? text
+                                : Json.write(status.result())));
     }
 
-    /** Writes what {@link #openResult} returns to a file. It creates or replaces the file only when the content is complete. */
+    /**
+     * Writes what {@link #openResult} returns to a file. It creates or replaces the file only when
+     * the content is complete.
+     */
     public void saveResult(Path file) throws IOException {
         saveResult(file, NO_LIMIT);
     }
@@ -350,7 +398,9 @@ public sealed class Task permits Subtask {
             return Json.as(Mq9File.stored(client, status.result()), type, false);
         }
         Object value =
-                status.resultObject() ? read(() -> load(ObjectReference.from(status.result()), type)) : status.result();
+                status.resultObject()
+                        ? read(() -> load(ObjectReference.from(status.result()), type))
+                        : status.result();
         Supplier<T> convert = () -> Json.as(value, type, seal != null);
         return status.resultFiles() ? FileFields.read(client, convert) : convert.get();
     }
@@ -367,7 +417,9 @@ public sealed class Task permits Subtask {
         if (reference.type().equals("text") || type == String.class) {
             return new String(content, StandardCharsets.UTF_8);
         }
-        return type == byte[].class || type == Object.class ? content : Values.decode(content, Map.of());
+        return type == byte[].class || type == Object.class
+                ? content
+                : Values.decode(content, Map.of());
     }
 
     /** Sends the requests for live output or a large result. */
@@ -397,8 +449,12 @@ public sealed class Task permits Subtask {
         while (true) {
             Duration remaining = Duration.ofNanos(Math.max(0, end - System.nanoTime()));
             boolean isLast = remaining.compareTo(WAIT) < 0;
-            Duration wait = isLast ? remaining.multipliedBy(9).dividedBy(10) : WAIT; // the reply must arrive in time
-            Map<String, Object> body = Map.of("after", GENERATION_MAX, "limit", 0, "max_wait_ms", wait.toMillis());
+            Duration wait =
+                    isLast
+                            ? remaining.multipliedBy(9).dividedBy(10)
+                            : WAIT; // the reply must arrive in time
+            Map<String, Object> body =
+                    Map.of("after", GENERATION_MAX, "limit", 0, "max_wait_ms", wait.toMillis());
             TaskStatus status = status(follow(() -> get(wait, body), end));
             if (status.state().equals("completed")) {
                 return status;
@@ -408,10 +464,15 @@ public sealed class Task permits Subtask {
             }
             if (isLast) {
                 throw new Mq9Exception.RequestTimeout(
-                        "TIMEOUT", "no result before the deadline: the task is " + status.state() + whyLate(status));
+                        "TIMEOUT",
+                        "no result before the deadline: the task is "
+                                + status.state()
+                                + whyLate(status));
             }
             if (status.state().equals("input-required") && !isQuestionLogged) {
-                Connection.log("a task waits for an answer: use events and answer, or `mq9 task answer`", null);
+                Connection.log(
+                        "a task waits for an answer: use events and answer, or `mq9 task answer`",
+                        null);
                 isQuestionLogged = true;
             }
         }
@@ -421,10 +482,11 @@ public sealed class Task permits Subtask {
     private String whyLate(TaskStatus status) {
         String waiting = "";
         try {
-            waiting = client.withTimeout(WHY_TIMEOUT)
-                    .call("TASK.GET", WHY, address, task)
-                    .object("waiting")
-                    .text("text");
+            waiting =
+                    client.withTimeout(WHY_TIMEOUT)
+                            .call("TASK.GET", WHY, address, task)
+                            .object("waiting")
+                            .text("text");
         } catch (Mq9Exception unknown) {
             // The caller must get the timeout.
         }
@@ -447,7 +509,10 @@ public sealed class Task permits Subtask {
         return () -> opened(new Events(after, false), this::shownEvent);
     }
 
-    /** Opens each item when the program takes it, so that an invalid one does not hide the earlier ones. */
+    /**
+     * Opens each item when the program takes it, so that an invalid one does not hide the earlier
+     * ones.
+     */
     private static <S, T> Iterator<T> opened(Iterator<S> items, Function<S, T> open) {
         return new Iterator<>() {
             @Override
@@ -480,7 +545,11 @@ public sealed class Task permits Subtask {
             value = client.sealer.openValue(value, "event", seal).value();
         }
         return new TaskEvent(
-                item.number("generation"), item.text("state"), item.timeMs("time_ms"), value, item.text("reason"));
+                item.number("generation"),
+                item.text("state"),
+                item.timeMs("time_ms"),
+                value,
+                item.text("reason"));
     }
 
     /** The events as the broker has them. */
@@ -501,15 +570,19 @@ public sealed class Task permits Subtask {
                 return null;
             }
             Duration wait = isFollowing ? WAIT : Duration.ZERO;
-            Map<String, Object> body = Map.of("after", after, "limit", EVENTS_MAX, "max_wait_ms", wait.toMillis());
+            Map<String, Object> body =
+                    Map.of("after", after, "limit", EVENTS_MAX, "max_wait_ms", wait.toMillis());
             Fields reply =
-                    follow(() -> getAt(place, wait, body), System.nanoTime() + (isFollowing ? NO_LIMIT.toNanos() : 0));
+                    follow(
+                            () -> getAt(place, wait, body),
+                            System.nanoTime() + (isFollowing ? NO_LIMIT.toNanos() : 0));
             long latest = reply.number("generation");
             String next = reply.text("moved_to");
             List<Fields> events = new ArrayList<>();
             for (Fields each : reply.list("events")) {
                 after = each.number("generation");
-                if (after < latest || next.isEmpty()) { // the last event before a move is only a reference
+                if (after < latest
+                        || next.isEmpty()) { // the last event before a move is only a reference
                     events.add(each);
                 }
             }
@@ -517,16 +590,17 @@ public sealed class Task permits Subtask {
                 place = next;
                 address = next;
             }
-            hasEnded = after >= latest
-                    && next.isEmpty()
-                    && (!isFollowing || TaskStatus.from(id, reply).hasEnded());
+            hasEnded =
+                    after >= latest
+                            && next.isEmpty()
+                            && (!isFollowing || TaskStatus.from(id, reply).hasEnded());
             return events;
         }
     }
 
     /**
-     * The live output of the function from its beginning, and at last the result. The loop throws {@link
-     * Mq9Exception.TaskFailed} if there is no result.
+     * The live output of the function from its beginning, and at last the result. The loop throws
+     * {@link Mq9Exception.TaskFailed} if there is no result.
      */
     public Iterable<Part> stream() {
         return stream(new StreamOptions());
@@ -542,7 +616,9 @@ public sealed class Task permits Subtask {
         return () -> opened(new Parts(new StreamOptions(), false), Supplier::get);
     }
 
-    /** Of a sealed task, only values that its agent has sealed: the broker could invent all others. */
+    /**
+     * Of a sealed task, only values that its agent has sealed: the broker could invent all others.
+     */
     private Part part(Fields item) {
         String kind = item.text("kind");
         Object value = item.map().get("value");
@@ -557,14 +633,15 @@ public sealed class Task permits Subtask {
         return switch (kind) {
             case "summary" -> new Part(kind, "", omitted);
             case "restart" -> new Part(kind, null, omitted);
-            default -> new Part(
-                    "part", client.sealer.openValue(value, "part", seal).value(), omitted);
+            default ->
+                    new Part("part", client.sealer.openValue(value, "part", seal).value(), omitted);
         };
     }
 
     /** The items of the live output, which are not opened yet. */
     private final class Parts extends BatchIterator<Supplier<Part>> {
-        private final Map<String, Object> body = new HashMap<>(Map.of("max_wait_ms", WAIT.toMillis()));
+        private final Map<String, Object> body =
+                new HashMap<>(Map.of("max_wait_ms", WAIT.toMillis()));
         private String place = address;
         private boolean hasEnded = !hasOutput();
         private boolean needsResult;
@@ -583,12 +660,15 @@ public sealed class Task permits Subtask {
                 return null;
             }
             if (hasEnded) {
-                Part last = new Part("result", result(Object.class), 0).at((String) body.get("after"));
+                Part last =
+                        new Part("result", result(Object.class), 0).at((String) body.get("after"));
                 needsResult = false;
                 return List.of(() -> last);
             }
-            Supplier<Fields> request = () -> client.call(WAIT, null, "TASK.STREAM", body, place, task);
-            Fields reply = Task.this.read(() -> follow(request, System.nanoTime() + NO_LIMIT.toNanos()));
+            Supplier<Fields> request =
+                    () -> client.call(WAIT, null, "TASK.STREAM", body, place, task);
+            Fields reply =
+                    Task.this.read(() -> follow(request, System.nanoTime() + NO_LIMIT.toNanos()));
             body.put("after", reply.text("next"));
             if (reply.text("moved_to").isEmpty()) {
                 hasEnded = reply.flag("ended");
@@ -597,23 +677,30 @@ public sealed class Task permits Subtask {
                 address = place;
             }
             return reply.list("parts").stream()
-                    .filter(item -> !item.text("kind").equals("question") || isShown(item.object("value")))
+                    .filter(
+                            item ->
+                                    !item.text("kind").equals("question")
+                                            || isShown(item.object("value")))
                     .<Supplier<Part>>map(item -> () -> part(item).at(item.text("cursor")))
                     .toList();
         }
     }
 
     /**
-     * Answers the question of the worker: the latest one, or that of the last event from {@link #events}. If only a
-     * subtask asks, this answers its question. If several do, the call needs the id of a question.
+     * Answers the question of the worker: the latest one, or that of the last event from {@link
+     * #events}. If only a subtask asks, this answers its question. If several do, the call needs
+     * the id of a question.
      *
-     * @return false if the task does not wait for this answer any more, for example because somebody else has answered
+     * @return false if the task does not wait for this answer any more, for example because
+     *     somebody else has answered
      */
     public boolean answer(Object payload) {
         return answer(payload, null);
     }
 
-    /** The same for the question with this {@link TaskQuestion#id}, which can be that of a subtask. */
+    /**
+     * The same for the question with this {@link TaskQuestion#id}, which can be that of a subtask.
+     */
     public boolean answer(Object payload, String questionId) {
         TaskStatus status = TaskStatus.from(id, current());
         boolean isSelected = questionId != null && !questionId.isEmpty();
@@ -630,11 +717,12 @@ public sealed class Task permits Subtask {
         }
         List<TaskQuestion> open;
         try {
-            open = tree().stream()
-                    .skip(1)
-                    .map(TaskNode::question)
-                    .filter(Objects::nonNull)
-                    .toList();
+            open =
+                    tree().stream()
+                            .skip(1)
+                            .map(TaskNode::question)
+                            .filter(Objects::nonNull)
+                            .toList();
         } catch (Mq9Exception.RequestError failure) {
             if (List.of("UNKNOWN_COMMAND", "INVALID_REQUEST").contains(failure.code())) {
                 return null; // the broker has no subtasks
@@ -643,7 +731,8 @@ public sealed class Task permits Subtask {
         }
         if (open.size() > 1) {
             throw Mq9Exception.invalidRequest(
-                    open.size() + " subtasks ask, so the answer needs the id of a question from `stream` or `tree`");
+                    open.size()
+                            + " subtasks ask, so the answer needs the id of a question from `stream` or `tree`");
         }
         return open.isEmpty() ? null : open.get(0).id();
     }
@@ -655,13 +744,16 @@ public sealed class Task permits Subtask {
             }
             if (questionId.startsWith(".")) {
                 boolean isOpen =
-                        questionId.equals("." + status.generation()) || questionId.equals("." + status.questionId());
+                        questionId.equals("." + status.generation())
+                                || questionId.equals("." + status.questionId());
                 return isOpen && answerOwn(payload, status, null);
             }
             if (seal != null) {
-                throw Mq9Exception.invalidRequest("the answer to a subtask of a sealed task would not be sealed");
+                throw Mq9Exception.invalidRequest(
+                        "the answer to a subtask of a sealed task would not be sealed");
             }
-            Map<String, Object> body = Map.of("id", questionId, "answer", Json.tree(payload, "answer"));
+            Map<String, Object> body =
+                    Map.of("id", questionId, "answer", Json.tree(payload, "answer"));
             client.call(Duration.ZERO, client.ids.next(), "TASK.ANSWER", body, address, task);
             return true;
         } catch (Mq9Exception.TaskChanged | Mq9Exception.TaskEnded tooLate) {
@@ -683,14 +775,18 @@ public sealed class Task permits Subtask {
         Object question = shown == null ? valueOfEvent(generation) : shown.map().get("event");
         SendOptions options = new SendOptions();
         Head head = null;
-        if (seal != null) { // the answer names its question, so the broker cannot use it for another one
+        if (seal
+                != null) { // the answer names its question, so the broker cannot use it for another
+            // one
             Head asked = client.sealer.openValue(question, "event", seal).head();
             head = Head.of("answer", seal.address(), Head.newId(), asked.id());
             options.sealFor(seal.agent());
         } else if (Sealer.isSealedValue(question)) {
-            throw Mq9Exception.noKey("the task is sealed: an answer needs the complete id that `submit` has returned");
+            throw Mq9Exception.noKey(
+                    "the task is sealed: an answer needs the complete id that `submit` has returned");
         }
-        Map<String, String> headers = Map.of("mq9-task", task, "mq9-if-generation", Long.toString(generation));
+        Map<String, String> headers =
+                Map.of("mq9-task", task, "mq9-if-generation", Long.toString(generation));
         client.post(client.names.known(address), payload, options, headers, head);
         return true;
     }
@@ -726,7 +822,10 @@ public sealed class Task permits Subtask {
         return client.call("TASK.MOVE", Wire.dueFields(at), address, task).timeMs("due_ms");
     }
 
-    /** Repeats a request until the deadline while no broker is available, for example because it restarts. */
+    /**
+     * Repeats a request until the deadline while no broker is available, for example because it
+     * restarts.
+     */
     static Fields follow(Supplier<Fields> request, long endNs) {
         while (true) {
             try {

@@ -14,7 +14,13 @@ import java.time.Instant;
  * @param traceback the stack trace of the failure
  */
 public record TaskAttempt(
-        int attempt, String worker, Instant started, Instant ended, String outcome, String reason, String traceback) {
+        int attempt,
+        String worker,
+        Instant started,
+        Instant ended,
+        String outcome,
+        String reason,
+        String traceback) {
     static TaskAttempt from(Fields item) {
         return new TaskAttempt(
                 (int) item.number("attempt"),

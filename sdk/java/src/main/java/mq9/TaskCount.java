@@ -24,9 +24,10 @@ public record TaskCount(long total, Map<String, Long> states, List<ErrorGroup> e
         Fields counts = reply.object("states");
         Map<String, Long> states = new LinkedHashMap<>();
         counts.map().keySet().forEach(state -> states.put(state, counts.number(state)));
-        List<ErrorGroup> errors = reply.list("errors").stream()
-                .map(each -> new ErrorGroup(each.text("group"), each.number("count")))
-                .toList();
+        List<ErrorGroup> errors =
+                reply.list("errors").stream()
+                        .map(each -> new ErrorGroup(each.text("group"), each.number("count")))
+                        .toList();
         return new TaskCount(reply.number("total"), states, errors);
     }
 }

@@ -14,13 +14,15 @@ import java.util.Set;
 
 /** Tells the broker that a task has its result, or has failed for good. */
 record TaskEnd(TaskLink link) {
-    private static final String NOT_STORED = "the function has ended, but its result cannot be stored: ";
+    private static final String NOT_STORED =
+            "the function has ended, but its result cannot be stored: ";
     private static final Set<String> ENDS = Set.of("failed", "rejected", "canceled");
 
     /**
      * Reports the result. Returns false if the message still needs an ordinary acknowledgement.
      *
-     * @throws Mq9Exception.TaskFailed if the broker can never accept the result. Then another run would not help.
+     * @throws Mq9Exception.TaskFailed if the broker can never accept the result. Then another run
+     *     would not help.
      */
     boolean complete(Object result, List<Send> sends) {
         try {
@@ -32,7 +34,8 @@ record TaskEnd(TaskLink link) {
                 return false;
             }
             link.acknowledge(
-                    new AckOptions().sends(sends.stream().map(Send::item).toArray(SendItem[]::new)));
+                    new AckOptions()
+                            .sends(sends.stream().map(Send::item).toArray(SendItem[]::new)));
             return true;
         } catch (Mq9Exception.DeliveryLost | Mq9Exception.TaskEnded | Mq9Exception.Closed over) {
             throw over;
@@ -43,7 +46,10 @@ record TaskEnd(TaskLink link) {
         }
     }
 
-    /** Completes the task. A file, and a value that is too large for a request, are sent by reference. */
+    /**
+     * Completes the task. A file, and a value that is too large for a request, are sent by
+     * reference.
+     */
     private void storeResult(Object result, Map<String, Object> body) throws IOException {
         body.put("state", "completed");
         Map<String, String> headers = new HashMap<>();
@@ -58,8 +64,12 @@ record TaskEnd(TaskLink link) {
             FileFields files = new FileFields();
             JsonElement value = files.collect(() -> Json.tree(result, "result"));
             if (!files.isEmpty()) {
-                value = JsonParser.parseString(
-                        files.store(value.toString(), () -> link.upload(link.isSealed()), headers));
+                value =
+                        JsonParser.parseString(
+                                files.store(
+                                        value.toString(),
+                                        () -> link.upload(link.isSealed()),
+                                        headers));
             }
             body.put("result", value);
             if (updateIfFits(body, headers)) {
@@ -67,7 +77,9 @@ record TaskEnd(TaskLink link) {
             }
             boolean isText = value instanceof JsonPrimitive single && single.isString();
             byte[] content = Bytes.utf8(isText ? value.getAsString() : value.toString());
-            reference = link.upload(link.isSealed()).store(new ByteArrayInputStream(content), isText ? "text" : "json");
+            reference =
+                    link.upload(link.isSealed())
+                            .store(new ByteArrayInputStream(content), isText ? "text" : "json");
         }
         body.put("result", reference.value());
         headers.put(ObjectReference.HEADER, reference.header());
@@ -108,7 +120,8 @@ record TaskEnd(TaskLink link) {
 
     private void end(Map<String, Object> fields) {
         if (!link.hasTask()) {
-            link.acknowledge(new AckOptions().outcome("dead").reason((String) fields.get("reason")));
+            link.acknowledge(
+                    new AckOptions().outcome("dead").reason((String) fields.get("reason")));
         } else {
             link.update(fields, Map.of());
         }

@@ -8,7 +8,8 @@ import java.time.Instant;
  * @param generation the number of the event: 1, 2, 3 ...
  * @param state the state of the task afterwards
  * @param time when it happened
- * @param value what the worker reported or asked, or what the caller sent, or null. Only the worker can open a sealed message
+ * @param value what the worker reported or asked, or what the caller sent, or null. Only the worker
+ *     can open a sealed message
  * @param reason why the task has failed
  */
 public record TaskEvent(long generation, String state, Instant time, Object value, String reason) {}

@@ -13,8 +13,9 @@ import java.util.TreeMap;
 import java.util.function.Supplier;
 
 /**
- * Tasks of one mailbox that a caller follows together. {@link Commands#submitMany} creates it, and any client can continue with
- * the {@link #id}. The id is a secret, as that of a task. docs/build/tasks.md has the rules.
+ * Tasks of one mailbox that a caller follows together. {@link Commands#submitMany} creates it, and
+ * any client can continue with the {@link #id}. The id is a secret, as that of a task.
+ * docs/build/tasks.md has the rules.
  */
 public final class TaskGroup {
     static final int BATCH_REQUESTS_MAX = 100; // requests in flight; they share a commit
@@ -22,7 +23,11 @@ public final class TaskGroup {
     /** Says which payload an error belongs to. */
     private static final class Position extends Exception {
         Position(int index) {
-            super("this concerns the task for the payload with the index " + index, null, false, false);
+            super(
+                    "this concerns the task for the payload with the index " + index,
+                    null,
+                    false,
+                    false);
         }
     }
 
@@ -51,14 +56,18 @@ public final class TaskGroup {
         return TaskGroupStatus.from(get(Duration.ZERO, Map.of("limit", 0)));
     }
 
-    /** Each task when it has ended, also without a result. {@link Task#index} is the position of its payload. */
+    /**
+     * Each task when it has ended, also without a result. {@link Task#index} is the position of its
+     * payload.
+     */
     public Iterable<Task> asCompleted() {
         return () -> new Ends(Task.NO_LIMIT);
     }
 
     /**
-     * Each task that waits for an answer, once for each question, until the group has ended. {@link Task#question} is what it
-     * or one of its subtasks asks, and {@link Task#answer} answers this question.
+     * Each task that waits for an answer, once for each question, until the group has ended. {@link
+     * Task#question} is what it or one of its subtasks asks, and {@link Task#answer} answers this
+     * question.
      */
     public Iterable<Task> questions() {
         return () -> new Questions(true);
@@ -72,7 +81,8 @@ public final class TaskGroup {
     /**
      * Waits until all tasks have ended, and returns their results in the order of the payloads.
      *
-     * @throws Mq9Exception.TaskFailed as soon as one task has ended without a result. The other tasks continue.
+     * @throws Mq9Exception.TaskFailed as soon as one task has ended without a result. The other
+     *     tasks continue.
      */
     public <T> List<T> results(Class<T> type) {
         return results((Type) type, Task.NO_LIMIT);
@@ -101,23 +111,31 @@ public final class TaskGroup {
         Map<Integer, T> results = new TreeMap<>();
         Ends ends = new Ends(timeout);
         for (List<Task> tasks = ends.read(); tasks != null; tasks = ends.read()) {
-            List<T> values = Parallel.map(
-                    client.connection.executor,
-                    tasks,
-                    task -> withIndex(task.index(), () -> task.<T>result(type, ends.remaining())));
+            List<T> values =
+                    Parallel.map(
+                            client.connection.executor,
+                            tasks,
+                            task ->
+                                    withIndex(
+                                            task.index(),
+                                            () -> task.<T>result(type, ends.remaining())));
             for (int place = 0; place < tasks.size(); place++) {
                 results.put(tasks.get(place).index(), values.get(place));
             }
             if (!ends.hasEnded && ends.remaining().isZero()) {
                 throw new Mq9Exception.RequestTimeout(
-                        "TIMEOUT", "not all results before the deadline: " + results.size() + " tasks are completed");
+                        "TIMEOUT",
+                        "not all results before the deadline: "
+                                + results.size()
+                                + " tasks are completed");
             }
         }
         if (results.size() < ends.count) {
             String missing = (ends.count - results.size()) + " of its " + ends.count + " tasks";
             throw new Mq9Exception.TaskFailed("the group has ended without " + missing, "canceled");
         }
-        return Collections.unmodifiableList(new ArrayList<>(results.values())); // a result can be null
+        return Collections.unmodifiableList(
+                new ArrayList<>(results.values())); // a result can be null
     }
 
     /** Cancels all tasks that have not ended. */
@@ -147,8 +165,7 @@ public final class TaskGroup {
                 return null;
             }
             Fields reply = Task.follow(this::page, endNs);
-            List<Task> tasks =
-                    reply.list("tasks").stream().map(TaskGroup.this::task).toList();
+            List<Task> tasks = reply.list("tasks").stream().map(TaskGroup.this::task).toList();
             if (!reply.list("questions").isEmpty() && tasks.isEmpty() && !isQuestionLogged) {
                 String advice = "use questions, or `mq9 task group questions`";
                 Connection.log("a task of a group waits for an answer: " + advice, null);
@@ -162,15 +179,27 @@ public final class TaskGroup {
 
         private Fields page() {
             Duration wait = Collections.min(List.of(Task.WAIT, remaining()));
-            return get(wait, Map.of("after", after, "limit", BATCH_REQUESTS_MAX, "max_wait_ms", Wire.millis(wait)));
+            return get(
+                    wait,
+                    Map.of(
+                            "after",
+                            after,
+                            "limit",
+                            BATCH_REQUESTS_MAX,
+                            "max_wait_ms",
+                            Wire.millis(wait)));
         }
     }
 
-    /** Reads each question when the program takes it, because another program can have answered it before. */
+    /**
+     * Reads each question when the program takes it, because another program can have answered it
+     * before.
+     */
     private final class Questions extends BatchIterator<Task> {
         private final boolean isFollowing;
         private final Queue<Fields> page = new ArrayDeque<>();
-        private Duration wait = Duration.ZERO; // at first, so that an older broker is an error at once
+        private Duration wait =
+                Duration.ZERO; // at first, so that an older broker is an error at once
         private long after;
         private boolean hasEnded;
 
@@ -183,9 +212,10 @@ public final class TaskGroup {
             Fields item = page.poll();
             if (item != null) {
                 Task task = task(item);
-                boolean isOpen = item.has("question")
-                        ? task.setQuestion(item.object("question"))
-                        : task.readQuestion(item.number("generation"));
+                boolean isOpen =
+                        item.has("question")
+                                ? task.setQuestion(item.object("question"))
+                                : task.readQuestion(item.number("generation"));
                 return isOpen ? List.of(task) : List.of();
             }
             if (hasEnded) {
@@ -193,17 +223,20 @@ public final class TaskGroup {
             }
             Fields reply = Task.follow(this::nextPage, System.nanoTime() + Task.NO_LIMIT.toNanos());
             if (!reply.has("next_question")) {
-                throw Mq9Exception.invalidRequest("the broker lists no questions, and must be upgraded");
+                throw Mq9Exception.invalidRequest(
+                        "the broker lists no questions, and must be upgraded");
             }
             page.addAll(reply.list("questions"));
-            hasEnded = reply.flag("ended") || (reply.number("next_question") == after && !isFollowing);
+            hasEnded =
+                    reply.flag("ended") || (reply.number("next_question") == after && !isFollowing);
             after = reply.number("next_question");
             wait = isFollowing ? Task.WAIT : Duration.ZERO;
             return List.of();
         }
 
         private Fields nextPage() {
-            Map<String, Object> body = new HashMap<>(Map.of("questions_after", after, "limit", BATCH_REQUESTS_MAX));
+            Map<String, Object> body =
+                    new HashMap<>(Map.of("questions_after", after, "limit", BATCH_REQUESTS_MAX));
             body.put("after", GroupSender.TASKS_MAX); // no end of a task ends the wait
             body.put("max_wait_ms", wait.toMillis());
             body.put("subtasks", true);
@@ -214,7 +247,8 @@ public final class TaskGroup {
     private Task task(Fields item) {
         int index = (int) item.number("index");
         String firstId = id.keyId() == null ? null : TaskId.firstId(id.sealedId(), index);
-        return new Task(client, new TaskId(id.address(), item.text("task"), id.keyId(), firstId), index);
+        return new Task(
+                client, new TaskId(id.address(), item.text("task"), id.keyId(), firstId), index);
     }
 
     private Fields get(Duration wait, Map<String, ?> body) {

@@ -13,7 +13,8 @@ import java.util.Map;
  * @param ended whether no more tasks will end
  * @param canceled whether somebody has canceled the group
  */
-public record TaskGroupStatus(int count, int sent, Map<String, Integer> states, boolean ended, boolean canceled) {
+public record TaskGroupStatus(
+        int count, int sent, Map<String, Integer> states, boolean ended, boolean canceled) {
     static TaskGroupStatus from(Fields reply) {
         Fields counts = reply.object("states");
         Map<String, Integer> states = new LinkedHashMap<>();

@@ -8,10 +8,12 @@ import java.util.regex.Pattern;
  *
  * @param name what the broker calls it
  * @param keyId if it is sealed, the key of its agent; otherwise null
- * @param sealedId if it is sealed, the id of its first message, or the id from which those of a group follow
+ * @param sealedId if it is sealed, the id of its first message, or the id from which those of a
+ *     group follow
  */
 record TaskId(String address, String name, String keyId, String sealedId) {
-    private static final Pattern NAME = Pattern.compile("([^.]+)(?:\\.([0-9a-f]{16})\\.([0-9a-f]{32}))?");
+    private static final Pattern NAME =
+            Pattern.compile("([^.]+)(?:\\.([0-9a-f]{16})\\.([0-9a-f]{32}))?");
 
     /** {@code form} is for the text of the error. */
     static TaskId parse(String id, String form) {
@@ -27,7 +29,10 @@ record TaskId(String address, String name, String keyId, String sealedId) {
         return address + "/" + name + (keyId == null ? "" : "." + keyId + "." + sealedId);
     }
 
-    /** The id of the first message of a task in a sealed group. So the broker cannot exchange the results of two tasks. */
+    /**
+     * The id of the first message of a task in a sealed group. So the broker cannot exchange the
+     * results of two tasks.
+     */
     static String firstId(String sealedId, int index) {
         return Head.idFrom(sealedId + "." + index);
     }

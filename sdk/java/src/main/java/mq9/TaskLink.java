@@ -18,24 +18,36 @@ import java.util.function.Function;
 import java.util.function.Supplier;
 
 /**
- * The requests of one run about its task: each has the fencing token, and its values are sealed if the task is.
+ * The requests of one run about its task: each has the fencing token, and its values are sealed if
+ * the task is.
  *
- * <p>While the broker is not available, all methods wait and retry. They give up only when the lease of the message has ended.
+ * <p>While the broker is not available, all methods wait and retry. They give up only when the
+ * lease of the message has ended.
  */
 final class TaskLink {
-    private static final int REFERENCE_BYTES = 1024; // a smaller snapshot gains nothing as an object
-    private static final Duration ROOM_WAIT = Duration.ofHours(1); // for a broker that cannot store finished work
-    private static final List<String> VALUES = List.of("event", "result", "snapshot"); // in a TASK.UPDATE
+    private static final int REFERENCE_BYTES =
+            1024; // a smaller snapshot gains nothing as an object
+    private static final Duration ROOM_WAIT =
+            Duration.ofHours(1); // for a broker that cannot store finished work
+    private static final List<String> VALUES =
+            List.of("event", "result", "snapshot"); // in a TASK.UPDATE
     private static final Set<String> FINAL_CODES =
-            Set.of("INVALID_REQUEST", "INVALID_HEADER", "INVALID_ADDRESS", Mq9Exception.PAYLOAD_TOO_LARGE);
+            Set.of(
+                    "INVALID_REQUEST",
+                    "INVALID_HEADER",
+                    "INVALID_ADDRESS",
+                    Mq9Exception.PAYLOAD_TOO_LARGE);
 
     final Workplace place;
     final Commands client;
     final Executor executor;
+
     /** The message that the broker has delivered: the first one, or an answer. */
     final Message current;
+
     /** Happens when the function has ended. */
     final Event ended = new Event();
+
     /** The input of the task. */
     volatile Message first;
 
@@ -73,11 +85,13 @@ final class TaskLink {
     /** Runs an action after this time, unless the caller runs the result before. */
     Runnable after(long delayMs, Runnable action) {
         CompletableFuture<Boolean> timer = new CompletableFuture<>();
-        timer.completeOnTimeout(true, delayMs, TimeUnit.MILLISECONDS).thenAccept(isDue -> {
-            if (isDue) {
-                executor.execute(action);
-            }
-        });
+        timer.completeOnTimeout(true, delayMs, TimeUnit.MILLISECONDS)
+                .thenAccept(
+                        isDue -> {
+                            if (isDue) {
+                                executor.execute(action);
+                            }
+                        });
         return () -> timer.complete(false);
     }
 
@@ -100,8 +114,9 @@ final class TaskLink {
     /** Otherwise the call would blame the connection. */
     void checkRunning(String call) {
         if (ended.isSet()) {
-            throw Mq9Exception.invalidRequest(call
-                    + " was called after the function had ended; the function must wait for everything that it starts");
+            throw Mq9Exception.invalidRequest(
+                    call
+                            + " was called after the function had ended; the function must wait for everything that it starts");
         }
     }
 
@@ -130,7 +145,8 @@ final class TaskLink {
         return finalErrors.stream().anyMatch(each -> each == failure);
     }
 
-    // --- Values -----------------------------------------------------------------------------------------------------
+    // --- Values
+    // -----------------------------------------------------------------------------------------------------
 
     /** Sends a TASK.UPDATE. The headers describe the objects of a result. */
     void update(Map<String, Object> fields, Map<String, String> headers) {
@@ -158,7 +174,9 @@ final class TaskLink {
             ObjectReference reference = uploadJson(json);
             body.put("snapshot", reference.value());
             sendUpdate(body, Map.of(ObjectReference.HEADER, reference.header()));
-        } catch (Mq9Exception.RequestError refusal) { // an older broker accepts an object only for a result
+        } catch (
+                Mq9Exception.RequestError
+                        refusal) { // an older broker accepts an object only for a result
             throw refusal.code().equals("INVALID_REQUEST") ? tooLarge : refusal;
         }
     }
@@ -170,15 +188,25 @@ final class TaskLink {
         return command("TASK.UPDATE", body, headers);
     }
 
-    /** The values of one TASK.UPDATE have the same id: so an answer that names its question also names the record. */
+    /**
+     * The values of one TASK.UPDATE have the same id: so an answer that names its question also
+     * names the record.
+     */
     private void sealValues(Map<String, Object> body, Map<String, String> headers) {
         String updateId = Head.newId();
         for (String name : VALUES) {
             if (body.containsKey(name)) {
-                String kind = name.equals("result") && !"completed".equals(body.get("state")) ? "reason" : name;
+                String kind =
+                        name.equals("result") && !"completed".equals(body.get("state"))
+                                ? "reason"
+                                : name;
                 Head head = head(kind, updateId).withObjects(headers);
                 Object value = body.get(name);
-                body.put(name, name.equals("snapshot") ? sealForSelf(head, value) : sealForCaller(head, value));
+                body.put(
+                        name,
+                        name.equals("snapshot")
+                                ? sealForSelf(head, value)
+                                : sealForCaller(head, value));
             }
         }
     }
@@ -193,10 +221,12 @@ final class TaskLink {
     }
 
     Map<String, String> sealForSelf(Head head, Object value) {
-        return client.sealer.sealValue(client.sealer.ownKey().name, head.withCaller(current.sender), value);
+        return client.sealer.sealValue(
+                client.sealer.ownKey().name, head.withCaller(current.sender), value);
     }
 
-    // --- Objects ----------------------------------------------------------------------------------------------------
+    // --- Objects
+    // ----------------------------------------------------------------------------------------------------
 
     Upload upload(boolean isSealed) {
         String address = client.ownAgents.complete(client.names.known(place.mailAddress()));
@@ -218,45 +248,67 @@ final class TaskLink {
         return Json.parseUtf8(repeat(lease -> Download.load(client, reference, "OBJECT.GET")));
     }
 
-    // --- Requests ---------------------------------------------------------------------------------------------------
+    // --- Requests
+    // ---------------------------------------------------------------------------------------------------
 
     void acknowledge(AckOptions options) {
-        repeat(lease -> {
-            client.ack(lease.mailAddress, lease.groupName, List.of(current.msgId()), options.fence(lease.fence));
-            return null;
-        });
+        repeat(
+                lease -> {
+                    client.ack(
+                            lease.mailAddress,
+                            lease.groupName,
+                            List.of(current.msgId()),
+                            options.fence(lease.fence));
+                    return null;
+                });
     }
 
     /** Sends a command about the task, with the fencing token of its current message. */
     Fields command(String command, Map<String, Object> fields, Map<String, String> headers) {
-        Function<Lease, Fields> request = lease -> {
-            Map<String, Object> body = new HashMap<>(fields);
-            body.put("fence", lease.fence);
-            if (command.equals("TASK.UPDATE")) {
-                body.put("ack_wait_ms", lease.length.toMillis());
-            }
-            return client.callWith(waitOf(fields), headers, command, body, lease.mailAddress, name());
-        };
-        return repeat(request, fields.containsKey("steps")); // the work in a step is finished, as that in a result is
+        Function<Lease, Fields> request =
+                lease -> {
+                    Map<String, Object> body = new HashMap<>(fields);
+                    body.put("fence", lease.fence);
+                    if (command.equals("TASK.UPDATE")) {
+                        body.put("ack_wait_ms", lease.length.toMillis());
+                    }
+                    return client.callWith(
+                            waitOf(fields), headers, command, body, lease.mailAddress, name());
+                };
+        return repeat(
+                request,
+                fields.containsKey(
+                        "steps")); // the work in a step is finished, as that in a result is
     }
 
     /** Sends a command that needs no fencing token, about a task of this mailbox. */
     Fields read(String command, String task, Map<String, Object> fields) {
-        return repeat(lease -> client.callWith(waitOf(fields), Map.of(), command, fields, lease.mailAddress, task));
+        return repeat(
+                lease ->
+                        client.callWith(
+                                waitOf(fields),
+                                Map.of(),
+                                command,
+                                fields,
+                                lease.mailAddress,
+                                task));
     }
 
     private static Duration waitOf(Map<String, Object> fields) {
         return Duration.ofMillis(new Fields(fields).number("max_wait_ms"));
     }
 
-    /** {@code backlog}: other tasks wait for a worker. {@code blocked}: the subtasks of this task will not end soon. */
+    /**
+     * {@code backlog}: other tasks wait for a worker. {@code blocked}: the subtasks of this task
+     * will not end soon.
+     */
     Fields readQueue() {
         return read("TASK.GET", name(), Map.of("limit", 0, "queue", true));
     }
 
     /**
-     * Sends a request, and repeats it until the broker has replied or the lease has ended. After the end of the function,
-     * this also waits for a broker whose disk or mailbox is full.
+     * Sends a request, and repeats it until the broker has replied or the lease has ended. After
+     * the end of the function, this also waits for a broker whose disk or mailbox is full.
      */
     <T> T repeat(Function<Lease, T> request) {
         return repeat(request, false);
@@ -269,7 +321,8 @@ final class TaskLink {
             Lease lease = place.lease().get();
             throwIfStopped(); // after a stop, the lease may be that of the next attempt
             if (lease == null) {
-                throw new Mq9Exception.DeliveryLost("DELIVERY_LOST", "the lease of this message has ended");
+                throw new Mq9Exception.DeliveryLost(
+                        "DELIVERY_LOST", "the lease of this message has ended");
             }
             try {
                 return request.apply(lease);
@@ -285,7 +338,11 @@ final class TaskLink {
                 if (!canWait) {
                     throw full;
                 }
-                String message = "message " + current.msgId() + " of " + Wire.publicAddress(place.mailAddress());
+                String message =
+                        "message "
+                                + current.msgId()
+                                + " of "
+                                + Wire.publicAddress(place.mailAddress());
                 Connection.log("cannot store the result for " + message + "; retrying", full);
             }
             Event.sleep(pauses.next());

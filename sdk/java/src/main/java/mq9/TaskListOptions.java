@@ -7,10 +7,15 @@ import java.util.TreeSet;
 
 /** Selects tasks. {@code limit} and {@code after} are only for {@link Commands#taskList}. */
 public final class TaskListOptions extends Options<TaskListOptions> {
-    /** The filters that the program has set, also to null or to an empty value that {@link #fields} omits. */
+    /**
+     * The filters that the program has set, also to null or to an empty value that {@link #fields}
+     * omits.
+     */
     final Set<String> named = new TreeSet<>();
 
-    /** Only tasks in these states: the states, or {@code open} for all tasks that have not ended. */
+    /**
+     * Only tasks in these states: the states, or {@code open} for all tasks that have not ended.
+     */
     public TaskListOptions state(String... states) {
         named.add("state");
         return set("state", List.of(states));

@@ -15,7 +15,13 @@ import java.util.List;
  * @param deadline when the question ends, or null
  */
 public record TaskQuestion(
-        String id, Object value, String agent, List<?> choices, String type, Object defaultAnswer, Instant deadline) {
+        String id,
+        Object value,
+        String agent,
+        List<?> choices,
+        String type,
+        Object defaultAnswer,
+        Instant deadline) {
     static TaskQuestion from(Fields item) {
         return new TaskQuestion(
                 item.text("id"),

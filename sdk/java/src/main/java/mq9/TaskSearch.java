@@ -7,15 +7,20 @@ import java.util.HexFormat;
 import java.util.List;
 import java.util.Map;
 
-/** Finds the tasks of a mailbox, and changes many at once. The broker has the logic; this class follows its cursors. */
+/**
+ * Finds the tasks of a mailbox, and changes many at once. The broker has the logic; this class
+ * follows its cursors.
+ */
 record TaskSearch(Commands client, String mailAddress) {
     /** An older broker would ignore these filters. */
-    private static final List<String> NEW_FILTERS = List.of("msg_id", "tags", "waiting", "error", "error_group");
+    private static final List<String> NEW_FILTERS =
+            List.of("msg_id", "tags", "waiting", "error", "error_group");
 
     private static final int TASK_ID_CHARS = 26;
 
     static Mq9Exception tooOld(String ability) {
-        return new Mq9Exception.RequestError("UNKNOWN_COMMAND", "the broker cannot " + ability + ": upgrade it");
+        return new Mq9Exception.RequestError(
+                "UNKNOWN_COMMAND", "the broker cannot " + ability + ": upgrade it");
     }
 
     /** {@code sealFor} is null for a plain task. */
@@ -35,19 +40,25 @@ record TaskSearch(Commands client, String mailAddress) {
         try {
             return client.call("TASK.GET", Map.of("limit", 0), mailAddress, token);
         } catch (Mq9Exception.NotFound failure) {
-            if (!failure.code().equals("TASK_NOT_FOUND") || !client.opensWithKey(client.names.known(mailAddress))) {
+            if (!failure.code().equals("TASK_NOT_FOUND")
+                    || !client.opensWithKey(client.names.known(mailAddress))) {
                 throw failure;
             }
             return client.call("TASK.GET", Map.of("limit", 0), mailAddress, token);
         }
     }
 
-    /** A msgId can equal the id of another task, which the broker prefers unless a character is escaped. */
+    /**
+     * A msgId can equal the id of another task, which the broker prefers unless a character is
+     * escaped.
+     */
     private static String asToken(String msgId) {
         StringBuilder token = new StringBuilder();
         for (byte each : Bytes.utf8(msgId)) {
             boolean beginsTaskId = token.isEmpty() && msgId.length() == TASK_ID_CHARS;
-            if (!beginsTaskId && each > 0 && (Character.isLetterOrDigit(each) || each == '_' || each == '-')) {
+            if (!beginsTaskId
+                    && each > 0
+                    && (Character.isLetterOrDigit(each) || each == '_' || each == '-')) {
                 token.append((char) each);
             } else {
                 token.append('%').append(HexFormat.of().withUpperCase().toHexDigits(each));
@@ -64,7 +75,8 @@ record TaskSearch(Commands client, String mailAddress) {
             throw tooOld("search tasks");
         }
         List<TaskStatus> tasks = new ArrayList<>();
-        reply.list("tasks").forEach(each -> tasks.add(TaskStatus.from(idPrefix() + each.text("task"), each)));
+        reply.list("tasks")
+                .forEach(each -> tasks.add(TaskStatus.from(idPrefix() + each.text("task"), each)));
         return new Page<>(tasks, reply.text("next"));
     }
 
@@ -83,7 +95,10 @@ record TaskSearch(Commands client, String mailAddress) {
         body.put("action", action);
         body.putAll(options.fields);
         Fields last =
-                lastReply("TASK.BULK", body, reply -> options.onProgress.accept(BulkResult.from(idPrefix(), reply)));
+                lastReply(
+                        "TASK.BULK",
+                        body,
+                        reply -> options.onProgress.accept(BulkResult.from(idPrefix(), reply)));
         return BulkResult.from(idPrefix(), last);
     }
 
@@ -93,13 +108,15 @@ record TaskSearch(Commands client, String mailAddress) {
 
     private Map<String, Object> request(TaskListOptions filter) {
         if (filter.fields.containsKey("limit") || filter.fields.containsKey("after")) {
-            throw Mq9Exception.invalidRequest("`limit` and `after` select a page of `taskList`; they are no filters");
+            throw Mq9Exception.invalidRequest(
+                    "`limit` and `after` select a page of `taskList`; they are no filters");
         }
         return new HashMap<>(Map.of("filter", client.names.inFields(filter.fields)));
     }
 
     /** The fields of the replies are cumulative. */
-    private Fields lastReply(String command, Map<String, Object> body, java.util.function.Consumer<Fields> onReply) {
+    private Fields lastReply(
+            String command, Map<String, Object> body, java.util.function.Consumer<Fields> onReply) {
         while (true) {
             Fields reply = client.call(command, body, mailAddress);
             onReply.accept(reply);

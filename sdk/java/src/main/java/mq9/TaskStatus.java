@@ -10,8 +10,9 @@ import java.util.Set;
  * The state of a task, and its result if it is completed.
  *
  * @param id its id
- * @param state {@code submitted}, {@code working}, {@code input-required} or {@code auth-required}, or for a task that
- *     has ended {@code completed}, {@code failed}, {@code rejected} or {@code canceled}
+ * @param state {@code submitted}, {@code working}, {@code input-required} or {@code auth-required},
+ *     or for a task that has ended {@code completed}, {@code failed}, {@code rejected} or {@code
+ *     canceled}
  * @param hasEnded whether the task never changes again
  * @param generation the number of the latest event
  * @param attempt the number of runs
@@ -38,7 +39,8 @@ public record TaskStatus(
     private static final AddedFields<TaskStatus, Instant> DUE = new AddedFields<>(null);
     private static final AddedFields<TaskStatus, Boolean> RESULT_OBJECT = new AddedFields<>(false);
     private static final AddedFields<TaskStatus, Boolean> RESULT_FILES = new AddedFields<>(false);
-    private static final AddedFields<TaskStatus, Fields> REPLY = new AddedFields<>(new Fields(Map.of()));
+    private static final AddedFields<TaskStatus, Fields> REPLY =
+            new AddedFields<>(new Fields(Map.of()));
     private static final AddedFields<TaskStatus, Routing> ROUTING = new AddedFields<>(null);
 
     /** Why a task for a capability has gone to its agent; null for other tasks. */
@@ -83,12 +85,13 @@ public record TaskStatus(
 
     /** Of a task that has ended: the signals that its function has never read. */
     public List<UnreadSignal> unreadSignals() {
-        return REPLY.of(this).list("unread_signals").stream()
-                .map(UnreadSignal::from)
-                .toList();
+        return REPLY.of(this).list("unread_signals").stream().map(UnreadSignal::from).toList();
     }
 
-    /** The generation at which the open question was first asked, if it stays open while other branches run; otherwise 0. */
+    /**
+     * The generation at which the open question was first asked, if it stays open while other
+     * branches run; otherwise 0.
+     */
     long questionId() {
         return REPLY.of(this).number("question_id");
     }
@@ -98,7 +101,10 @@ public record TaskStatus(
         return RESULT_FILES.of(this);
     }
 
-    /** Whether {@link #result} is only the reference to a file or a large value. The methods of {@link Task} read it. */
+    /**
+     * Whether {@link #result} is only the reference to a file or a large value. The methods of
+     * {@link Task} read it.
+     */
     public boolean resultObject() {
         return RESULT_OBJECT.of(this);
     }
@@ -109,20 +115,24 @@ public record TaskStatus(
     }
 
     static TaskStatus from(String id, Fields reply) {
-        TaskStatus status = new TaskStatus(
-                id,
-                reply.text("state"),
-                ENDS.contains(reply.text("state")),
-                reply.number("generation"),
-                (int) reply.number("attempt"),
-                reply.timeMs("created_ms"),
-                reply.timeMs("updated_ms"),
-                reply.timeMs("deadline_ms"),
-                reply.text("reason"),
-                reply.text("session"),
-                reply.map().get("result"));
+        TaskStatus status =
+                new TaskStatus(
+                        id,
+                        reply.text("state"),
+                        ENDS.contains(reply.text("state")),
+                        reply.number("generation"),
+                        (int) reply.number("attempt"),
+                        reply.timeMs("created_ms"),
+                        reply.timeMs("updated_ms"),
+                        reply.timeMs("deadline_ms"),
+                        reply.text("reason"),
+                        reply.text("session"),
+                        reply.map().get("result"));
         boolean isObject = reply.flag("result_object") && !Sealer.isSealedValue(status.result);
-        boolean isPassedOn = reply.flag("result_files") && !isObject && ObjectReference.isReference(status.result);
+        boolean isPassedOn =
+                reply.flag("result_files")
+                        && !isObject
+                        && ObjectReference.isReference(status.result);
         Map<String, Object> details = new HashMap<>(reply.map());
         details.remove("result"); // it must not outlive the record
         RESULT_OBJECT.attach(status, isObject || isPassedOn);

@@ -10,15 +10,17 @@ import java.util.Set;
  * Something that the function of a task has stored: one item of {@link Task#steps}.
  *
  * @param number its position
- * @param kind {@code step}, {@code failure} (of one try), {@code sleep}, {@code wait} (for a signal), {@code signal}, {@code
- *     answer}, {@code subtask}, {@code result} (of a subtask), {@code send}, {@code cleanup} or {@code warning} (of a replay)
+ * @param kind {@code step}, {@code failure} (of one try), {@code sleep}, {@code wait} (for a
+ *     signal), {@code signal}, {@code answer}, {@code subtask}, {@code result} (of a subtask),
+ *     {@code send}, {@code cleanup} or {@code warning} (of a replay)
  * @param name of a sealed task, a hash
  * @param time when it was stored
  * @param attempt the run that has stored it
  * @param duration how long the try has taken
  * @param due when a sleep, a wait or the pause after a failure ends, or null
  * @param error why a try has failed, or an empty text
- * @param result only for clients that may receive from the mailbox, and not of a sealed task. A large one is a reference
+ * @param result only for clients that may receive from the mailbox, and not of a sealed task. A
+ *     large one is a reference
  */
 public record TaskStep(
         long number,
@@ -30,25 +32,26 @@ public record TaskStep(
         Instant due,
         String error,
         Object result) {
-    private static final Set<String> VALUE_FIELDS = Set.of(
-            "result",
-            "bytes",
-            "parts",
-            "default",
-            "id",
-            "reason",
-            "state",
-            "node",
-            "fits",
-            "unfit",
-            "class",
-            "types",
-            "exception",
-            "nested_keys",
-            "subclasses",
-            "base",
-            "candidates",
-            "$sealed");
+    private static final Set<String> VALUE_FIELDS =
+            Set.of(
+                    "result",
+                    "bytes",
+                    "parts",
+                    "default",
+                    "id",
+                    "reason",
+                    "state",
+                    "node",
+                    "fits",
+                    "unfit",
+                    "class",
+                    "types",
+                    "exception",
+                    "nested_keys",
+                    "subclasses",
+                    "base",
+                    "candidates",
+                    "$sealed");
 
     /** Without the rows that only order calls. */
     static List<TaskStep> allIn(Fields reply) {
@@ -74,7 +77,8 @@ public record TaskStep(
     /** A worker without an mq9 client can store a value of any form. */
     private static Object resultIn(Object value) {
         try {
-            boolean isKnown = value instanceof Map<?, ?> fields && VALUE_FIELDS.containsAll(fields.keySet());
+            boolean isKnown =
+                    value instanceof Map<?, ?> fields && VALUE_FIELDS.containsAll(fields.keySet());
             return isKnown ? Row.resultIn(Fields.of(value)) : value;
         } catch (IllegalArgumentException | Mq9Exception otherForm) {
             return value;

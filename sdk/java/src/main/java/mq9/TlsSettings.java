@@ -24,14 +24,17 @@ final class TlsSettings {
 
     private final boolean isRequired;
     private final SSLContext context; // null for that of the JVM
-    private final Set<String> firstAt = ConcurrentHashMap.newKeySet(); // the addresses where TLS-first has worked
+    private final Set<String> firstAt =
+            ConcurrentHashMap.newKeySet(); // the addresses where TLS-first has worked
 
     TlsSettings(ConnectOptions options, List<Server> servers) {
         context = options.get("tls", null);
         isAlwaysFirst = options.get("tlsFirst", false);
-        isRequired = isAlwaysFirst || context != null || servers.stream().anyMatch(Server::hasTlsScheme);
+        isRequired =
+                isAlwaysFirst || context != null || servers.stream().anyMatch(Server::hasTlsScheme);
         if (isRequired) {
-            context(); // loading the certificates is slow, and servers limit the time of a handshake
+            context(); // loading the certificates is slow, and servers limit the time of a
+            // handshake
         }
     }
 
@@ -57,7 +60,10 @@ final class TlsSettings {
     /** Runs the handshake, and checks the name in the certificate. */
     Socket secure(Socket socket, Server server) throws IOException {
         SSLSocket secure =
-                (SSLSocket) context().getSocketFactory().createSocket(socket, server.tlsName(), server.port(), true);
+                (SSLSocket)
+                        context()
+                                .getSocketFactory()
+                                .createSocket(socket, server.tlsName(), server.port(), true);
         SSLParameters parameters = secure.getSSLParameters();
         parameters.setEndpointIdentificationAlgorithm("HTTPS");
         if (!Server.isIp(server.tlsName())) { // by itself, the JDK omits a name without a dot
@@ -73,7 +79,8 @@ final class TlsSettings {
         try {
             return context == null ? SSLContext.getDefault() : context;
         } catch (NoSuchAlgorithmException failure) {
-            throw Mq9Exception.unavailable("cannot use the TLS settings of the JVM: " + failure.getMessage());
+            throw Mq9Exception.unavailable(
+                    "cannot use the TLS settings of the JVM: " + failure.getMessage());
         }
     }
 }

@@ -11,7 +11,10 @@ import java.util.function.Supplier;
 
 /** The parts of one object that are in flight, in the order of their numbers. */
 final class Transfers<T> {
-    /** For all objects of a client together, so that its other requests, for example to renew a lease, wait only briefly. */
+    /**
+     * For all objects of a client together, so that its other requests, for example to renew a
+     * lease, wait only briefly.
+     */
     static final int CLIENT_PARTS_MAX = 8;
 
     private static final int PARTS_MAX = 4;

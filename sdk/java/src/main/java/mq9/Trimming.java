@@ -7,13 +7,17 @@ import java.util.Map;
 import java.util.Set;
 import mq9.RowWriter.Write;
 
-/** Which rows a snapshot replaces, and which of them the broker may delete. docs/design/replay.md#snapshots has the rules. */
+/**
+ * Which rows a snapshot replaces, and which of them the broker may delete.
+ * docs/design/replay.md#snapshots has the rules.
+ */
 final class Trimming {
     private static final int KEPT_ROWS_MAX =
             100; // a longer journal with snapshots belongs to a loop, also if its names differ
 
     private final Run run;
-    private final List<Call> beforeSnapshot = new ArrayList<>(); // the monitor of the dispatcher protects it
+    private final List<Call> beforeSnapshot =
+            new ArrayList<>(); // the monitor of the dispatcher protects it
 
     Trimming(Run run) {
         this.run = run;
@@ -24,7 +28,10 @@ final class Trimming {
         beforeSnapshot.add(call);
     }
 
-    /** Closes the part of the journal that a snapshot replaces. Idempotency keys contain the floor, so it moves only with rows. */
+    /**
+     * Closes the part of the journal that a snapshot replaces. Idempotency keys contain the floor,
+     * so it moves only with rows.
+     */
     long newFloor() {
         run.flush();
         if (run.waits.isDurable() && run.store.lastNumber() <= run.floor) {
@@ -53,7 +60,10 @@ final class Trimming {
         return mark;
     }
 
-    /** For a replay that passes a save: the floor that the first run had here. A retry can have discarded that snapshot. */
+    /**
+     * For a replay that passes a save: the floor that the first run had here. A retry can have
+     * discarded that snapshot.
+     */
     long recordedFloor(Replay replay) {
         if (replay.position <= replay.journal.lastSaved) {
             return run.floor;
@@ -62,11 +72,16 @@ final class Trimming {
             if (row.order.isEmpty() && row.number == replay.position) { // format 1
                 return row.number;
             }
-            boolean mayBeMark = !row.order.isEmpty()
-                    && row.order.stream().skip(1).allMatch(event -> event.is.equals(JournalEvent.PATCH));
+            boolean mayBeMark =
+                    !row.order.isEmpty()
+                            && row.order.stream()
+                                    .skip(1)
+                                    .allMatch(event -> event.is.equals(JournalEvent.PATCH));
             long last = mayBeMark ? row.order.get(0).last : 0;
             if (last >= replay.position) {
-                return replay.missing() == null || replay.missing().began.id > last ? row.number : run.floor;
+                return replay.missing() == null || replay.missing().began.id > last
+                        ? row.number
+                        : run.floor;
             }
         }
         return run.floor;
@@ -88,12 +103,15 @@ final class Trimming {
                 older.add(row.label.name());
             }
         }
-        boolean isLoop = floor > KEPT_ROWS_MAX || newer.stream().anyMatch(row -> older.contains(row.label.name()));
+        boolean isLoop =
+                floor > KEPT_ROWS_MAX
+                        || newer.stream().anyMatch(row -> older.contains(row.label.name()));
         return isLoop ? newer : List.of();
     }
 
     private boolean hasCleanupAfter(long number) {
-        return run.store.rows.tailMap(number, false).values().stream().anyMatch(row -> row.kind.equals(Row.CLEANUP));
+        return run.store.rows.tailMap(number, false).values().stream()
+                .anyMatch(row -> row.kind.equals(Row.CLEANUP));
     }
 
     private long lastKept(Replay replay) {
@@ -111,12 +129,19 @@ final class Trimming {
     /** The field {@code free} of a TASK.UPDATE. */
     Map<String, Object> freeFields(List<Row> rows) {
         List<Long> range = List.of(rows.get(0).number, rows.get(rows.size() - 1).number);
-        List<String> children = rows.stream()
-                .filter(row -> row.kind.equals(Row.RESULT))
-                .map(row -> run.value(row).text("node"))
-                .filter(node -> !node.isEmpty())
-                .toList();
-        return Map.of("steps", List.of(range), "signals", run.signals().takenIn(rows), "children", children);
+        List<String> children =
+                rows.stream()
+                        .filter(row -> row.kind.equals(Row.RESULT))
+                        .map(row -> run.value(row).text("node"))
+                        .filter(node -> !node.isEmpty())
+                        .toList();
+        return Map.of(
+                "steps",
+                List.of(range),
+                "signals",
+                run.signals().takenIn(rows),
+                "children",
+                children);
     }
 
     void onFreed(List<Row> rows) {

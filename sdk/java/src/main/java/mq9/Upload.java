@@ -14,7 +14,10 @@ import java.util.Map;
 import java.util.function.Supplier;
 import javax.crypto.Cipher;
 
-/** Stores content as one object in a mailbox, in parts and with bounded memory. {@link Download} reads it. */
+/**
+ * Stores content as one object in a mailbox, in parts and with bounded memory. {@link Download}
+ * reads it.
+ */
 final class Upload {
     private static final int PART_BYTES_MAX = 512 * 1024;
     private static final long OBJECT_BYTES_MAX = 4L << 30; // the broker accepts no more
@@ -25,15 +28,24 @@ final class Upload {
     private final byte[] key; // null for plain content
     private final TaskLink task;
 
-    /** {@code task} is the running task that needs the upload, or null. Its parts may use the overdraft of a limit. */
+    /**
+     * {@code task} is the running task that needs the upload, or null. Its parts may use the
+     * overdraft of a limit.
+     */
     Upload(Commands client, String mailAddress, boolean isSealed, TaskLink task) {
         this.task = task;
         this.client = client;
         this.mailAddress = mailAddress;
-        this.key = isSealed ? HexFormat.of().parseHex(Wire.randomHex(ObjectReference.KEY_BYTES)) : null;
+        this.key =
+                isSealed
+                        ? HexFormat.of().parseHex(Wire.randomHex(ObjectReference.KEY_BYTES))
+                        : null;
     }
 
-    /** Content up to this size is an ordinary message. The other half is for headers and the envelope. */
+    /**
+     * Content up to this size is an ordinary message. The other half is for headers and the
+     * envelope.
+     */
     static int inlineBytesMax(Commands client) {
         return (int) Math.min(client.connection.maxPayload() / 2, Integer.MAX_VALUE - 1);
     }
@@ -46,17 +58,21 @@ final class Upload {
 
     /** The bytes that were read from a stream, and its rest. */
     static InputStream joined(byte[] start, InputStream rest) {
-        return new SequenceInputStream(new ByteArrayInputStream(start), new FilterInputStream(rest) {
-            @Override
-            public void close() {
-                // A SequenceInputStream closes each stream at its end, and this one belongs to the caller.
-            }
-        });
+        return new SequenceInputStream(
+                new ByteArrayInputStream(start),
+                new FilterInputStream(rest) {
+                    @Override
+                    public void close() {
+                        // A SequenceInputStream closes each stream at its end, and this one belongs
+                        // to the caller.
+                    }
+                });
     }
 
     private static void checkSize(long size) {
         if (size > OBJECT_BYTES_MAX) {
-            throw Mq9Exception.tooLarge("the content has more than " + OBJECT_BYTES_MAX + " bytes, which is the limit");
+            throw Mq9Exception.tooLarge(
+                    "the content has more than " + OBJECT_BYTES_MAX + " bytes, which is the limit");
         }
     }
 
@@ -83,7 +99,12 @@ final class Upload {
                     transfers.take();
                 }
                 transfers.start(
-                        () -> send(() -> client.names.with(mailAddress, address -> put(address, number, part))));
+                        () ->
+                                send(
+                                        () ->
+                                                client.names.with(
+                                                        mailAddress,
+                                                        address -> put(address, number, part))));
                 next = part.length < partBytes ? new byte[0] : content.readNBytes(partBytes);
             } while (next.length > 0);
             while (!transfers.isEmpty()) {
@@ -113,7 +134,8 @@ final class Upload {
 
     private Fields put(String address, long number, byte[] part) {
         String subject = Wire.subject("OBJECT.PUT", address);
-        byte[] data = key == null ? part : ObjectReference.crypt(Cipher.ENCRYPT_MODE, key, number, part);
+        byte[] data =
+                key == null ? part : ObjectReference.crypt(Cipher.ENCRYPT_MODE, key, number, part);
         Map<String, String> headers = new HashMap<>(Map.of(ObjectReference.HEADER, id));
         headers.put("mq9-part", Long.toString(number));
         if (task != null) {
@@ -125,8 +147,10 @@ final class Upload {
             if (!failure.code().equals("UNKNOWN_COMMAND")) {
                 throw failure;
             }
-            throw Mq9Exception.tooLarge("this broker stores only messages and results of up to "
-                    + client.connection.maxPayload() + " bytes; upgrade it to send files");
+            throw Mq9Exception.tooLarge(
+                    "this broker stores only messages and results of up to "
+                            + client.connection.maxPayload()
+                            + " bytes; upgrade it to send files");
         }
     }
 }

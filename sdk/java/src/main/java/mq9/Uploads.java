@@ -4,7 +4,10 @@ import java.util.HashMap;
 import java.util.Map;
 import java.util.function.Supplier;
 
-/** Starts the uploads of one message. For a capability, the broker chooses the agent before the first one. */
+/**
+ * Starts the uploads of one message. For a capability, the broker chooses the agent before the
+ * first one.
+ */
 final class Uploads implements Supplier<Upload> {
     /** For the message: they lead it to its files. */
     final Map<String, String> headers = new HashMap<>();
@@ -44,12 +47,12 @@ final class Uploads implements Supplier<Upload> {
         if (!Capability.is(recipient)) {
             return recipient;
         }
-        if (parent != null) { // the broker chooses the agent of a subtask when it stores the subtask
+        if (parent
+                != null) { // the broker chooses the agent of a subtask when it stores the subtask
             return parent.address();
         }
         String routeId = options.get("mq9-msg-id", client.ids.next());
         headers.put(Capability.ROUTE_ID, routeId);
-        return client.route(recipient, options.get("mq9-session", null), routeId)
-                .mailAddress();
+        return client.route(recipient, options.get("mq9-session", null), routeId).mailAddress();
     }
 }

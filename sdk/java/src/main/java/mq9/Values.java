@@ -4,10 +4,12 @@ import java.nio.charset.StandardCharsets;
 import java.util.Map;
 
 /**
- * Values and their bytes: a value arrives as it was sent. docs/design/clients.md#values gives the reasons for the rules.
+ * Values and their bytes: a value arrives as it was sent. docs/design/clients.md#values gives the
+ * reasons for the rules.
  *
- * <p>Bytes are sent unchanged, text as UTF-8, and all other values as JSON. The header {@code mq9-type} is necessary if the
- * receiver would otherwise get another value: for JSON that is no object or list, and for text that looks like one.
+ * <p>Bytes are sent unchanged, text as UTF-8, and all other values as JSON. The header {@code
+ * mq9-type} is necessary if the receiver would otherwise get another value: for JSON that is no
+ * object or list, and for text that looks like one.
  */
 final class Values {
     static final String TYPE = "mq9-type";

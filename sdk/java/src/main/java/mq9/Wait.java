@@ -18,13 +18,19 @@ final class Wait {
     volatile long signalsAfter; // no signal up to this number is the right one
     volatile RuntimeException failure; // the broker has refused the wait
 
-    /** The field {@code wait} of a TASK.UPDATE. The results of children can wait for an answer, but a time and a signal cannot. */
+    /**
+     * The field {@code wait} of a TASK.UPDATE. The results of children can wait for an answer, but
+     * a time and a signal cannot.
+     */
     static Map<String, Object> fields(List<Wait> waits, boolean isAsking) {
         Map<String, Object> fields = new HashMap<>();
         waits.stream()
                 .filter(wait -> wait.untilMs != 0)
                 .min(Comparator.comparingLong(wait -> wait.untilMs))
-                .ifPresent(first -> fields.putAll(Map.of("until_ms", first.untilMs, "name", first.name)));
+                .ifPresent(
+                        first ->
+                                fields.putAll(
+                                        Map.of("until_ms", first.untilMs, "name", first.name)));
         waits.stream()
                 .filter(wait -> !wait.signal.isEmpty())
                 .mapToLong(wait -> wait.signalsAfter)
@@ -37,18 +43,19 @@ final class Wait {
     }
 
     private static List<String> names(List<Wait> waits, Function<Wait, String> name) {
-        return waits.stream()
-                .map(name)
-                .filter(each -> !each.isEmpty())
-                .distinct()
-                .toList();
+        return waits.stream().map(name).filter(each -> !each.isEmpty()).distinct().toList();
     }
 
-    /** The question that is open, or else the oldest. Later runs ask the others. Null if there is none. */
+    /**
+     * The question that is open, or else the oldest. Later runs ask the others. Null if there is
+     * none.
+     */
     static Wait firstQuestion(List<Wait> waits) {
         return waits.stream()
                 .filter(wait -> wait.question != null)
-                .min(Comparator.comparingLong(wait -> wait.question.isOpen ? 0 : wait.question.call))
+                .min(
+                        Comparator.comparingLong(
+                                wait -> wait.question.isOpen ? 0 : wait.question.call))
                 .orElse(null);
     }
 }

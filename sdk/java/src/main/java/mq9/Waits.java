@@ -15,15 +15,19 @@ import java.util.function.Supplier;
 /**
  * Ends a run when only waits remain, so that the task continues in the broker and needs no worker.
  *
- * <p>A function can have branches: threads that run at the same time. Each one either works, for example in a step, or waits.
- * The run ends only after a pause in which no work or wait has begun or ended. Its length depends on the {@link Activity}.
+ * <p>A function can have branches: threads that run at the same time. Each one either works, for
+ * example in a step, or waits. The run ends only after a pause in which no work or wait has begun
+ * or ended. Its length depends on the {@link Activity}.
  */
 final class Waits {
-    static final Duration SETTLE = Duration.ofMillis(20); // enough for a branch to get from one step to the next
-    static final Duration LINGER = Duration.ofSeconds(1); // a shorter wait costs less than a new run
+    static final Duration SETTLE =
+            Duration.ofMillis(20); // enough for a branch to get from one step to the next
+    static final Duration LINGER =
+            Duration.ofSeconds(1); // a shorter wait costs less than a new run
     static final Duration BUSY_MAX =
             Duration.ofMinutes(1); // a function that works for longer outside steps probably polls
-    static final Duration QUESTION_MAX = Duration.ofSeconds(10); // then the steps beside a question let the run end
+    static final Duration QUESTION_MAX =
+            Duration.ofSeconds(10); // then the steps beside a question let the run end
     private static final Duration BUSY_IN_A_HURRY =
             Duration.ofSeconds(2); // somebody waits for a question, or for a test
 
@@ -36,12 +40,19 @@ final class Waits {
         REPLAYING
     }
 
-    /** The task waits in the broker, and this run ends. Not an Exception, so that no framework catches it. */
+    /**
+     * The task waits in the broker, and this run ends. Not an Exception, so that no framework
+     * catches it.
+     */
     static final class Suspended extends Error {
         private static final long serialVersionUID = 1;
 
         Suspended() {
-            super("mq9: the task waits, and the function runs again afterwards", null, false, false);
+            super(
+                    "mq9: the task waits, and the function runs again afterwards",
+                    null,
+                    false,
+                    false);
         }
     }
 
@@ -93,7 +104,9 @@ final class Waits {
         return isUrgent;
     }
 
-    /** The run ends as soon as its running steps are stored: it pauses, or its worker shuts down. */
+    /**
+     * The run ends as soon as its running steps are stored: it pauses, or its worker shuts down.
+     */
     void becomeUrgent() {
         change(() -> isUrgent = true);
     }
@@ -128,11 +141,14 @@ final class Waits {
     /** For how long the work of other branches has kept a question in this run. */
     Duration questionAge() {
         long nowNs = System.nanoTime();
-        return Duration.ofNanos(locked(() -> waits.keySet().stream()
-                .filter(wait -> wait.question != null)
-                .mapToLong(wait -> nowNs - wait.startNs)
-                .max()
-                .orElse(0)));
+        return Duration.ofNanos(
+                locked(
+                        () ->
+                                waits.keySet().stream()
+                                        .filter(wait -> wait.question != null)
+                                        .mapToLong(wait -> nowNs - wait.startNs)
+                                        .max()
+                                        .orElse(0)));
     }
 
     /** Whether the run ends unless something happens soon. */
@@ -140,7 +156,8 @@ final class Waits {
         return locked(() -> isDurable && !waits.isEmpty() && workCount == 0);
     }
 
-    // --- For the branches -------------------------------------------------------------------------------------------
+    // --- For the branches
+    // -------------------------------------------------------------------------------------------
 
     /** Returns if a branch may continue. Otherwise throws what ends it. */
     void enter() {
@@ -170,10 +187,11 @@ final class Waits {
 
     /** The run does not end during this work. */
     <T> T work(Supplier<T> work) {
-        change(() -> {
-            enter();
-            workCount++;
-        });
+        change(
+                () -> {
+                    enter();
+                    workCount++;
+                });
         try {
             return work.get();
         } finally {
@@ -193,13 +211,17 @@ final class Waits {
         };
     }
 
-    /** Returns the outcome if it arrives while the run lasts. The thread of the branch waits for it, until an interrupt. */
+    /**
+     * Returns the outcome if it arrives while the run lasts. The thread of the branch waits for it,
+     * until an interrupt.
+     */
     <T> T await(Wait wait, Supplier<T> outcome) {
         FutureTask<T> future = new FutureTask<>(outcome::get);
-        change(() -> {
-            enter();
-            waits.put(wait, future);
-        });
+        change(
+                () -> {
+                    enter();
+                    waits.put(wait, future);
+                });
         if (wait.question != null && !isDurable) {
             end(() -> true);
         }
@@ -207,10 +229,11 @@ final class Waits {
         if (future.isCancelled()) {
             Thread.interrupted(); // the interrupt was for the outcome
         }
-        change(() -> {
-            awaitHandOver();
-            waits.remove(wait);
-        });
+        change(
+                () -> {
+                    awaitHandOver();
+                    waits.remove(wait);
+                });
         enter();
         if (wait.failure != null) {
             throw wait.failure;
@@ -220,9 +243,11 @@ final class Waits {
 
     /** The waits for this signal return without an outcome. */
     void wake(String signal) {
-        change(() -> waits.keySet().stream()
-                .filter(wait -> wait.signal.equals(signal))
-                .forEach(wait -> waits.get(wait).cancel(true)));
+        change(
+                () ->
+                        waits.keySet().stream()
+                                .filter(wait -> wait.signal.equals(signal))
+                                .forEach(wait -> waits.get(wait).cancel(true)));
     }
 
     /** The branch may do nothing more. This throws the end of the run. */
@@ -232,10 +257,12 @@ final class Waits {
 
     /** Waits for the end of the run, which it throws. */
     <T> T awaitEnd(Wait wait) {
-        return await(wait, () -> {
-            new Event().await();
-            return null;
-        });
+        return await(
+                wait,
+                () -> {
+                    new Event().await();
+                    return null;
+                });
     }
 
     private static <T> T outcomeOf(FutureTask<T> future) {
@@ -248,7 +275,8 @@ final class Waits {
         }
     }
 
-    // --- The pause --------------------------------------------------------------------------------------------------
+    // --- The pause
+    // --------------------------------------------------------------------------------------------------
 
     private <T> T locked(Supplier<T> action) {
         lock.lock();
@@ -261,14 +289,16 @@ final class Waits {
 
     /** Each change begins the pause again. */
     private void change(Runnable action) {
-        boolean needsWatcher = locked(() -> {
-            action.run();
-            news++;
-            changed.signalAll();
-            boolean isMissing = !hasWatcher && isPausing();
-            hasWatcher |= isMissing;
-            return isMissing;
-        });
+        boolean needsWatcher =
+                locked(
+                        () -> {
+                            action.run();
+                            news++;
+                            changed.signalAll();
+                            boolean isMissing = !hasWatcher && isPausing();
+                            hasWatcher |= isMissing;
+                            return isMissing;
+                        });
         if (needsWatcher) {
             executor.execute(this::watch);
         }
@@ -287,7 +317,11 @@ final class Waits {
             }
             linger(hasNews);
             // A branch whose outcome has arrived is about to continue.
-            end(() -> news == seen && isPausing() && waits.values().stream().noneMatch(FutureTask::isDone));
+            end(
+                    () ->
+                            news == seen
+                                    && isPausing()
+                                    && waits.values().stream().noneMatch(FutureTask::isDone));
         }
     }
 
@@ -297,10 +331,16 @@ final class Waits {
         boolean hasQuestion = Wait.firstQuestion(given) != null;
         boolean isInAHurry = isUrgent || hasQuestion || ending.isInAHurry();
         Duration busyMax = hasQuestion || linger.isZero() ? BUSY_IN_A_HURRY : BUSY_MAX;
-        // The signal of a side branch may never come, while the function waits for the IO of a library.
-        boolean mayHang = !hasQuestion
-                && !linger.isZero()
-                && given.stream().allMatch(wait -> !wait.signal.isEmpty() && !function.runsIn(wait.branch));
+        // The signal of a side branch may never come, while the function waits for the IO of a
+        // library.
+        boolean mayHang =
+                !hasQuestion
+                        && !linger.isZero()
+                        && given.stream()
+                                .allMatch(
+                                        wait ->
+                                                !wait.signal.isEmpty()
+                                                        && !function.runsIn(wait.branch));
         long startNs = System.nanoTime();
         long activeNs = startNs;
         while (!isUrgent) {
@@ -311,7 +351,9 @@ final class Waits {
                 onLongBusy();
             }
             if (activity == Activity.BUSY && nowNs - startNs >= busyMax.toNanos()) {
-                Connection.log("a task waits, but its function may still be busy: use a step, or `first`", null);
+                Connection.log(
+                        "a task waits, but its function may still be busy: use a step, or `first`",
+                        null);
                 return;
             }
             if (activity == Activity.BUSY || activity == Activity.REPLAYING) {
@@ -352,11 +394,13 @@ final class Waits {
     }
 
     private void end(BooleanSupplier isDue) {
-        List<Wait> given = locked(() -> {
-            awaitHandOver();
-            isEnding = !isSuspended && !isClosed && isDue.getAsBoolean();
-            return isEnding ? List.copyOf(waits.keySet()) : null;
-        });
+        List<Wait> given =
+                locked(
+                        () -> {
+                            awaitHandOver();
+                            isEnding = !isSuspended && !isClosed && isDue.getAsBoolean();
+                            return isEnding ? List.copyOf(waits.keySet()) : null;
+                        });
         if (given == null) {
             return;
         }
@@ -394,9 +438,13 @@ final class Waits {
         run.dispatcher.wakeAll();
     }
 
-    // --- For the worker ---------------------------------------------------------------------------------------------
+    // --- For the worker
+    // ---------------------------------------------------------------------------------------------
 
-    /** The function has ended. Begins nothing new, and gives the steps that still run this time to end. */
+    /**
+     * The function has ended. Begins nothing new, and gives the steps that still run this time to
+     * end.
+     */
     void finish(Duration time) {
         close();
         change(this::awaitHandOver);
@@ -406,10 +454,11 @@ final class Waits {
 
     /** Ends the branches that wait. */
     void close() {
-        change(() -> {
-            isClosed = true;
-            cancelOutcomes();
-        });
+        change(
+                () -> {
+                    isClosed = true;
+                    cancelOutcomes();
+                });
     }
 
     /** The lease has ended, so nothing can be stored any more. */

@@ -12,7 +12,8 @@ import java.time.Instant;
  * @param last the time of the last call, or null
  * @param problem why the last call has failed, or an empty text
  */
-public record Webhook(String url, String secret, long calls, long failures, Instant last, String problem) {
+public record Webhook(
+        String url, String secret, long calls, long failures, Instant last, String problem) {
     static Webhook from(Fields fields) {
         return new Webhook(
                 fields.text("url"),

@@ -8,17 +8,22 @@ import java.util.Map;
 /**
  * A FETCH that stays open, so that each message arrives at once and needs no request of its own.
  *
- * <p>A window saves requests while messages arrive one by one. For many messages at once, ordinary FETCHes are cheaper. So a
- * consumer opens a window after a FETCH that has found all messages. It grows while it is full and the workers are fast, and
- * shrinks when they become slow. If it is full and cannot grow, it ends, and the consumer fetches batches. A broker of an
- * earlier release replies once, as to an ordinary FETCH, or with an error.
+ * <p>A window saves requests while messages arrive one by one. For many messages at once, ordinary
+ * FETCHes are cheaper. So a consumer opens a window after a FETCH that has found all messages. It
+ * grows while it is full and the workers are fast, and shrinks when they become slow. If it is full
+ * and cannot grow, it ends, and the consumer fetches batches. A broker of an earlier release
+ * replies once, as to an ordinary FETCH, or with an error.
  *
  * <p>A consumer whose messages must not arrive unasked has a window only while it is idle.
  *
- * <p>Each object opens once. Only the thread that fetches sends its requests. The lock of the keeper protects its size.
+ * <p>Each object opens once. Only the thread that fetches sends its requests. The lock of the
+ * keeper protects its size.
  */
 final class Window implements Connection.Listener {
-    /** Messages that the window holds while all workers are busy, so that they never wait for the network. */
+    /**
+     * Messages that the window holds while all workers are busy, so that they never wait for the
+     * network.
+     */
     private static final int BEYOND_WORKERS = 16;
 
     final int generation; // of the connection
@@ -26,9 +31,17 @@ final class Window implements Connection.Listener {
     volatile boolean isRefused; // the broker has no windows
     volatile boolean isBroken; // with the connection, so messages may have been lost on their way
     volatile boolean isClosed;
-    /** Whether it is open, and has a place for each worker. Then the end of a message changes nothing. */
+
+    /**
+     * Whether it is open, and has a place for each worker. Then the end of a message changes
+     * nothing.
+     */
     volatile boolean isSteady;
-    /** No message has been in flight since it opened. Then it stays open, without a request or a timer. */
+
+    /**
+     * No message has been in flight since it opened. Then it stays open, without a request or a
+     * timer.
+     */
     volatile boolean isIdle;
 
     private final Consumer consumer;
@@ -44,7 +57,10 @@ final class Window implements Connection.Listener {
     private boolean isFenceShared;
     private int batched; // messages that have arrived in batches since the last single one
 
-    /** After {@code lifetime}, an ordinary FETCH shows that the broker still serves the consumer. The caller holds the lock. */
+    /**
+     * After {@code lifetime}, an ordinary FETCH shows that the broker still serves the consumer.
+     * The caller holds the lock.
+     */
     Window(Consumer consumer, int workers, Duration lifetime) {
         this.consumer = consumer;
         this.client = consumer.client;
@@ -56,13 +72,18 @@ final class Window implements Connection.Listener {
         this.isIdle = consumer.inflight.isIdle();
     }
 
-    /** The size that the broker must get, or 0 if it stays or the window is over. The caller holds the lock. */
+    /**
+     * The size that the broker must get, or 0 if it stays or the window is over. The caller holds
+     * the lock.
+     */
     int fit() {
         int soon = consumer.inflight.window();
         int others = consumer.inflight.countOutside(this);
         int total = size + others;
         int wanted = Math.max(workers, Math.min(soon, sizeMax));
-        boolean mustGrow = total < workers || (isFull && total < wanted && (2 * total <= wanted || wanted == sizeMax));
+        boolean mustGrow =
+                total < workers
+                        || (isFull && total < wanted && (2 * total <= wanted || wanted == sizeMax));
         boolean mustShrink = total > Math.max(workers, 2 * soon);
         boolean isResized = size == 0 || mustGrow || mustShrink;
         boolean needsBatches = isFull && total >= sizeMax && soon > sizeMax;
@@ -77,9 +98,13 @@ final class Window implements Connection.Listener {
         return isResized && !isOver ? size : 0;
     }
 
-    /** A message is in flight. Returns whether {@code fit} may change the window now. The caller holds the lock. */
+    /**
+     * A message is in flight. Returns whether {@code fit} may change the window now. The caller
+     * holds the lock.
+     */
     boolean onTaken(Message message) {
-        // Fast workers empty the window although many messages wait. The broker then sends several with one token.
+        // Fast workers empty the window although many messages wait. The broker then sends several
+        // with one token.
         boolean isShared = message.fence().equals(fence);
         batched = isShared ? batched + 1 : isFenceShared ? batched : 0;
         isFenceShared = isShared;
@@ -99,17 +124,21 @@ final class Window implements Connection.Listener {
     }
 
     /**
-     * Gets no more messages: those that were on their way have arrived when this returns. Throws an error if a retry may help.
-     * A broken window needs this too, because its last request can have used the next connection.
+     * Gets no more messages: those that were on their way have arrived when this returns. Throws an
+     * error if a retry may help. A broken window needs this too, because its last request can have
+     * used the next connection.
      */
     void close() {
         if (!isRefused) {
             Attempts attempts = new Attempts(client.timeout, token);
             try {
-                attempts.run(() -> {
-                    byte[] reply = client.connection.request(attempts, subject(), request(0), Map.of());
-                    return reply.length == 0 ? null : Wire.decode(reply);
-                });
+                attempts.run(
+                        () -> {
+                            byte[] reply =
+                                    client.connection.request(
+                                            attempts, subject(), request(0), Map.of());
+                            return reply.length == 0 ? null : Wire.decode(reply);
+                        });
             } catch (Mq9Exception failure) {
                 if (failure.isRetryable()) {
                     throw failure;
@@ -131,22 +160,33 @@ final class Window implements Connection.Listener {
 
     /** It does not wait, so a broker without windows replies at once. */
     private byte[] request(int newSize) {
-        Map<String, Object> config = new HashMap<>(Map.of(
-                "window",
-                newSize,
-                "num_msgs",
-                Math.max(1, newSize),
-                "max_wait_ms",
-                0,
-                "ack_wait_ms",
-                consumer.ackWait.toMillis(),
-                "fence",
-                true,
-                "hold",
-                true));
+        Map<String, Object> config =
+                new HashMap<>(
+                        Map.of(
+                                "window",
+                                newSize,
+                                "num_msgs",
+                                Math.max(1, newSize),
+                                "max_wait_ms",
+                                0,
+                                "ack_wait_ms",
+                                consumer.ackWait.toMillis(),
+                                "fence",
+                                true,
+                                "hold",
+                                true));
         config.putAll(consumer.identity());
-        Map<String, Object> body = new HashMap<>(Map.of(
-                "group_name", consumer.groupName, "deliver", "earliest", "encoding", "base64", "config", config));
+        Map<String, Object> body =
+                new HashMap<>(
+                        Map.of(
+                                "group_name",
+                                consumer.groupName,
+                                "deliver",
+                                "earliest",
+                                "encoding",
+                                "base64",
+                                "config",
+                                config));
         if (!consumer.tags().isEmpty()) {
             body.put("tags", consumer.tags());
         }

@@ -20,7 +20,8 @@ final class Wire {
 
     private static final int REASON_BYTES_MAX = 1024;
     private static final int TRACEBACK_CHARS_MAX = 8000;
-    private static final int TEXT_BYTES = 1024; // up to this size, a text in a request is always readable
+    private static final int TEXT_BYTES =
+            1024; // up to this size, a text in a request is always readable
     private static final double SECONDS_MAX = 1e12;
     private static final SecureRandom RANDOM = new SecureRandom();
     private static final String HEADER_NAME_SIGNS = "-!#$%&'*+.^_`|~"; // besides letters and digits
@@ -41,26 +42,38 @@ final class Wire {
 
     private Wire() {}
 
-    /** The prefix, the command and its arguments, or INVALID_ADDRESS if a subject cannot contain an argument. */
+    /**
+     * The prefix, the command and its arguments, or INVALID_ADDRESS if a subject cannot contain an
+     * argument.
+     */
     static String subject(String command, String... tokens) {
         StringBuilder subject = new StringBuilder(PREFIX).append(command);
         for (String token : tokens) {
             if (!fitsSubject(token)) {
                 checkMailbox(token, command);
-                String reason = "it is empty, or has a character or dot that is not allowed in a subject";
-                throw new Mq9Exception.RequestError("INVALID_ADDRESS", "invalid mail_address: " + reason);
+                String reason =
+                        "it is empty, or has a character or dot that is not allowed in a subject";
+                throw new Mq9Exception.RequestError(
+                        "INVALID_ADDRESS", "invalid mail_address: " + reason);
             }
             subject.append('.').append(token);
         }
         return subject.toString();
     }
 
-    /** A subject is one line of tokens. Some characters and dots would change its meaning, or that of the whole line. */
+    /**
+     * A subject is one line of tokens. Some characters and dots would change its meaning, or that
+     * of the whole line.
+     */
     private static boolean fitsSubject(String text) {
         char before = '.';
         for (int index = 0; index < text.length(); index++) {
             char each = text.charAt(index);
-            if (each <= ' ' || each == 0x7f || each == '*' || each == '>' || (each == '.' && before == '.')) {
+            if (each <= ' '
+                    || each == 0x7f
+                    || each == '*'
+                    || each == '>'
+                    || (each == '.' && before == '.')) {
                 return false;
             }
             before = each;
@@ -74,20 +87,34 @@ final class Wire {
         return end < 0 ? address : address.substring(0, end);
     }
 
-    /** Throws INVALID_REQUEST for a capability. Otherwise the broker would take its words for an address. */
+    /**
+     * Throws INVALID_REQUEST for a capability. Otherwise the broker would take its words for an
+     * address.
+     */
     static void checkMailbox(String address, String call) {
         if (Capability.is(address)) {
             throw Mq9Exception.invalidRequest(
-                    "`" + call + "` needs an address, not a capability: find one with `agentRoute`");
+                    "`"
+                            + call
+                            + "` needs an address, not a capability: find one with `agentRoute`");
         }
     }
 
     /** A message in the body of a request. */
     static Map<String, Object> messageFields(byte[] data, Map<String, String> headers) {
         String text = Json.decode(data);
-        // JSON needs up to six bytes for a character, so a large text could exceed the size of a request.
-        return text == null || data.length > TEXT_BYTES && Json.write(text).length() > data.length / 3 * 4
-                ? Map.of("headers", headers, "payload", Base64.getEncoder().encodeToString(data), "encoding", "base64")
+        // JSON needs up to six bytes for a character, so a large text could exceed the size of a
+        // request.
+        return text == null
+                        || data.length > TEXT_BYTES
+                                && Json.write(text).length() > data.length / 3 * 4
+                ? Map.of(
+                        "headers",
+                        headers,
+                        "payload",
+                        Base64.getEncoder().encodeToString(data),
+                        "encoding",
+                        "base64")
                 : Map.of("headers", headers, "payload", text);
     }
 
@@ -114,7 +141,10 @@ final class Wire {
         return Json.write(fields).getBytes(StandardCharsets.UTF_8);
     }
 
-    /** The beginning of a text for people, up to the size that the broker stores. It ends with a complete character. */
+    /**
+     * The beginning of a text for people, up to the size that the broker stores. It ends with a
+     * complete character.
+     */
     static String shortReason(String text) {
         byte[] data = text.getBytes(StandardCharsets.UTF_8);
         int end = Math.min(data.length, REASON_BYTES_MAX);
@@ -129,12 +159,15 @@ final class Wire {
         try {
             return String.valueOf(failure);
         } catch (Throwable problem) {
-            return failure.getClass().getName() + ", whose text throws "
+            return failure.getClass().getName()
+                    + ", whose text throws "
                     + problem.getClass().getName();
         }
     }
 
-    /** The stack trace of an exception with its causes; of a long one, the beginning and the end. */
+    /**
+     * The stack trace of an exception with its causes; of a long one, the beginning and the end.
+     */
     static String traceback(Throwable failure) {
         StringWriter trace = new StringWriter();
         try {
@@ -145,7 +178,10 @@ final class Wire {
         StringBuffer text = trace.getBuffer();
         if (text.length() > TRACEBACK_CHARS_MAX) {
             String gap = "\n...\n";
-            text.replace(TRACEBACK_CHARS_MAX / 2 - gap.length(), text.length() - TRACEBACK_CHARS_MAX / 2, gap);
+            text.replace(
+                    TRACEBACK_CHARS_MAX / 2 - gap.length(),
+                    text.length() - TRACEBACK_CHARS_MAX / 2,
+                    gap);
         }
         return Json.decode(Bytes.utf8(text.toString())); // replaces half a character
     }
@@ -169,15 +205,22 @@ final class Wire {
         return Duration.ofMillis(Math.round(seconds * 1000));
     }
 
-    /** A point in time in seconds since 1970. The broker would take a number from SECONDS_MAX on for milliseconds. */
+    /**
+     * A point in time in seconds since 1970. The broker would take a number from SECONDS_MAX on for
+     * milliseconds.
+     */
     static double epochSeconds(Instant time) {
         if (time.getEpochSecond() < 0 || time.getEpochSecond() >= SECONDS_MAX) {
-            throw Mq9Exception.invalidRequest("the time " + time + " is before 1970, or too far in the future");
+            throw Mq9Exception.invalidRequest(
+                    "the time " + time + " is before 1970, or too far in the future");
         }
         return time.toEpochMilli() / 1000.0;
     }
 
-    /** A duration in the form that the broker accepts: without exponent, with at most three decimals. */
+    /**
+     * A duration in the form that the broker accepts: without exponent, with at most three
+     * decimals.
+     */
     static String headerSeconds(String name, Duration time) {
         if (time.isNegative() || time.toSeconds() > SECONDS_MAX) {
             throw invalidHeader(name, "not a duration from 0 to 1e12 s");
@@ -196,18 +239,24 @@ final class Wire {
         }
         options.fields.forEach((name, value) -> headers.put(name, (String) value));
         headers.putAll(options.headers);
-        headers.forEach((name, value) -> {
-            if (!isHeaderName(name) || value.indexOf('\r') >= 0 || value.indexOf('\n') >= 0 || value.indexOf(0) >= 0) {
-                throw invalidHeader(Json.write(name), "a header cannot contain this name or value");
-            }
-        });
+        headers.forEach(
+                (name, value) -> {
+                    if (!isHeaderName(name)
+                            || value.indexOf('\r') >= 0
+                            || value.indexOf('\n') >= 0
+                            || value.indexOf(0) >= 0) {
+                        throw invalidHeader(
+                                Json.write(name), "a header cannot contain this name or value");
+                    }
+                });
         return headers;
     }
 
     private static boolean isHeaderName(String name) {
         for (int index = 0; index < name.length(); index++) {
             char each = name.charAt(index);
-            if (each > 0x7f || !(Character.isLetterOrDigit(each) || HEADER_NAME_SIGNS.indexOf(each) >= 0)) {
+            if (each > 0x7f
+                    || !(Character.isLetterOrDigit(each) || HEADER_NAME_SIGNS.indexOf(each) >= 0)) {
                 return false;
             }
         }
@@ -235,7 +284,8 @@ final class Wire {
     }
 
     static Mq9Exception invalidHeader(String name, String reason) {
-        return new Mq9Exception.RequestError("INVALID_HEADER", "invalid header " + name + ": " + reason);
+        return new Mq9Exception.RequestError(
+                "INVALID_HEADER", "invalid header " + name + ": " + reason);
     }
 
     /** Decodes a reply. Throws the error that an error reply contains. */
@@ -244,7 +294,8 @@ final class Wire {
         try {
             reply = Fields.of(Json.parse(new String(data, StandardCharsets.UTF_8)));
         } catch (IllegalArgumentException | Mq9Exception notAnObject) {
-            throw Mq9Exception.invalidRequest("the reply is not a JSON object; is this an mq9 broker?");
+            throw Mq9Exception.invalidRequest(
+                    "the reply is not a JSON object; is this an mq9 broker?");
         }
         if (!reply.text("error").isEmpty()) {
             throw Mq9Exception.fromReply(reply);
@@ -257,14 +308,14 @@ final class Wire {
         try {
             Messages reply = Json.parse(new String(data, StandardCharsets.UTF_8), Messages.class);
             if (reply != null && "".equals(reply.error)) {
-                List<Message> messages =
-                        reply.messages.stream().map(WireMessage::message).toList();
+                List<Message> messages = reply.messages.stream().map(WireMessage::message).toList();
                 return new Batch(messages, Duration.ofMillis(reply.ack_wait_ms), data.length);
             }
         } catch (IllegalArgumentException unknownForm) {
             // It may be an error reply.
         }
-        throw Mq9Exception.invalidRequest("the reply contains messages of an unknown form: " + decode(data));
+        throw Mq9Exception.invalidRequest(
+                "the reply contains messages of an unknown form: " + decode(data));
     }
 
     /** The inverse of {@code WireMessage.message}, for another worker. */
@@ -290,7 +341,8 @@ final class Wire {
 
     /** Creates idempotency keys, which are unique among all clients, and ascending. */
     static final class IdSource {
-        private final String prefix = String.format("%011x%s", System.currentTimeMillis(), randomHex(6));
+        private final String prefix =
+                String.format("%011x%s", System.currentTimeMillis(), randomHex(6));
         private final AtomicInteger count = new AtomicInteger();
 
         String next() {

@@ -26,33 +26,40 @@ record WireMessage(
         String fence,
         String task) {
 
-    // Headers that became fields of a message, or were instructions for the broker. The sender set all other headers.
+    // Headers that became fields of a message, or were instructions for the broker. The sender set
+    // all other headers.
     private static final Set<String> MQ9_HEADERS =
-            Set.of(("mq9-msg-id mq9-priority mq9-create-time mq9-deliveries mq9-expires-at "
-                            + "mq9-key mq9-tags mq9-delay mq9-ttl mq9-count mq9-reply mq9-fence mq9-task mq9-task-group mq9-attempt")
-                    .split(" "));
+            Set.of(
+                    ("mq9-msg-id mq9-priority mq9-create-time mq9-deliveries mq9-expires-at "
+                                    + "mq9-key mq9-tags mq9-delay mq9-ttl mq9-count mq9-reply mq9-fence mq9-task mq9-task-group mq9-attempt")
+                            .split(" "));
 
     /** A message of a window: its header block, and then its payload. */
     static Message pushed(byte[] data) {
         int end = 0;
-        while (data[end] != '\r' || data[end + 1] != '\n' || data[end + 2] != '\r' || data[end + 3] != '\n') {
+        while (data[end] != '\r'
+                || data[end + 1] != '\n'
+                || data[end + 2] != '\r'
+                || data[end + 3] != '\n') {
             end++;
         }
-        Map<String, String> headers = headersIn(new String(data, 0, end + "\r\n".length(), StandardCharsets.UTF_8));
-        WireMessage fields = new WireMessage(
-                number(headers, "mq9-msg-id"),
-                null,
-                null,
-                headers.get("mq9-priority"),
-                0,
-                number(headers, "mq9-create-time"),
-                headers,
-                Wire.header(headers, "mq9-key", null),
-                tagsIn(Wire.header(headers, "mq9-tags", "")),
-                (int) number(headers, "mq9-deliveries"),
-                number(headers, "mq9-expires-at"),
-                headers.get("mq9-fence"),
-                headers.get("mq9-task"));
+        Map<String, String> headers =
+                headersIn(new String(data, 0, end + "\r\n".length(), StandardCharsets.UTF_8));
+        WireMessage fields =
+                new WireMessage(
+                        number(headers, "mq9-msg-id"),
+                        null,
+                        null,
+                        headers.get("mq9-priority"),
+                        0,
+                        number(headers, "mq9-create-time"),
+                        headers,
+                        Wire.header(headers, "mq9-key", null),
+                        tagsIn(Wire.header(headers, "mq9-tags", "")),
+                        (int) number(headers, "mq9-deliveries"),
+                        number(headers, "mq9-expires-at"),
+                        headers.get("mq9-fence"),
+                        headers.get("mq9-task"));
         return fields.message(Arrays.copyOfRange(data, end + "\r\n\r\n".length(), data.length));
     }
 
@@ -64,9 +71,7 @@ record WireMessage(
             int end = block.indexOf('\n', start);
             int colon = block.indexOf(':', start);
             if (colon >= 0 && colon < end) {
-                headers.put(
-                        block.substring(start, colon),
-                        block.substring(colon + 1, end).trim());
+                headers.put(block.substring(start, colon), block.substring(colon + 1, end).trim());
             }
             start = end + 1;
         }
@@ -97,17 +102,20 @@ record WireMessage(
         }
         Map<String, String> all = headers == null ? Map.of() : headers;
         Map<String, String> own = new HashMap<>();
-        all.forEach((name, value) -> {
-            if (!MQ9_HEADERS.contains(name) && !MQ9_HEADERS.contains(name.toLowerCase(Locale.ROOT))) {
-                own.put(name, value);
-            }
-        });
+        all.forEach(
+                (name, value) -> {
+                    if (!MQ9_HEADERS.contains(name)
+                            && !MQ9_HEADERS.contains(name.toLowerCase(Locale.ROOT))) {
+                        own.put(name, value);
+                    }
+                });
         String attempt = text(all.get("mq9-attempt"));
         return new Message(
                 msg_id,
                 data,
                 Priority.from(priority),
-                Instant.ofEpochMilli(create_time_ms == 0 ? (long) create_time * 1000 : create_time_ms),
+                Instant.ofEpochMilli(
+                        create_time_ms == 0 ? (long) create_time * 1000 : create_time_ms),
                 own,
                 text(key),
                 tags == null ? List.of() : tags,

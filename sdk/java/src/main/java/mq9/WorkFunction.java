@@ -1,8 +1,8 @@
 package mq9;
 
 /**
- * Processes a message. The result is a value that JSON can represent, a {@link ResultFile}, or null. The
- * consumer reports the outcome:
+ * Processes a message. The result is a value that JSON can represent, a {@link ResultFile}, or
+ * null. The consumer reports the outcome:
  *
  * <table>
  * <caption>Outcomes</caption>
@@ -12,8 +12,8 @@ package mq9;
  * <tr><td>throws another exception</td><td>tried again later</td><td>tried again later</td></tr>
  * </table>
  *
- * <p>The thread is interrupted when the function must stop: the task was canceled, another worker has the message, or
- * the program ends.
+ * <p>The thread is interrupted when the function must stop: the task was canceled, another worker
+ * has the message, or the program ends.
  */
 @FunctionalInterface
 public interface WorkFunction {

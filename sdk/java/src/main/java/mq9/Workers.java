@@ -13,12 +13,15 @@ import java.util.concurrent.atomic.AtomicInteger;
 /**
  * Runs the function of the program for the messages of one consumer.
  *
- * <p>Whatever a function throws, and whatever its result throws while it becomes JSON, concerns only its message. The text
- * of an exception can contain a part of the message. So for a sealed one, the broker and the log get only its class and place.
+ * <p>Whatever a function throws, and whatever its result throws while it becomes JSON, concerns
+ * only its message. The text of an exception can contain a part of the message. So for a sealed
+ * one, the broker and the log get only its class and place.
  */
 final class Workers {
-    private static final Duration WATCH_AFTER = Duration.ofMillis(500); // a cancellation would not stop a shorter run
-    private static final Duration STOP_WAIT = Duration.ofSeconds(1); // for a function after its time limit
+    private static final Duration WATCH_AFTER =
+            Duration.ofMillis(500); // a cancellation would not stop a shorter run
+    private static final Duration STOP_WAIT =
+            Duration.ofSeconds(1); // for a function after its time limit
     private static final int LEFT_THREADS_MAX = 16; // with more, a worker waits for its function
 
     /** The consumer whose function this thread runs. */
@@ -51,7 +54,10 @@ final class Workers {
         }
     }
 
-    /** Stands for an exception in the log: it has its class and its stack trace, but neither its text nor its cause. */
+    /**
+     * Stands for an exception in the log: it has its class and its stack trace, but neither its
+     * text nor its cause.
+     */
     private static final class WithoutText extends Exception {
         WithoutText(Throwable failure) {
             super(failure.getClass().getName(), null, false, true);
@@ -64,7 +70,9 @@ final class Workers {
         }
     }
 
-    /** {@code finished} happens when the consumer has no more messages, and all workers have ended. */
+    /**
+     * {@code finished} happens when the consumer has no more messages, and all workers have ended.
+     */
     Workers(Consumer consumer, WorkFunction function, int concurrency, Event finished) {
         this.consumer = consumer;
         this.finished = finished;
@@ -83,14 +91,15 @@ final class Workers {
         for (int count = remaining.get(); count > 0; count--) {
             executor.execute(this::work);
         }
-        executor.execute(() -> {
-            while (!finished.await(WATCH_AFTER)) {
-                running.values().forEach(run -> run.task.watch());
-                if (consumer.isStopping()) {
-                    giveUpExiting();
-                }
-            }
-        });
+        executor.execute(
+                () -> {
+                    while (!finished.await(WATCH_AFTER)) {
+                        running.values().forEach(run -> run.task.watch());
+                        if (consumer.isStopping()) {
+                            giveUpExiting();
+                        }
+                    }
+                });
     }
 
     /** The host and the process. */
@@ -153,7 +162,8 @@ final class Workers {
 
     /** Interrupts all running functions. */
     void stop() {
-        running.values().forEach(run -> run.task.link.stop(Mq9Exception.unavailable("the worker stops")));
+        running.values()
+                .forEach(run -> run.task.link.stop(Mq9Exception.unavailable("the worker stops")));
     }
 
     /** The program must not work on this message any more. */
@@ -165,8 +175,9 @@ final class Workers {
     }
 
     /**
-     * A function that calls System.exit waits for the shutdown hooks, and a hook that drains would wait for the function. So
-     * its message returns to the group. This counts as an attempt, because the message would otherwise end all workers.
+     * A function that calls System.exit waits for the shutdown hooks, and a hook that drains would
+     * wait for the function. So its message returns to the group. This counts as an attempt,
+     * because the message would otherwise end all workers.
      */
     private void giveUpExiting() {
         for (Attempt run : running.values()) {
@@ -181,11 +192,12 @@ final class Workers {
     private boolean process(Message message) {
         AtomicBoolean isOver = new AtomicBoolean();
         Thread thread = Thread.currentThread();
-        RunningTask task = new RunningTask(
-                consumer.workplace(message),
-                message,
-                function,
-                own -> beginLimit(new Attempt(own, message, thread, isOver)));
+        RunningTask task =
+                new RunningTask(
+                        consumer.workplace(message),
+                        message,
+                        function,
+                        own -> beginLimit(new Attempt(own, message, thread, isOver)));
         Attempt run = new Attempt(task, message, thread, isOver);
         running.put(message.msgId(), run);
         task.run();
@@ -230,15 +242,20 @@ final class Workers {
         if (lease != null) {
             long endNs = lease.arrivedNs + limit.toNanos();
             run.task.limitUntil(endNs);
-            consumer.client.connection.executor.execute(() -> {
-                if (!run.task.link.ended.await(Duration.ofNanos(endNs - System.nanoTime()))) {
-                    onLimit(run, limit);
-                }
-            });
+            consumer.client.connection.executor.execute(
+                    () -> {
+                        if (!run.task.link.ended.await(
+                                Duration.ofNanos(endNs - System.nanoTime()))) {
+                            onLimit(run, limit);
+                        }
+                    });
         }
     }
 
-    /** Stops the function. An interrupt does not end every call, for example a read from a socket: then another thread works. */
+    /**
+     * Stops the function. An interrupt does not end every call, for example a read from a socket:
+     * then another thread works.
+     */
     private void onLimit(Attempt run, Duration limit) {
         consumer.stopRenewals(run.message);
         run.task.link.stop(TimeLimits.tooLong(limit));
@@ -247,7 +264,9 @@ final class Workers {
         }
         try {
             if (run.end()) {
-                consumer.log("a function still runs after its time limit, so the worker uses another thread", null);
+                consumer.log(
+                        "a function still runs after its time limit, so the worker uses another thread",
+                        null);
                 running.remove(run.message.msgId(), run);
                 consumer.onReported(run.message, true);
                 if (!retire(run.task)) {
@@ -263,8 +282,7 @@ final class Workers {
     /** Tells the broker how the function has ended. */
     private void report(RunningTask task, Message message) {
         if (task.release() != null) {
-            consumer.nack(
-                    message, task.release().release().reason(task.release().getMessage()));
+            consumer.nack(message, task.release().release().reason(task.release().getMessage()));
             return;
         }
         if (task.isSuspended()) {
@@ -274,10 +292,13 @@ final class Workers {
         Throwable failure = task.failure();
         boolean isReported = false;
         try {
-            // Without autoAck, or after an ack() in the function, the function has acknowledged its message itself.
+            // Without autoAck, or after an ack() in the function, the function has acknowledged its
+            // message itself.
             boolean isOpen = consumer.isAutoAck && consumer.leaseOf(message) != null;
             isReported = failure == null && isOpen && task.complete();
-        } catch (Mq9Exception.DeliveryLost | Mq9Exception.TaskEnded | Mq9Exception.UnavailableError lost) {
+        } catch (Mq9Exception.DeliveryLost
+                | Mq9Exception.TaskEnded
+                | Mq9Exception.UnavailableError lost) {
             throw lost;
         } catch (Exception | StackOverflowError invalidResult) {
             failure = invalidResult;
@@ -293,12 +314,16 @@ final class Workers {
 
     private void onFailed(RunningTask task, Message message, Throwable failure) {
         Throwable reason = Failures.unwrapped(failure);
-        if (reason instanceof Mq9Exception.InvalidPayload invalid && invalid.message == task.message()) {
+        if (reason instanceof Mq9Exception.InvalidPayload invalid
+                && invalid.message == task.message()) {
             reason = new Mq9Exception.TaskFailed("invalid input: " + invalid.text());
         }
         boolean isForbidden =
-                reason instanceof Mq9Exception error && error.code().equals(Mq9Exception.POLICY_VIOLATION);
-        if (isForbidden || task.link.isFinal(reason)) { // another run would repeat the work, and get it again
+                reason instanceof Mq9Exception error
+                        && error.code().equals(Mq9Exception.POLICY_VIOLATION);
+        if (isForbidden
+                || task.link.isFinal(
+                        reason)) { // another run would repeat the work, and get it again
             reason = new Mq9Exception.TaskFailed(reason.getMessage());
         }
         if (reason instanceof Mq9Exception.NotSealed refusal && !task.isLoaded()) {
@@ -307,13 +332,16 @@ final class Workers {
         }
         if (reason instanceof RetryLater later) {
             String text = message.isSealed() ? "RetryLater" : later.getMessage();
-            consumer.log("message " + message.msgId() + " waits for " + later.pause + ": " + text, null);
+            consumer.log(
+                    "message " + message.msgId() + " waits for " + later.pause + ": " + text, null);
             AckOptions release = later.release();
             consumer.nack(message, text == null ? release : release.reason(text));
             return;
         }
-        consumer.logFailure("the function has failed for message " + message.msgId(), shown(reason, message));
-        String traceback = message.isSealed() || task.id().isEmpty() ? null : Wire.traceback(failure);
+        consumer.logFailure(
+                "the function has failed for message " + message.msgId(), shown(reason, message));
+        String traceback =
+                message.isSealed() || task.id().isEmpty() ? null : Wire.traceback(failure);
         if (reason instanceof Mq9Exception.TaskFailed failed) {
             new TaskEnd(task.link).fail(failed, traceback);
             consumer.onReported(message, false);
@@ -331,7 +359,9 @@ final class Workers {
         try {
             consumer.nack(message, new AckOptions().reason(reason).set("traceback", traceback));
         } catch (Mq9Exception failure) {
-            consumer.log("message " + message.msgId() + " is delivered again when its lease expires", failure);
+            consumer.log(
+                    "message " + message.msgId() + " is delivered again when its lease expires",
+                    failure);
         }
     }
 }

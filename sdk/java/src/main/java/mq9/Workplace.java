@@ -30,15 +30,22 @@ record Workplace(
     record Release(String version, boolean isStrict) {
         static Release of(ConsumeOptions options) {
             return new Release(
-                    options.get("version", Environment.variable("MQ9_WORKER_VERSION", ""))
-                            .strip(),
+                    options.get("version", Environment.variable("MQ9_WORKER_VERSION", "")).strip(),
                     options.get("strict", false));
         }
     }
 
     /** For a simulation or a replay check. */
     static Workplace withoutWorker(Commands client, String mailAddress, boolean isStrict) {
-        Lease lease = new Lease(mailAddress, Client.DEFAULT_GROUP, Consumer.LEASE, "1", (id, reason) -> {}, 0, 0);
+        Lease lease =
+                new Lease(
+                        mailAddress,
+                        Client.DEFAULT_GROUP,
+                        Consumer.LEASE,
+                        "1",
+                        (id, reason) -> {},
+                        0,
+                        0);
         return new Workplace(
                 client,
                 mailAddress,

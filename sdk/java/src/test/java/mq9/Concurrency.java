@@ -24,10 +24,14 @@ import java.util.function.Function;
 import java.util.stream.Collectors;
 import java.util.stream.Stream;
 
-/** Threads and exceptions as Java programs use them. The oracle is the first run. {@link Habits} runs these tests. */
+/**
+ * Threads and exceptions as Java programs use them. The oracle is the first run. {@link Habits}
+ * runs these tests.
+ */
 final class Concurrency {
     private static final Duration DAY = Duration.ofDays(1);
-    private static final Duration DEADLINE = Duration.ofSeconds(20); // only a call that hangs reaches it
+    private static final Duration DEADLINE =
+            Duration.ofSeconds(20); // only a call that hangs reaches it
     private static final List<String> ITEMS = List.of("a", "b", "c", "d");
 
     private sealed interface Decision {}
@@ -59,7 +63,8 @@ final class Concurrency {
         busyBesideAWait(client);
     }
 
-    private static <T> List<CompletableFuture<T>> each(Executor executor, Function<String, T> work) {
+    private static <T> List<CompletableFuture<T>> each(
+            Executor executor, Function<String, T> work) {
         return ITEMS.stream()
                 .map(item -> CompletableFuture.supplyAsync(() -> work.apply(item), executor))
                 .toList();
@@ -72,57 +77,80 @@ final class Concurrency {
     /** What the function returns in its first run, and in a replay. */
     private static void checkReplay(Object expected, WorkFunction function) {
         List<Object> seen = new ArrayList<>();
-        Simulation simulation = new Simulation(task -> {
-            seen.add(function.run(task));
-            task.sleep("replay", DAY);
-            return null;
-        });
+        Simulation simulation =
+                new Simulation(
+                        task -> {
+                            seen.add(function.run(task));
+                            task.sleep("replay", DAY);
+                            return null;
+                        });
         simulation.run("go").result(Object.class);
         checkEqual(List.of(expected, expected), seen);
     }
 
     /** Each step ends when the function has seen the next item. */
     private static void orderOfCompletion() {
-        checkReplay("dcba", task -> {
-            Map<String, CompletableFuture<String>> turns = new HashMap<>();
-            ExecutorCompletionService<String> ended = new ExecutorCompletionService<>(task.executor());
-            for (String item : ITEMS) {
-                CompletableFuture<String> turn = turns.computeIfAbsent(item, missing -> new CompletableFuture<>());
-                ended.submit(() -> task.step("quote", String.class, new StepOptions().input(item), turn::get));
-            }
-            StringBuilder order = new StringBuilder();
-            for (String item : List.of("d", "c", "b", "a")) {
-                turns.get(item).complete(item);
-                order.append(ended.take().get());
-            }
-            return order.toString();
-        });
+        checkReplay(
+                "dcba",
+                task -> {
+                    Map<String, CompletableFuture<String>> turns = new HashMap<>();
+                    ExecutorCompletionService<String> ended =
+                            new ExecutorCompletionService<>(task.executor());
+                    for (String item : ITEMS) {
+                        CompletableFuture<String> turn =
+                                turns.computeIfAbsent(item, missing -> new CompletableFuture<>());
+                        ended.submit(
+                                () ->
+                                        task.step(
+                                                "quote",
+                                                String.class,
+                                                new StepOptions().input(item),
+                                                turn::get));
+                    }
+                    StringBuilder order = new StringBuilder();
+                    for (String item : List.of("d", "c", "b", "a")) {
+                        turns.get(item).complete(item);
+                        order.append(ended.take().get());
+                    }
+                    return order.toString();
+                });
     }
 
     /** The replay admits the items in the opposite order. */
     private static void semaphore() {
         List<String> order = new ArrayList<>(ITEMS);
         AtomicInteger calls = new AtomicInteger();
-        checkReplay("a4b3c2d1", task -> {
-            Collections.reverse(order);
-            List<Semaphore> permits =
-                    Stream.of(1, 0, 0, 0, 0).map(Semaphore::new).toList();
-            return joined(each(task.executor(), item -> {
-                permits.get(order.indexOf(item)).acquireUninterruptibly();
-                try {
-                    StepOptions options = new StepOptions().input(Map.of("page", item));
-                    return task.step("read", String.class, options, () -> item + calls.incrementAndGet());
-                } finally {
-                    permits.get(order.indexOf(item) + 1).release();
-                }
-            }));
-        });
+        checkReplay(
+                "a4b3c2d1",
+                task -> {
+                    Collections.reverse(order);
+                    List<Semaphore> permits = Stream.of(1, 0, 0, 0, 0).map(Semaphore::new).toList();
+                    return joined(
+                            each(
+                                    task.executor(),
+                                    item -> {
+                                        permits.get(order.indexOf(item)).acquireUninterruptibly();
+                                        try {
+                                            StepOptions options =
+                                                    new StepOptions().input(Map.of("page", item));
+                                            return task.step(
+                                                    "read",
+                                                    String.class,
+                                                    options,
+                                                    () -> item + calls.incrementAndGet());
+                                        } finally {
+                                            permits.get(order.indexOf(item) + 1).release();
+                                        }
+                                    }));
+                });
     }
 
     private static void ownPool() {
         ExecutorService pool = Executors.newFixedThreadPool(2);
         try {
-            checkReplay("abcd", task -> joined(each(pool, item -> task.branch(item, () -> letter(item)))));
+            checkReplay(
+                    "abcd",
+                    task -> joined(each(pool, item -> task.branch(item, () -> letter(item)))));
         } finally {
             pool.shutdown();
         }
@@ -136,23 +164,33 @@ final class Concurrency {
 
     /** The next job of a thread is no reaction to the error of its previous one. */
     private static void transientErrorInAPool(Client client) {
-        String box = client.mailboxCreate("", new MailboxOptions().retryDelay(Duration.ZERO))
-                .address();
+        String box =
+                client.mailboxCreate("", new MailboxOptions().retryDelay(Duration.ZERO)).address();
         ExecutorService pool = Executors.newSingleThreadExecutor();
         AtomicInteger calls = new AtomicInteger();
-        Function<String, String> read = item -> {
-            if (calls.incrementAndGet() == 1) {
-                throw new IllegalStateException("busy");
-            }
-            return item;
-        };
-        Consumer worker = client.work(box, task -> {
-            List<CompletableFuture<String>> pages = each(
-                    pool,
-                    item -> task.step("read", String.class, new StepOptions().input(item), () -> read.apply(item)));
-            pages.get(ITEMS.size() - 1).join();
-            return joined(pages);
-        });
+        Function<String, String> read =
+                item -> {
+                    if (calls.incrementAndGet() == 1) {
+                        throw new IllegalStateException("busy");
+                    }
+                    return item;
+                };
+        Consumer worker =
+                client.work(
+                        box,
+                        task -> {
+                            List<CompletableFuture<String>> pages =
+                                    each(
+                                            pool,
+                                            item ->
+                                                    task.step(
+                                                            "read",
+                                                            String.class,
+                                                            new StepOptions().input(item),
+                                                            () -> read.apply(item)));
+                            pages.get(ITEMS.size() - 1).join();
+                            return joined(pages);
+                        });
         try {
             checkEqual("abcd", client.submit(box, "go").result(String.class, DEADLINE));
             checkEqual(ITEMS.size() + 1, calls.get());
@@ -165,66 +203,91 @@ final class Concurrency {
     /** In the replay, the other future has ended too. */
     private static void recordedRace() {
         CompletableFuture<String> slow = new CompletableFuture<>();
-        checkReplay(1, task -> {
-            int winner = task.first("race", List.of(slow, CompletableFuture.completedFuture("fast")));
-            slow.complete("slow");
-            return winner;
-        });
+        checkReplay(
+                1,
+                task -> {
+                    int winner =
+                            task.first(
+                                    "race",
+                                    List.of(slow, CompletableFuture.completedFuture("fast")));
+                    slow.complete("slow");
+                    return winner;
+                });
     }
 
     private static void canceledLoser() {
         CountDownLatch began = new CountDownLatch(1);
         AtomicInteger calls = new AtomicInteger();
-        checkReplay(1, task -> {
-            CountDownLatch started = new CountDownLatch(1);
-            FutureTask<Object> loser = new FutureTask<>(() -> {
-                started.countDown();
-                return task.step("slow", Object.class, () -> {
-                    calls.incrementAndGet();
-                    began.countDown();
-                    return new CompletableFuture<>().get();
+        checkReplay(
+                1,
+                task -> {
+                    CountDownLatch started = new CountDownLatch(1);
+                    FutureTask<Object> loser =
+                            new FutureTask<>(
+                                    () -> {
+                                        started.countDown();
+                                        return task.step(
+                                                "slow",
+                                                Object.class,
+                                                () -> {
+                                                    calls.incrementAndGet();
+                                                    began.countDown();
+                                                    return new CompletableFuture<>().get();
+                                                });
+                                    });
+                    CompletableFuture<Void> ended =
+                            CompletableFuture.runAsync(loser, task.executor());
+                    started.await();
+                    task.step("fast", () -> began.await());
+                    loser.cancel(true);
+                    ended.join();
+                    return task.step("count", Integer.class, calls::get);
                 });
-            });
-            CompletableFuture<Void> ended = CompletableFuture.runAsync(loser, task.executor());
-            started.await();
-            task.step("fast", () -> began.await());
-            loser.cancel(true);
-            ended.join();
-            return task.step("count", Integer.class, calls::get);
-        });
         checkEqual(1, calls.get());
     }
 
     private static void handledError() {
         AtomicInteger status = new AtomicInteger(402);
-        checkReplay(List.of("status 402", 402, "23505", new Reject("no")), task -> {
-            try {
-                return task.step("pay", String.class, () -> {
-                    throw new Declined(status.getAndIncrement());
+        checkReplay(
+                List.of("status 402", 402, "23505", new Reject("no")),
+                task -> {
+                    try {
+                        return task.step(
+                                "pay",
+                                String.class,
+                                () -> {
+                                    throw new Declined(status.getAndIncrement());
+                                });
+                    } catch (Declined declined) {
+                        Decision decision =
+                                task.step("decide", Decision.class, () -> new Reject("no"));
+                        return List.of(
+                                declined.getMessage(),
+                                declined.status,
+                                ((SQLException) declined.getCause()).getSQLState(),
+                                decision);
+                    }
                 });
-            } catch (Declined declined) {
-                Decision decision = task.step("decide", Decision.class, () -> new Reject("no"));
-                return List.of(
-                        declined.getMessage(),
-                        declined.status,
-                        ((SQLException) declined.getCause()).getSQLState(),
-                        decision);
-            }
-        });
     }
 
     private static void equalStepsInThreads() {
-        WorkFunction function = task -> {
-            CompletableFuture<Void> forked = new CompletableFuture<>();
-            List<CompletableFuture<String>> letters = each(task.executor(), item -> {
-                forked.join();
-                return task.step("write", String.class, () -> item);
-            });
-            forked.complete(null);
-            return joined(letters);
-        };
+        WorkFunction function =
+                task -> {
+                    CompletableFuture<Void> forked = new CompletableFuture<>();
+                    List<CompletableFuture<String>> letters =
+                            each(
+                                    task.executor(),
+                                    item -> {
+                                        forked.join();
+                                        return task.step("write", String.class, () -> item);
+                                    });
+                    forked.complete(null);
+                    return joined(letters);
+                };
         List<TaskStep> steps = new Simulation(function).run("go").steps();
-        check(steps.stream().anyMatch(step -> step.error().contains("cannot be told apart")), steps);
+        check(
+                steps.stream().anyMatch(step -> step.error().contains("cannot be told apart")),
+                steps);
         String text = "";
         try {
             checkReplay("abcd", function);
@@ -238,11 +301,17 @@ final class Concurrency {
     private static void busyBesideAWait(Client client) {
         String box = client.mailboxCreate().address();
         TaskGroup group = client.submitMany(box, List.of(1200, 0));
-        Consumer worker = client.work(box, task -> {
-            CompletableFuture.runAsync(() -> task.waitFor("stop", Boolean.class), task.executor());
-            Thread.sleep(task.input(Integer.class)); // the work outside steps that this test is about
-            return task.step("work", String.class, () -> "done");
-        });
+        Consumer worker =
+                client.work(
+                        box,
+                        task -> {
+                            CompletableFuture.runAsync(
+                                    () -> task.waitFor("stop", Boolean.class), task.executor());
+                            Thread.sleep(
+                                    task.input(Integer.class)); // the work outside steps that this
+                            // test is about
+                            return task.step("work", String.class, () -> "done");
+                        });
         checkEqual(List.of("done", "done"), group.results(String.class, DEADLINE));
         worker.close();
     }

@@ -30,61 +30,68 @@ import java.util.logging.Level;
 import java.util.logging.Logger;
 
 /**
- * The driver of the Java client: calls the client as JSON lines on standard input say. See sdk/conformance/README.md.
+ * The driver of the Java client: calls the client as JSON lines on standard input say. See
+ * sdk/conformance/README.md.
  */
 final class Driver {
-    record Request(String id, String on, String call, List<Object> args, Map<String, Object> options) {}
+    record Request(
+            String id, String on, String call, List<Object> args, Map<String, Object> options) {}
 
     private static final Logger LOGGER = Logger.getLogger("mq9");
-    private static final PrintStream OUTPUT = new PrintStream(System.out, true, StandardCharsets.UTF_8);
-    static final Map<String, Object> OBJECTS = new ConcurrentHashMap<>(); // the results of earlier calls
-    private static final Map<String, Iterator<?>> LOOPS = new ConcurrentHashMap<>(); // over these objects
+    private static final PrintStream OUTPUT =
+            new PrintStream(System.out, true, StandardCharsets.UTF_8);
+    static final Map<String, Object> OBJECTS =
+            new ConcurrentHashMap<>(); // the results of earlier calls
+    private static final Map<String, Iterator<?>> LOOPS =
+            new ConcurrentHashMap<>(); // over these objects
     private static final Map<String, Thread> CALLS = new ConcurrentHashMap<>();
-    private static final Map<String, String> NAMES = Map.of(
-            "public",
-            "isPublic",
-            "private",
-            "isPrivate",
-            "stop",
-            "close",
-            "wait",
-            "join",
-            "is_public",
-            "public",
-            "default",
-            "defaultAnswer",
-            "default_answer",
-            "default");
+    private static final Map<String, String> NAMES =
+            Map.of(
+                    "public",
+                    "isPublic",
+                    "private",
+                    "isPrivate",
+                    "stop",
+                    "close",
+                    "wait",
+                    "join",
+                    "is_public",
+                    "public",
+                    "default",
+                    "defaultAnswer",
+                    "default_answer",
+                    "default");
     private static final List<String> DATA = List.of("command", "backoff_s", "inflight");
-    private static final Map<Class<?>, List<String>> NOT_COMPONENTS = Map.of(
-            Receipt.class,
-            List.of("quarantined", "delayId"),
-            Agents.class,
-            List.of("partial"),
-            Part.class,
-            List.of("text", "cursor"),
-            TaskStatus.class,
-            List.of(
-                    "due",
-                    "waiting",
-                    "waitingCode",
-                    "routing",
-                    "msgId",
-                    "tags",
-                    "running",
-                    "inputPreview",
-                    "failedAttempts",
-                    "unreadSignals"),
-            MailboxInfo.class,
-            List.of(
-                    "keyLimit",
-                    "holdKey",
-                    "rateLimit",
-                    "overtakeLimit",
-                    "attemptTimeout",
-                    "ackWait",
-                    "retryDelay",
-                    "taskKeep"));
+    private static final Map<Class<?>, List<String>> NOT_COMPONENTS =
+            Map.of(
+                    Receipt.class,
+                    List.of("quarantined", "delayId"),
+                    Agents.class,
+                    List.of("partial"),
+                    Part.class,
+                    List.of("text", "cursor"),
+                    TaskStatus.class,
+                    List.of(
+                            "due",
+                            "waiting",
+                            "waitingCode",
+                            "routing",
+                            "msgId",
+                            "tags",
+                            "running",
+                            "inputPreview",
+                            "failedAttempts",
+                            "unreadSignals"),
+                    MailboxInfo.class,
+                    List.of(
+                            "keyLimit",
+                            "holdKey",
+                            "rateLimit",
+                            "overtakeLimit",
+                            "attemptTimeout",
+                            "ackWait",
+                            "retryDelay",
+                            "taskKeep"));
 
     private Driver() {}
 
@@ -92,7 +99,8 @@ final class Driver {
         if (System.getenv("MQ9_DRIVER_LOG") == null) {
             LOGGER.setLevel(Level.OFF);
         }
-        BufferedReader input = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
+        BufferedReader input =
+                new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
         for (String line = input.readLine(); line != null; line = input.readLine()) {
             Fields fields = Fields.of(decoded(Json.parse(line)));
             if (fields.has("cancel")) {
@@ -103,12 +111,13 @@ final class Driver {
                 continue;
             }
             @SuppressWarnings("unchecked")
-            Request request = new Request(
-                    fields.text("id"),
-                    fields.text("on"),
-                    fields.text("call"),
-                    new ArrayList<>((List<Object>) fields.map().get("args")),
-                    Fields.of(fields.map().get("options")).map());
+            Request request =
+                    new Request(
+                            fields.text("id"),
+                            fields.text("on"),
+                            fields.text("call"),
+                            new ArrayList<>((List<Object>) fields.map().get("args")),
+                            Fields.of(fields.map().get("options")).map());
             start(request);
         }
     }
@@ -121,14 +130,16 @@ final class Driver {
             run.add(request);
             return;
         }
-        Thread thread = new Thread(() -> {
-            try {
-                answer(request, target);
-            } catch (Throwable failure) {
-                emit("id", request.id, "error", describe(failure));
-            }
-            CALLS.remove(request.id);
-        });
+        Thread thread =
+                new Thread(
+                        () -> {
+                            try {
+                                answer(request, target);
+                            } catch (Throwable failure) {
+                                emit("id", request.id, "error", describe(failure));
+                            }
+                            CALLS.remove(request.id);
+                        });
         thread.setDaemon(true);
         CALLS.put(request.id, thread);
         thread.start();
@@ -148,15 +159,17 @@ final class Driver {
             while (!java.lang.reflect.Modifier.isPublic(kind.getModifiers())) {
                 kind = kind.getSuperclass();
             }
-            Map<String, Object> fields = new LinkedHashMap<>(Map.of(
-                    "kind",
-                    kind.getSimpleName(),
-                    "code",
-                    error.code(),
-                    "text",
-                    error.text(),
-                    "retryable",
-                    error.isRetryable()));
+            Map<String, Object> fields =
+                    new LinkedHashMap<>(
+                            Map.of(
+                                    "kind",
+                                    kind.getSimpleName(),
+                                    "code",
+                                    error.code(),
+                                    "text",
+                                    error.text(),
+                                    "retryable",
+                                    error.isRetryable()));
             if (error instanceof Mq9Exception.NotFound missing) {
                 fields.put("candidates", candidatesOf(missing));
             }
@@ -184,7 +197,11 @@ final class Driver {
         if (value != null) {
             OBJECTS.put(request.id, value);
         }
-        emit("id", request.id, "ok", DATA.contains(request.call) ? value : encoded(value, request.call));
+        emit(
+                "id",
+                request.id,
+                "ok",
+                DATA.contains(request.call) ? value : encoded(value, request.call));
     }
 
     private static Object execute(Request request, Object target) throws Exception {
@@ -194,7 +211,8 @@ final class Driver {
             case "read_file":
                 return ((Mq9File) args.get(0)).read();
             case "file":
-                return (target instanceof RunningTask run ? run.message() : (Message) target).file();
+                return (target instanceof RunningTask run ? run.message() : (Message) target)
+                        .file();
             case "answer":
                 args.add(options.get("question"));
                 break;
@@ -202,7 +220,8 @@ final class Driver {
                 return ((Task) target).steps(new Fields(options).number("after"));
             case "signal":
                 Object value = args.size() > 1 ? args.get(1) : true;
-                return ((Task) target).signal((String) args.get(0), value, (String) options.get("msg_id"));
+                return ((Task) target)
+                        .signal((String) args.get(0), value, (String) options.get("msg_id"));
             case "token":
                 Duration ttl = Duration.ofSeconds(new Fields(options).number("ttl_s"));
                 return ((Task) target).token(ttl, Boolean.TRUE.equals(options.get("may_answer")));
@@ -222,11 +241,14 @@ final class Driver {
                 options.put("settings", options(new MailboxSettings(), limits));
                 break;
             case "connect":
-                Object servers = args.get(0) instanceof List<?> list
-                        ? String.join(",", list.toArray(String[]::new))
-                        : args.get(0);
+                Object servers =
+                        args.get(0) instanceof List<?> list
+                                ? String.join(",", list.toArray(String[]::new))
+                                : args.get(0);
                 return Mq9.connect(
-                        servers == null ? Environment.variable("MQ9_URL", Environment.DEFAULT_URL) : (String) servers,
+                        servers == null
+                                ? Environment.variable("MQ9_URL", Environment.DEFAULT_URL)
+                                : (String) servers,
                         options(new ConnectOptions(), options));
             case "backoff_s":
                 Backoff pauses = new Backoff(() -> ((Number) args.get(1)).doubleValue());
@@ -244,11 +266,13 @@ final class Driver {
             case "replay_scenario":
                 return ReplayScenario.run(Fields.of(args.get(0)));
             case "replay_check":
-                return new Runs.Check((Client) target, (String) args.get(0), new Runs(request.id, true));
+                return new Runs.Check(
+                        (Client) target, (String) args.get(0), new Runs(request.id, true));
             case "inflight":
                 return InflightReplay.replay(args);
             case "next":
-                Iterator<?> loop = LOOPS.computeIfAbsent(request.on, id -> ((Iterable<?>) target).iterator());
+                Iterator<?> loop =
+                        LOOPS.computeIfAbsent(request.on, id -> ((Iterable<?>) target).iterator());
                 return loop.hasNext() ? loop.next() : null;
             case "leave":
                 if (target instanceof Consumer consumer) {
@@ -256,11 +280,17 @@ final class Driver {
                 }
                 return null;
             case "work":
-                WorkFunction function = new Runs(request.id, !Boolean.FALSE.equals(options.remove("reads_snapshot")));
+                WorkFunction function =
+                        new Runs(
+                                request.id,
+                                !Boolean.FALSE.equals(options.remove("reads_snapshot")));
                 return target instanceof Agent agent
                         ? agent.work(function, options(new ConsumeOptions(), options))
                         : ((Client) target)
-                                .work((String) args.get(0), function, options(new ConsumeOptions(), options));
+                                .work(
+                                        (String) args.get(0),
+                                        function,
+                                        options(new ConsumeOptions(), options));
             case "drain":
                 awaitEarlierCalls();
                 if (target instanceof Client client && options.containsKey("timeout_s")) {
@@ -273,7 +303,8 @@ final class Driver {
                 return null;
             case "value":
                 if (target == null) {
-                    Map<String, String> headers = new Fields(Map.of("headers", args.get(1))).texts("headers");
+                    Map<String, String> headers =
+                            new Fields(Map.of("headers", args.get(1))).texts("headers");
                     return Values.decode((byte[]) args.get(0), headers);
                 }
                 break;
@@ -283,7 +314,8 @@ final class Driver {
                 }
                 break;
             case "receive":
-                return ((Client) target).receive((String) args.get(0), options(new ReceiveOptions(), options));
+                return ((Client) target)
+                        .receive((String) args.get(0), options(new ReceiveOptions(), options));
             case "events":
                 if (Boolean.FALSE.equals(options.get("follow"))) {
                     return ((Task) target).pastEvents(0);
@@ -297,19 +329,22 @@ final class Driver {
             case "hpke_open":
                 PublicKey point = P256.publicKey((byte[]) args.get(1));
                 KeyPair own = new KeyPair(point, P256.privateKey((byte[]) args.get(0), point));
-                return Hpke.open(own, (byte[]) args.get(2), (byte[]) args.get(3), (byte[]) args.get(4));
+                return Hpke.open(
+                        own, (byte[]) args.get(2), (byte[]) args.get(3), (byte[]) args.get(4));
             case "result":
                 return options.containsKey("timeout_s")
                         ? ((Task) target).result(Object.class, duration(options.get("timeout_s")))
                         : ((Task) target).result(Object.class);
             case "send", "submit", "save", "read", "save_result", "read_result":
-                if (!(target instanceof RunningTask) && (!(target instanceof Client) || args.get(1) instanceof Path)) {
+                if (!(target instanceof RunningTask)
+                        && (!(target instanceof Client) || args.get(1) instanceof Path)) {
                     return transfer(request, target);
                 }
                 break;
             case "results":
                 return options.containsKey("timeout_s")
-                        ? ((TaskGroup) target).results(Object.class, duration(options.get("timeout_s")))
+                        ? ((TaskGroup) target)
+                                .results(Object.class, duration(options.get("timeout_s")))
                         : ((TaskGroup) target).results(Object.class);
             case "schedule":
                 return schedule(commands(target, options), args, options);
@@ -323,8 +358,11 @@ final class Driver {
                 break;
             case "signal_or_submit":
                 Object signaled = options.containsKey("value") ? options.remove("value") : true;
-                args.add(new TaskSignal(
-                        (String) options.remove("signal"), signaled, (String) options.remove("signal_id")));
+                args.add(
+                        new TaskSignal(
+                                (String) options.remove("signal"),
+                                signaled,
+                                (String) options.remove("signal_id")));
                 break;
             case "task_bulk":
                 return bulk(request, commands(target, options));
@@ -361,10 +399,14 @@ final class Driver {
                     : client.submitFile(address, file, options);
         }
         Duration timeout =
-                request.options.containsKey("timeout_s") ? duration(request.options.get("timeout_s")) : Task.NO_LIMIT;
+                request.options.containsKey("timeout_s")
+                        ? duration(request.options.get("timeout_s"))
+                        : Task.NO_LIMIT;
         if (request.call.startsWith("read")) {
             try (InputStream content =
-                    target instanceof Task task ? task.openResult(timeout) : ((Message) target).open()) {
+                    target instanceof Task task
+                            ? task.openResult(timeout)
+                            : ((Message) target).open()) {
                 return content.readAllBytes();
             }
         }
@@ -380,7 +422,9 @@ final class Driver {
     /** The client, with the deadline of the call. */
     private static Commands commands(Object target, Map<String, Object> options) {
         Client client = (Client) target;
-        return options.containsKey("timeout_s") ? client.withTimeout(duration(options.remove("timeout_s"))) : client;
+        return options.containsKey("timeout_s")
+                ? client.withTimeout(duration(options.remove("timeout_s")))
+                : client;
     }
 
     private static Object bulk(Request request, Commands client) throws Exception {
@@ -390,20 +434,29 @@ final class Driver {
         boolean hasProgress = request.options.remove("on_progress") != null;
         List<Long> progress = new ArrayList<>();
         TaskListOptions filter = options(new TaskListOptions(), request.options);
-        BulkOptions options = options(new BulkOptions(), own).onProgress(each -> progress.add(each.done()));
-        Object result = encoded(
-                client.taskBulk((String) request.args.get(0), (String) request.args.get(1), filter, options), "");
+        BulkOptions options =
+                options(new BulkOptions(), own).onProgress(each -> progress.add(each.done()));
+        Object result =
+                encoded(
+                        client.taskBulk(
+                                (String) request.args.get(0),
+                                (String) request.args.get(1),
+                                filter,
+                                options),
+                        "");
         if (hasProgress) {
             Fields.of(result).object("$record").map().put("progress", progress);
         }
         return result;
     }
 
-    private static Schedule schedule(Commands client, List<Object> args, Map<String, Object> options) throws Exception {
+    private static Schedule schedule(
+            Commands client, List<Object> args, Map<String, Object> options) throws Exception {
         Map<String, Object> own = new LinkedHashMap<>(options);
         own.keySet().retainAll(List.of("name", "timezone", "missed", "task"));
         options.keySet().removeAll(own.keySet());
-        ScheduleOptions all = options(new ScheduleOptions(), own).message(options(new SendOptions(), options));
+        ScheduleOptions all =
+                options(new ScheduleOptions(), own).message(options(new SendOptions(), options));
         String address = (String) args.get(0);
         if (args.get(1) instanceof String cron) {
             return client.schedule(address, cron, args.get(2), all);
@@ -425,10 +478,14 @@ final class Driver {
         Commands client = commands(target, options);
         String address = (String) args.get(0);
         String id = (String) args.get(1);
-        return at == null ? client.delayedMove(address, id, delay) : client.delayedMove(address, id, at);
+        return at == null
+                ? client.delayedMove(address, id, delay)
+                : client.delayedMove(address, id, at);
     }
 
-    /** Threads start in any order. The suite expects that calls begin before a later {@code drain}. */
+    /**
+     * Threads start in any order. The suite expects that calls begin before a later {@code drain}.
+     */
     private static void awaitEarlierCalls() throws InterruptedException {
         for (Thread call : CALLS.values()) {
             while (call != Thread.currentThread()
@@ -442,14 +499,23 @@ final class Driver {
     private static Object invoke(Request request, Object given) throws Exception {
         String name = camelCase(NAMES.getOrDefault(request.call, request.call));
         Object target = given instanceof Client ? commands(given, request.options) : given;
-        Method method = Arrays.stream(target.getClass().getMethods())
-                .filter(each -> each.getName().equals(name) && !each.isBridge() && accepts(each, request.args))
-                .max(Comparator.comparing(Method::getParameterCount))
-                .orElseThrow(() -> new NoSuchMethodException(given.getClass() + " " + name));
+        Method method =
+                Arrays.stream(target.getClass().getMethods())
+                        .filter(
+                                each ->
+                                        each.getName().equals(name)
+                                                && !each.isBridge()
+                                                && accepts(each, request.args))
+                        .max(Comparator.comparing(Method::getParameterCount))
+                        .orElseThrow(
+                                () -> new NoSuchMethodException(given.getClass() + " " + name));
         List<Object> values = new ArrayList<>();
         List<Object> args = new ArrayList<>(request.args);
         for (Class<?> type : method.getParameterTypes()) {
-            values.add(type == String[].class ? args.toArray(String[]::new) : parameter(type, args, request.options));
+            values.add(
+                    type == String[].class
+                            ? args.toArray(String[]::new)
+                            : parameter(type, args, request.options));
         }
         return call(method, target, values.toArray());
     }
@@ -479,7 +545,8 @@ final class Driver {
                 || method.getParameterTypes()[2] == (isList ? List.class : long.class);
     }
 
-    private static Object parameter(Class<?> type, List<Object> args, Map<String, Object> options) throws Exception {
+    private static Object parameter(Class<?> type, List<Object> args, Map<String, Object> options)
+            throws Exception {
         if (!args.isEmpty()) {
             Object value = withFiles(args.remove(0));
             return type == List.class && !(value instanceof List<?>) ? List.of(value) : value;
@@ -501,17 +568,30 @@ final class Driver {
     }
 
     /** Sets options, with the names and the units of the Python client. */
-    static <T extends Options<?>> T options(T target, Map<String, Object> options) throws Exception {
+    static <T extends Options<?>> T options(T target, Map<String, Object> options)
+            throws Exception {
         for (Map.Entry<String, Object> option : options.entrySet()) {
-            String name = camelCase(
-                    NAMES.getOrDefault(option.getKey(), option.getKey().replaceAll("_s$", "")));
+            String name =
+                    camelCase(
+                            NAMES.getOrDefault(
+                                    option.getKey(), option.getKey().replaceAll("_s$", "")));
             if (target instanceof SendOptions send && name.equals("headers")) {
-                Fields.of(option.getValue()).map().forEach((header, value) -> send.header(header, (String) value));
+                Fields.of(option.getValue())
+                        .map()
+                        .forEach((header, value) -> send.header(header, (String) value));
             } else if (option.getValue() != null || name.equals("defaultAnswer")) {
-                Method method = Arrays.stream(target.getClass().getMethods())
-                        .filter(each -> each.getName().equals(name) && each.getParameterTypes()[0] != ZoneId.class)
-                        .findFirst()
-                        .orElseThrow(() -> new NoSuchMethodException(target.getClass() + " " + name));
+                Method method =
+                        Arrays.stream(target.getClass().getMethods())
+                                .filter(
+                                        each ->
+                                                each.getName().equals(name)
+                                                        && each.getParameterTypes()[0]
+                                                                != ZoneId.class)
+                                .findFirst()
+                                .orElseThrow(
+                                        () ->
+                                                new NoSuchMethodException(
+                                                        target.getClass() + " " + name));
                 call(method, target, option(option.getValue(), method.getParameterTypes()[0]));
             }
         }
@@ -521,9 +601,11 @@ final class Driver {
     private static Object option(Object value, Class<?> type) {
         if (type.isArray()) {
             List<?> items = value instanceof List<?> list ? list : List.of(value);
-            Object array = java.lang.reflect.Array.newInstance(type.getComponentType(), items.size());
+            Object array =
+                    java.lang.reflect.Array.newInstance(type.getComponentType(), items.size());
             for (int index = 0; index < items.size(); index++) {
-                java.lang.reflect.Array.set(array, index, option(items.get(index), type.getComponentType()));
+                java.lang.reflect.Array.set(
+                        array, index, option(items.get(index), type.getComponentType()));
             }
             return array;
         }
@@ -537,7 +619,8 @@ final class Driver {
             return Arrays.stream(Priority.values())
                     .filter(each -> each.toString().equals(value))
                     .findFirst() // a Java program cannot give another one
-                    .orElseThrow(() -> new Mq9Exception.RequestError("INVALID_HEADER", "no priority"));
+                    .orElseThrow(
+                            () -> new Mq9Exception.RequestError("INVALID_HEADER", "no priority"));
         }
         if (type == Duration.class) {
             return duration(value);
@@ -554,7 +637,8 @@ final class Driver {
 
     static Duration duration(Object seconds) {
         double number = ((Number) seconds).doubleValue();
-        return Duration.ofSeconds((long) number).plusNanos(Math.round((number - (long) number) * 1e9));
+        return Duration.ofSeconds((long) number)
+                .plusNanos(Math.round((number - (long) number) * 1e9));
     }
 
     private static String camelCase(String name) {
@@ -570,7 +654,8 @@ final class Driver {
     }
 
     private static String snakeCase(String name) {
-        String result = name.replaceAll("([a-z])([A-Z])", "$1_$2").toLowerCase(java.util.Locale.ROOT);
+        String result =
+                name.replaceAll("([a-z])([A-Z])", "$1_$2").toLowerCase(java.util.Locale.ROOT);
         return NAMES.getOrDefault(result, result);
     }
 
@@ -605,10 +690,11 @@ final class Driver {
     }
 
     private static String capability(Fields fields) {
-        AgentFilter filter = new AgentFilter()
-                .owner(fields.text("owner"))
-                .verified(fields.flag("verified"))
-                .waitForOffline(fields.flag("wait_for_offline"));
+        AgentFilter filter =
+                new AgentFilter()
+                        .owner(fields.text("owner"))
+                        .verified(fields.flag("verified"))
+                        .waitForOffline(fields.flag("wait_for_offline"));
         if (fields.map().get("tags") instanceof List<?> tags) {
             filter.tags(tags.toArray(String[]::new));
         }
@@ -636,7 +722,8 @@ final class Driver {
         if (value instanceof Mq9File file) {
             String handle = Wire.randomHex(8);
             OBJECTS.put(handle, file);
-            return Map.of("$stored", Map.of("name", file.name(), "size", file.size(), "handle", handle));
+            return Map.of(
+                    "$stored", Map.of("name", file.name(), "size", file.size(), "handle", handle));
         }
         if (value instanceof Map<?, ?> fields) {
             Map<Object, Object> result = new LinkedHashMap<>();
@@ -656,32 +743,35 @@ final class Driver {
             return result;
         }
         if (value == null
-                || value.getClass().getPackage() != Driver.class.getPackage() && !(value instanceof Iterable<?>)) {
+                || value.getClass().getPackage() != Driver.class.getPackage()
+                        && !(value instanceof Iterable<?>)) {
             return value;
         }
         Map<String, Object> record = new LinkedHashMap<>();
         if (value instanceof Page<?> page) {
-            record.put(call.equals("task_list") ? "tasks" : "mailboxes", encoded(page.items(), call));
+            record.put(
+                    call.equals("task_list") ? "tasks" : "mailboxes", encoded(page.items(), call));
             record.put("next", page.next().isEmpty() ? null : page.next());
         } else if (value instanceof Message message) {
-            for (String name : List.of(
-                    "msgId",
-                    "payload",
-                    "priority",
-                    "createTime",
-                    "headers",
-                    "key",
-                    "tags",
-                    "deliveries",
-                    "expiresAt",
-                    "fence",
-                    "task",
-                    "attempt",
-                    "contextOmitted",
-                    "sender",
-                    "mailAddress",
-                    "sealedId",
-                    "sealError")) {
+            for (String name :
+                    List.of(
+                            "msgId",
+                            "payload",
+                            "priority",
+                            "createTime",
+                            "headers",
+                            "key",
+                            "tags",
+                            "deliveries",
+                            "expiresAt",
+                            "fence",
+                            "task",
+                            "attempt",
+                            "contextOmitted",
+                            "sender",
+                            "mailAddress",
+                            "sealedId",
+                            "sealError")) {
                 Method method = Message.class.getMethod(name);
                 put(record, name, method.getReturnType(), method.invoke(value));
             }
@@ -689,11 +779,7 @@ final class Driver {
             record.computeIfPresent("key", (name, key) -> "".equals(key) ? null : key);
         } else if (value instanceof Record) {
             for (RecordComponent field : value.getClass().getRecordComponents()) {
-                put(
-                        record,
-                        field.getName(),
-                        field.getType(),
-                        field.getAccessor().invoke(value));
+                put(record, field.getName(), field.getType(), field.getAccessor().invoke(value));
             }
         } else if (value instanceof Task task) {
             record.put("id", task.id());
@@ -728,16 +814,17 @@ final class Driver {
             record.put(
                     "retry_delay_s",
                     ((List<?>) value)
-                            .stream()
-                                    .map(pause -> Wire.seconds((Duration) pause))
-                                    .toList());
+                            .stream().map(pause -> Wire.seconds((Duration) pause)).toList());
         } else if (name.equals("at")) {
             record.put(name, value == null ? 0 : Wire.epochSeconds((Instant) value));
         } else if (type == Instant.class) {
             boolean isSeconds = name.endsWith("_at");
-            long time = value == null
-                    ? 0
-                    : isSeconds ? ((Instant) value).getEpochSecond() : ((Instant) value).toEpochMilli();
+            long time =
+                    value == null
+                            ? 0
+                            : isSeconds
+                                    ? ((Instant) value).getEpochSecond()
+                                    : ((Instant) value).toEpochMilli();
             record.put(isSeconds ? name : name + "_ms", time);
         } else {
             record.put(name, encoded(value, ""));

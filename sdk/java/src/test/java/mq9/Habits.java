@@ -28,20 +28,23 @@ import java.util.logging.LogRecord;
 import java.util.logging.Logger;
 
 /**
- * What only programs in Java do. sdk/conformance/test_habits.py starts the broker, and runs this program. With an argument,
- * this is a worker whose function ends the program.
+ * What only programs in Java do. sdk/conformance/test_habits.py starts the broker, and runs this
+ * program. With an argument, this is a worker whose function ends the program.
  */
 final class Habits {
-    private static final Duration DEADLINE = Duration.ofSeconds(20); // only a call that hangs reaches it
+    private static final Duration DEADLINE =
+            Duration.ofSeconds(20); // only a call that hangs reaches it
     private static final String EXIT_BOX = "habits.exit";
-    private static final String KEY = "tester "
-            + "mq9key_Yuvkh7836Uk1ZUj9GHVJwkzAorkbbynBb3ZYiN_9EhF1p472dKRHXtl83jypX3_xsgSMcITiNx_7y1dOk"
-            + "RGL898OAkUznsLm0jjaammnQSI2LYsOyGZvC3SX9r4Iqw8x4c3IiOFoo2VDlU7nUGbsvJTEMgYZJsSOs29FhOKDl"
-            + "OZ_hOyiKUB5r6Aw7q5DqR_yzi_FglotZPIHt0GNO_v-Fks8AimTPAKGBCkKRzp-2Cr7q3VCwEXU7usuxvCHwRrg";
+    private static final String KEY =
+            "tester "
+                    + "mq9key_Yuvkh7836Uk1ZUj9GHVJwkzAorkbbynBb3ZYiN_9EhF1p472dKRHXtl83jypX3_xsgSMcITiNx_7y1dOk"
+                    + "RGL898OAkUznsLm0jjaammnQSI2LYsOyGZvC3SX9r4Iqw8x4c3IiOFoo2VDlU7nUGbsvJTEMgYZJsSOs29FhOKDl"
+                    + "OZ_hOyiKUB5r6Aw7q5DqR_yzi_FglotZPIHt0GNO_v-Fks8AimTPAKGBCkKRzp-2Cr7q3VCwEXU7usuxvCHwRrg";
 
     private record Order(String item, int count, Optional<String> note, Optional<Order> gift) {}
 
-    private record Times(Date date, Instant instant, LocalDate day, Duration length, Calendar calendar) {}
+    private record Times(
+            Date date, Instant instant, LocalDate day, Duration length, Calendar calendar) {}
 
     private record Ticket(String subject, List<Mq9File> files) {}
 
@@ -60,10 +63,12 @@ final class Habits {
     public static void main(String[] arguments) throws IOException {
         try (Client client = Mq9.connect()) {
             if (arguments.length > 0) {
-                client.work(EXIT_BOX, task -> {
-                            System.exit(3);
-                            return null;
-                        })
+                client.work(
+                                EXIT_BOX,
+                                task -> {
+                                    System.exit(3);
+                                    return null;
+                                })
                         .join();
                 return;
             }
@@ -86,26 +91,39 @@ final class Habits {
         System.out.println("done");
     }
 
-    /** Files in a record go to a subtask and back. The next run finds the subtask, although its map has another order. */
+    /**
+     * Files in a record go to a subtask and back. The next run finds the subtask, although its map
+     * has another order.
+     */
     private static void subtasks(Client client) throws IOException {
         client.agent("Habits Child", "").work(task -> task.input(Ticket.class));
-        client.agent("Habits Parent", "").work(task -> {
-            Map<String, Object> fields =
-                    new TreeMap<>(task.snapshot(Boolean.class) == null ? String::compareTo : (a, b) -> b.compareTo(a));
-            fields.putAll(Map.of(
-                    "subject", "passed on", "files", task.input(Ticket.class).files()));
-            Ticket result = task.call("Habits Child", fields, Ticket.class);
-            task.save(true);
-            return task.ask("Drop it?", Boolean.class, new AskOptions()) ? null : result;
-        });
-        Mq9File file = Mq9File.of(new ByteArrayInputStream(Bytes.utf8("text")))
-                .withName("a\".txt")
-                .withMediaType("text/plain");
+        client.agent("Habits Parent", "")
+                .work(
+                        task -> {
+                            Map<String, Object> fields =
+                                    new TreeMap<>(
+                                            task.snapshot(Boolean.class) == null
+                                                    ? String::compareTo
+                                                    : (a, b) -> b.compareTo(a));
+                            fields.putAll(
+                                    Map.of(
+                                            "subject",
+                                            "passed on",
+                                            "files",
+                                            task.input(Ticket.class).files()));
+                            Ticket result = task.call("Habits Child", fields, Ticket.class);
+                            task.save(true);
+                            return task.ask("Drop it?", Boolean.class, new AskOptions())
+                                    ? null
+                                    : result;
+                        });
+        Mq9File file =
+                Mq9File.of(new ByteArrayInputStream(Bytes.utf8("text")))
+                        .withName("a\".txt")
+                        .withMediaType("text/plain");
         Task task = client.submit("Habits Parent", new Ticket("new", List.of(file, file)));
-        TaskQuestion question = task.stream(new StreamOptions().questions(true))
-                .iterator()
-                .next()
-                .question();
+        TaskQuestion question =
+                task.stream(new StreamOptions().questions(true)).iterator().next().question();
         checkEqual("boolean", question.type());
         check(task.answer(false, question.id()), question);
         Mq9File back = task.result(Ticket.class, DEADLINE).files().get(1);
@@ -132,21 +150,40 @@ final class Habits {
             String text = "a" + each + "b";
             SendOptions name = new SendOptions().header(text, "value");
             SendOptions value = new SendOptions().header("name", text);
-            check(isAccepted(() -> Wire.subject("X", text)) == text.matches("[^\\x00-\\x20*>\\x7f]+"), text);
-            check(isAccepted(() -> Wire.sendHeaders(name, null)) == text.matches("[!#$%&'*+.^_`|~0-9A-Za-z-]+"), text);
-            check(isAccepted(() -> Wire.sendHeaders(value, null)) == text.matches("[^\\r\\n\\x00]+"), text);
+            check(
+                    isAccepted(() -> Wire.subject("X", text))
+                            == text.matches("[^\\x00-\\x20*>\\x7f]+"),
+                    text);
+            check(
+                    isAccepted(() -> Wire.sendHeaders(name, null))
+                            == text.matches("[!#$%&'*+.^_`|~0-9A-Za-z-]+"),
+                    text);
+            check(
+                    isAccepted(() -> Wire.sendHeaders(value, null))
+                            == text.matches("[^\\r\\n\\x00]+"),
+                    text);
         }
         for (String text : List.of("", ".", ".a", "a.", "a..b")) {
             check(!isAccepted(() -> Wire.subject("X", text)), text);
         }
-        check(!isAccepted(() -> Wire.sendHeaders(new SendOptions().header("", "value"), null)), "an empty name");
+        check(
+                !isAccepted(() -> Wire.sendHeaders(new SendOptions().header("", "value"), null)),
+                "an empty name");
     }
 
     /** An integer is a Long if it fits. */
     private static void numbers() {
         BigInteger large = BigInteger.ONE.shiftLeft(63);
         List<Object> values =
-                List.of(0L, -7L, 999_999_999_999_999_999L, Long.MAX_VALUE, Long.MIN_VALUE, large, -1.5, 1e30);
+                List.of(
+                        0L,
+                        -7L,
+                        999_999_999_999_999_999L,
+                        Long.MAX_VALUE,
+                        Long.MIN_VALUE,
+                        large,
+                        -1.5,
+                        1e30);
         checkEqual(values, Json.parse(values.toString()));
     }
 
@@ -164,7 +201,8 @@ final class Habits {
     private static void types(Client client) {
         String box = client.mailboxCreate().address();
         Order gift = new Order("card", 1, Optional.empty(), Optional.empty());
-        List<Order> orders = List.of(new Order("book", 2, Optional.of("blue"), Optional.of(gift)), gift);
+        List<Order> orders =
+                List.of(new Order("book", 2, Optional.of("blue"), Optional.of(gift)), gift);
         client.send(box, orders);
         checkEqual(orders, client.receive(box).json(new JsonType<List<Order>>() {}));
         client.send(box, Map.of("item", "pen"));
@@ -172,13 +210,16 @@ final class Habits {
                 new Order("pen", 0, Optional.empty(), Optional.empty()),
                 client.receive(box).json(Order.class));
         Task task = client.submit(box, "go");
-        try (Consumer worker = client.work(box, running -> running.message().attempt() == 1 ? orders : null)) {
+        try (Consumer worker =
+                client.work(box, running -> running.message().attempt() == 1 ? orders : null)) {
             checkEqual(orders, task.result(new JsonType<List<Order>>() {}, DEADLINE));
             check(!worker.hasEnded(), "the worker has ended");
         }
     }
 
-    /** The results of a group have their type, and can be null. Its deadline does not end the tasks. */
+    /**
+     * The results of a group have their type, and can be null. Its deadline does not end the tasks.
+     */
     private static void groups(Client client) {
         String box = client.mailboxCreate().address();
         Order pen = new Order("pen", 1, Optional.empty(), Optional.empty());
@@ -211,7 +252,10 @@ final class Habits {
         String box = client.mailboxCreate().address();
         CompletableFuture<String> blocked = new CompletableFuture<>();
         Consumer worker =
-                client.work(box, running -> running.message().text().equals("block") ? blocked.join() : "done");
+                client.work(
+                        box,
+                        running ->
+                                running.message().text().equals("block") ? blocked.join() : "done");
         client.submit(
                 box,
                 "block",
@@ -225,19 +269,25 @@ final class Habits {
     private static void times(Client client) {
         Calendar calendar = Calendar.getInstance();
         calendar.setTimeInMillis(5000);
-        Times times = new Times(
-                new Date(1234), Instant.ofEpochMilli(1234), LocalDate.of(2026, 1, 2), Duration.ofMinutes(90), calendar);
+        Times times =
+                new Times(
+                        new Date(1234),
+                        Instant.ofEpochMilli(1234),
+                        LocalDate.of(2026, 1, 2),
+                        Duration.ofMinutes(90),
+                        calendar);
         String box = client.mailboxCreate().address();
         TimeZone.setDefault(TimeZone.getTimeZone("Asia/Tokyo"));
         client.send(box, times);
         TimeZone.setDefault(TimeZone.getTimeZone("UTC"));
         Message message = client.receive(box);
-        Map<String, String> expected = Map.of(
-                "date", "1970-01-01T00:00:01.234Z",
-                "instant", "1970-01-01T00:00:01.234Z",
-                "day", "2026-01-02",
-                "length", "PT1H30M",
-                "calendar", "1970-01-01T00:00:05Z");
+        Map<String, String> expected =
+                Map.of(
+                        "date", "1970-01-01T00:00:01.234Z",
+                        "instant", "1970-01-01T00:00:01.234Z",
+                        "day", "2026-01-02",
+                        "length", "PT1H30M",
+                        "calendar", "1970-01-01T00:00:05Z");
         checkEqual(expected, message.value());
         Times received = message.json(Times.class);
         checkEqual(times.date, received.date);
@@ -255,52 +305,62 @@ final class Habits {
         }
     }
 
-    /** Each failure ends one attempt or one task, and not the worker. The log contains the place in the program. */
+    /**
+     * Each failure ends one attempt or one task, and not the worker. The log contains the place in
+     * the program.
+     */
     private static void failures(Client client) {
         List<Throwable> logged = new ArrayList<>();
         Logger logger = Logger.getLogger("mq9");
         logger.setUseParentHandlers(false);
-        logger.addHandler(new Handler() {
-            @Override
-            public void publish(LogRecord entry) {
-                logged.add(entry.getThrown());
-            }
+        logger.addHandler(
+                new Handler() {
+                    @Override
+                    public void publish(LogRecord entry) {
+                        logged.add(entry.getThrown());
+                    }
 
-            @Override
-            public void flush() {}
+                    @Override
+                    public void flush() {}
 
-            @Override
-            public void close() {}
-        });
-        List<Supplier<Object>> attempts = List.of(
-                () -> {
-                    throw new WithoutText();
-                },
-                () ->
-                        new HashMap<>(Map.of("a", 1)) { // as if another thread changed it
-                            private static final long serialVersionUID = 1;
-
-                            @Override
-                            public java.util.Set<Map.Entry<String, Integer>> entrySet() {
-                                throw new java.util.ConcurrentModificationException();
-                            }
+                    @Override
+                    public void close() {}
+                });
+        List<Supplier<Object>> attempts =
+                List.of(
+                        () -> {
+                            throw new WithoutText();
                         },
-                () -> "done");
-        String box = client.mailboxCreate("", new MailboxOptions().retryDelay(Duration.ZERO))
-                .address();
+                        () ->
+                                new HashMap<>(Map.of("a", 1)) { // as if another thread changed it
+                                    private static final long serialVersionUID = 1;
+
+                                    @Override
+                                    public java.util.Set<Map.Entry<String, Integer>> entrySet() {
+                                        throw new java.util.ConcurrentModificationException();
+                                    }
+                                },
+                        () -> "done");
+        String box =
+                client.mailboxCreate("", new MailboxOptions().retryDelay(Duration.ZERO)).address();
         AtomicInteger runs = new AtomicInteger();
-        client.work(box, task -> {
-            if (task.message().text().equals("final")) {
-                CompletableFuture.runAsync(() -> {
-                            throw new Mq9Exception.TaskFailed("in another thread");
-                        })
-                        .join();
-            }
-            return attempts.get(runs.getAndIncrement()).get();
-        });
+        client.work(
+                box,
+                task -> {
+                    if (task.message().text().equals("final")) {
+                        CompletableFuture.runAsync(
+                                        () -> {
+                                            throw new Mq9Exception.TaskFailed("in another thread");
+                                        })
+                                .join();
+                    }
+                    return attempts.get(runs.getAndIncrement()).get();
+                });
         checkEqual("done", client.submit(box, "go").result(String.class, DEADLINE));
         checkEqual(3, runs.get());
-        check(logged.get(0) instanceof WithoutText && logged.get(0).getStackTrace().length > 0, logged);
+        check(
+                logged.get(0) instanceof WithoutText && logged.get(0).getStackTrace().length > 0,
+                logged);
         try {
             client.submit(box, "final").result(String.class, DEADLINE);
             throw new AssertionError("the task must fail");
@@ -320,18 +380,27 @@ final class Habits {
         throw new AssertionError("the call must fail");
     }
 
-    /** With a key file as PowerShell writes it. No error contains the content, and nothing is plain by mistake. */
+    /**
+     * With a key file as PowerShell writes it. No error contains the content, and nothing is plain
+     * by mistake.
+     */
     private static void sealed() throws IOException {
-        Path file = Files.writeString(
-                Files.createTempFile("mq9", ".key"), "\uFEFF" + KEY + "\r\n", StandardCharsets.UTF_16LE);
-        try (Client client = Mq9.connect(System.getenv("MQ9_URL"), new ConnectOptions().key(file.toString()))) {
+        Path file =
+                Files.writeString(
+                        Files.createTempFile("mq9", ".key"),
+                        "\uFEFF" + KEY + "\r\n",
+                        StandardCharsets.UTF_16LE);
+        try (Client client =
+                Mq9.connect(System.getenv("MQ9_URL"), new ConnectOptions().key(file.toString()))) {
             String box = client.mailboxCreate().address();
             SendOptions sealed = new SendOptions().sealFor("tester");
             client.work(box, running -> running.message().value());
             Task task = client.submit(box, Map.of("count", "confidential"), sealed);
             Message message = client.query(box, new QueryOptions()).get(0);
             for (Runnable call :
-                    List.<Runnable>of(() -> message.json(Order.class), () -> task.result(Order.class, DEADLINE))) {
+                    List.<Runnable>of(
+                            () -> message.json(Order.class),
+                            () -> task.result(Order.class, DEADLINE))) {
                 Mq9Exception failure = failureOf(call);
                 check(
                         failure.text().endsWith("a Order (no details, because it is sealed)")
@@ -340,13 +409,18 @@ final class Habits {
             }
             checkEqual(
                     "NO_KEY",
-                    failureOf(() -> client.send(box, "x", new SendOptions().sealFor("")))
-                            .code());
+                    failureOf(() -> client.send(box, "x", new SendOptions().sealFor(""))).code());
             checkEqual("NO_KEY", failureOf(() -> new SendItem(box, "x", sealed)).code());
             String bareKey = KEY.split("mq9key_")[1];
             Mq9Exception wrongKey =
-                    failureOf(() -> Mq9.connect(System.getenv("MQ9_URL"), new ConnectOptions().key(bareKey)));
-            check(wrongKey.text().contains("line 1") && !wrongKey.text().contains(bareKey), "the error shows the key");
+                    failureOf(
+                            () ->
+                                    Mq9.connect(
+                                            System.getenv("MQ9_URL"),
+                                            new ConnectOptions().key(bareKey)));
+            check(
+                    wrongKey.text().contains("line 1") && !wrongKey.text().contains(bareKey),
+                    "the error shows the key");
         } finally {
             Files.delete(file);
         }
@@ -356,10 +430,13 @@ final class Habits {
     private static void drainInside() {
         try (Client own = Mq9.connect()) {
             String box = own.mailboxCreate().address();
-            Consumer worker = own.work(box, task -> {
-                own.drain();
-                return "last";
-            });
+            Consumer worker =
+                    own.work(
+                            box,
+                            task -> {
+                                own.drain();
+                                return "last";
+                            });
             own.send(box, "stop");
             worker.join();
             own.connection.awaitClosed(DEADLINE);
@@ -367,16 +444,23 @@ final class Habits {
         }
     }
 
-    /** A function that ends the program does not wait for itself, and its message returns at once. */
+    /**
+     * A function that ends the program does not wait for itself, and its message returns at once.
+     */
     private static void exited(Client client) {
         client.mailboxCreate(EXIT_BOX, new MailboxOptions().retryDelay(Duration.ZERO));
         client.send(EXIT_BOX, "x");
         String java = ProcessHandle.current().info().command().orElseThrow();
         try {
-            Process worker = new ProcessBuilder(
-                            java, "-cp", System.getProperty("java.class.path"), "mq9.Habits", "worker")
-                    .inheritIO()
-                    .start();
+            Process worker =
+                    new ProcessBuilder(
+                                    java,
+                                    "-cp",
+                                    System.getProperty("java.class.path"),
+                                    "mq9.Habits",
+                                    "worker")
+                            .inheritIO()
+                            .start();
             checkEqual(3, worker.waitFor());
         } catch (IOException | InterruptedException failure) {
             throw new AssertionError(failure);

@@ -19,15 +19,17 @@ final class InflightReplay {
     }
 
     static List<Object> replay(List<Object> args) {
-        InflightReplay replay = new InflightReplay(((Long) args.get(0)).intValue(), ((Long) args.get(1)).intValue());
+        InflightReplay replay =
+                new InflightReplay(
+                        ((Long) args.get(0)).intValue(), ((Long) args.get(1)).intValue());
         List<Object> answers = new ArrayList<>();
         for (Object each : (List<?>) args.get(2)) {
             List<?> event = (List<?>) each;
             long nowNs = (long) (((Number) event.get(1)).doubleValue() * 1e9);
-            List<Long> ids =
-                    ((List<?>) event.get(2)).stream().map(Long.class::cast).toList();
+            List<Long> ids = ((List<?>) event.get(2)).stream().map(Long.class::cast).toList();
             Object answer = replay.apply((String) event.get(0), nowNs, ids);
-            answers.add(Arrays.asList(answer, replay.inflight.window(), replay.inflight.fetchSize()));
+            answers.add(
+                    Arrays.asList(answer, replay.inflight.window(), replay.inflight.fetchSize()));
         }
         return answers;
     }
@@ -51,17 +53,22 @@ final class InflightReplay {
             case "lost" -> inflight.onLost(ids.get(0));
             case "acknowledged" -> acknowledge();
             case "stalled" -> pairs(inflight.stopWaiting(nowNs));
-            default -> pairs(inflight.clearUnfinished().stream()
-                    .sorted(Comparator.comparing(InflightMessages.Returned::msgId))
-                    .toList());
+            default ->
+                    pairs(
+                            inflight.clearUnfinished().stream()
+                                    .sorted(Comparator.comparing(InflightMessages.Returned::msgId))
+                                    .toList());
         };
     }
 
     private List<Long> fetch(long nowNs, List<Long> ids) {
         inflight.onFetchSent();
         String fence =
-                ids.stream().map(String::valueOf).collect(Collectors.joining(", ", "f(", ids.size() == 1 ? ",)" : ")"));
-        Lease lease = new Lease("box", "g", Duration.ofSeconds(30), fence, (id, reason) -> {}, nowNs, 1);
+                ids.stream()
+                        .map(String::valueOf)
+                        .collect(Collectors.joining(", ", "f(", ids.size() == 1 ? ",)" : ")"));
+        Lease lease =
+                new Lease("box", "g", Duration.ofSeconds(30), fence, (id, reason) -> {}, nowNs, 1);
         List<Message> fetched = new ArrayList<>();
         for (long id : ids) {
             Message message = Json.as(Map.of("msg_id", id), WireMessage.class).message();
@@ -72,16 +79,15 @@ final class InflightReplay {
     }
 
     private List<List<Long>> acknowledge() {
-        List<List<Long>> batches = inflight.pendingAcks().values().stream()
-                .map(batch -> batch.stream().map(Message::msgId).toList())
-                .toList();
+        List<List<Long>> batches =
+                inflight.pendingAcks().values().stream()
+                        .map(batch -> batch.stream().map(Message::msgId).toList())
+                        .toList();
         batches.forEach(batch -> batch.forEach(inflight::onAcknowledged));
         return batches;
     }
 
     private static List<List<Object>> pairs(List<InflightMessages.Returned> messages) {
-        return messages.stream()
-                .map(each -> List.<Object>of(each.fence(), each.msgId()))
-                .toList();
+        return messages.stream().map(each -> List.<Object>of(each.fence(), each.msgId())).toList();
     }
 }

@@ -7,7 +7,10 @@ import java.util.List;
 import java.util.Locale;
 import java.util.Map;
 
-/** Runs a scenario of the conformance suite on the state machine. sdk/conformance/replay_scenarios.py describes the format. */
+/**
+ * Runs a scenario of the conformance suite on the state machine.
+ * sdk/conformance/replay_scenarios.py describes the format.
+ */
 final class ReplayScenario {
     private final List<Map<String, Object>> rows = new ArrayList<>();
     private final Map<String, Call> calls = new HashMap<>();
@@ -31,10 +34,13 @@ final class ReplayScenario {
 
     private List<List<String>> runOnce(Fields run) {
         retriedAt = run.flag("retried") ? rows.size() : retriedAt;
-        List<Row> stored = rows.stream()
-                .map(row -> Row.from(Fields.of(Json.normalized(row, "row"))))
-                .toList();
-        replay = new Replay(new Journal(stored, floor, retriedAt), run.flag("strict"), run.text("version"));
+        List<Row> stored =
+                rows.stream().map(row -> Row.from(Fields.of(Json.normalized(row, "row")))).toList();
+        replay =
+                new Replay(
+                        new Journal(stored, floor, retriedAt),
+                        run.flag("strict"),
+                        run.text("version"));
         return run.list("script").stream().map(this::follow).toList();
     }
 
@@ -82,9 +88,8 @@ final class ReplayScenario {
             case "ignore_order" -> replay.ignoreOrder();
             case "complete" -> replay.complete();
             case "fail" -> {
-                List<Call> causes = operation.items("causes", String.class).stream()
-                        .map(calls::get)
-                        .toList();
+                List<Call> causes =
+                        operation.items("causes", String.class).stream().map(calls::get).toList();
                 replay.fail(causes).forEach(each -> seen.add("again " + labels.get(each)));
                 write(Row.CALLS, "");
             }
@@ -115,17 +120,32 @@ final class ReplayScenario {
     private List<String> next() {
         Call call = replay.toDeliver();
         if (call != null) {
-            return List.of("deliver " + labels.get(call) + "="
-                    + call.record.lastRow().value.get("result"));
+            return List.of(
+                    "deliver "
+                            + labels.get(call)
+                            + "="
+                            + call.record.lastRow().value.get("result"));
         }
-        List<String> starting = replay.toExecute().stream()
-                .map(each -> "execute " + labels.get(each))
-                .toList();
-        return starting.isEmpty() && replay.patienceMs() != 0 ? List.of("wait " + replay.patienceMs()) : starting;
+        List<String> starting =
+                replay.toExecute().stream().map(each -> "execute " + labels.get(each)).toList();
+        return starting.isEmpty() && replay.patienceMs() != 0
+                ? List.of("wait " + replay.patienceMs())
+                : starting;
     }
 
     private Row write(String kind, Object value) {
         List<?> order = replay.takeEvents().stream().map(JournalEvent::fields).toList();
-        return addRow(Map.of("kind", kind, "name", kind, "value", value, "order", order, "number", rows.size() + 1));
+        return addRow(
+                Map.of(
+                        "kind",
+                        kind,
+                        "name",
+                        kind,
+                        "value",
+                        value,
+                        "order",
+                        order,
+                        "number",
+                        rows.size() + 1));
     }
 }

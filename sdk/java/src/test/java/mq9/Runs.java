@@ -20,7 +20,9 @@ import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.atomic.AtomicInteger;
 import mq9.Driver.Request;
 
-/** The function of a worker: the suite says what each run does, and each of its branches and steps. */
+/**
+ * The function of a worker: the suite says what each run does, and each of its branches and steps.
+ */
 final class Runs implements WorkFunction {
     /** An error of a function, which the caller sees. */
     private static final class ScriptedError extends Exception {
@@ -37,7 +39,8 @@ final class Runs implements WorkFunction {
 
         Check(Client client, String address, Runs runs) {
             reports =
-                    CompletableFuture.supplyAsync(() -> client.checkReplay(address, runs), client.connection.executor);
+                    CompletableFuture.supplyAsync(
+                            () -> client.checkReplay(address, runs), client.connection.executor);
         }
 
         public List<Map<String, String>> join() {
@@ -68,7 +71,8 @@ final class Runs implements WorkFunction {
     }
 
     /** Tells the suite that code has begun which it controls. */
-    private Object announceAndAct(String event, String on, Map<String, Object> record) throws Exception {
+    private Object announceAndAct(String event, String on, Map<String, Object> record)
+            throws Exception {
         String actor = worker + "." + numbers.incrementAndGet();
         BlockingQueue<Request> requests = requestsFor(actor);
         emit("event", event, "on", on, "id", actor, "ok", Map.of("$record", record));
@@ -121,21 +125,42 @@ final class Runs implements WorkFunction {
     private void call(Request request, String actor) throws Exception {
         RunningTask task = RunningTask.current();
         Map<String, Object> options = request.options();
-        String name = !request.args().isEmpty() && request.args().get(0) instanceof String text ? text : "";
+        String name =
+                !request.args().isEmpty() && request.args().get(0) instanceof String text
+                        ? text
+                        : "";
         Object result = null;
         switch (request.call()) {
             case "block" -> Thread.sleep(duration(request.args().get(0)).toMillis());
             case "branch" -> {
                 BlockingQueue<Request> requests = requestsFor(request.id());
                 StepFunction<Object, Exception> code = () -> act(request.id(), requests);
-                task.executor().execute(new FutureTask<>(() -> name.isEmpty() ? code.call() : task.branch(name, code)));
+                task.executor()
+                        .execute(
+                                new FutureTask<>(
+                                        () ->
+                                                name.isEmpty()
+                                                        ? code.call()
+                                                        : task.branch(name, code)));
                 result = Map.of("$record", Map.of());
             }
-            case "step" -> result = options.remove("type") == null
-                    ? task.step(name, Object.class, stepOptions(request), () -> tryOnce("try", actor, name))
-                    : task.step(name, Long.class, stepOptions(request), () -> (Long) tryOnce("try", actor, name));
+            case "step" ->
+                    result =
+                            options.remove("type") == null
+                                    ? task.step(
+                                            name,
+                                            Object.class,
+                                            stepOptions(request),
+                                            () -> tryOnce("try", actor, name))
+                                    : task.step(
+                                            name,
+                                            Long.class,
+                                            stepOptions(request),
+                                            () -> (Long) tryOnce("try", actor, name));
             case "race" -> result = race(task, request.args());
-            case "on_abort" -> task.onAbort(name, stepOptions(request), () -> tryOnce("cleanup", worker, name));
+            case "on_abort" ->
+                    task.onAbort(
+                            name, stepOptions(request), () -> tryOnce("cleanup", worker, name));
             case "sleep" -> {
                 if (options.containsKey("at")) {
                     task.sleep(name, instant(options.get("at")));
@@ -143,9 +168,15 @@ final class Runs implements WorkFunction {
                     task.sleep(name, duration(request.args().get(1)));
                 }
             }
-            case "wait_for" -> result = options.containsKey("timeout_s")
-                    ? task.waitFor(name, Object.class, duration(options.get("timeout_s")), options.get("default"))
-                    : task.waitFor(name, Object.class);
+            case "wait_for" ->
+                    result =
+                            options.containsKey("timeout_s")
+                                    ? task.waitFor(
+                                            name,
+                                            Object.class,
+                                            duration(options.get("timeout_s")),
+                                            options.get("default"))
+                                    : task.waitFor(name, Object.class);
             case "wait" -> result = ((Task) OBJECTS.get(name)).result(Object.class);
             case "relay" -> result = task.relay((Task) OBJECTS.get(name), Object.class);
             default -> {
@@ -157,10 +188,14 @@ final class Runs implements WorkFunction {
     }
 
     private static Object race(RunningTask task, List<Object> signals) {
-        List<CompletableFuture<Object>> waits = signals.stream()
-                .map(name ->
-                        CompletableFuture.supplyAsync(() -> task.waitFor((String) name, Object.class), task.executor()))
-                .toList();
+        List<CompletableFuture<Object>> waits =
+                signals.stream()
+                        .map(
+                                name ->
+                                        CompletableFuture.supplyAsync(
+                                                () -> task.waitFor((String) name, Object.class),
+                                                task.executor()))
+                        .toList();
         return signals.get(task.first("race", waits));
     }
 
@@ -181,12 +216,15 @@ final class Runs implements WorkFunction {
             }
             return finish(request);
         } catch (Exception failure) {
-            throw request.options().containsKey("grouped") ? new CompletionException(failure) : failure;
+            throw request.options().containsKey("grouped")
+                    ? new CompletionException(failure)
+                    : failure;
         }
     }
 
     /** The function ignores that it is stopped, and ends with the next request. */
-    private static Object linger(Request request, String run, BlockingQueue<Request> requests) throws Exception {
+    private static Object linger(Request request, String run, BlockingQueue<Request> requests)
+            throws Exception {
         emit("id", request.id(), "ok", null);
         while (true) {
             try {

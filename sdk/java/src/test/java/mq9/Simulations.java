@@ -31,27 +31,43 @@ final class Simulations {
     /** A replay must not get the agent that has appeared meanwhile. */
     private static void fallbackWithoutAnAgent() {
         String translator = Mq9.capability("translate a letter");
-        Simulation simulation = new Simulation(task -> {
-            try {
-                return task.call(translator, "hallo", String.class, new SendOptions().name("first"));
-            } catch (Mq9Exception.NotFound none) {
-                return task.call(
-                        Mq9.capability("ask a person"), "hallo", String.class, new SendOptions().name("second"));
-            }
-        });
-        simulation.subtask(translator, Simulation.NO_AGENT, "too late").subtask("ask a person", "hello");
+        Simulation simulation =
+                new Simulation(
+                        task -> {
+                            try {
+                                return task.call(
+                                        translator,
+                                        "hallo",
+                                        String.class,
+                                        new SendOptions().name("first"));
+                            } catch (Mq9Exception.NotFound none) {
+                                return task.call(
+                                        Mq9.capability("ask a person"),
+                                        "hallo",
+                                        String.class,
+                                        new SendOptions().name("second"));
+                            }
+                        });
+        simulation
+                .subtask(translator, Simulation.NO_AGENT, "too late")
+                .subtask("ask a person", "hello");
         checkEqual("hello", simulation.runWithCrashes("go").result(String.class));
     }
 
     private static void stepsInThreads() {
         AtomicInteger modelCalls = new AtomicInteger();
-        Simulation simulation = new Simulation(task -> {
-            List<CompletableFuture<Draft>> drafts = new ArrayList<>();
-            for (String topic : List.of("a", "b", "c")) {
-                drafts.add(CompletableFuture.supplyAsync(() -> write(topic, modelCalls), task.executor()));
-            }
-            return String.join("", drafts.stream().map(each -> each.join().text).toList());
-        });
+        Simulation simulation =
+                new Simulation(
+                        task -> {
+                            List<CompletableFuture<Draft>> drafts = new ArrayList<>();
+                            for (String topic : List.of("a", "b", "c")) {
+                                drafts.add(
+                                        CompletableFuture.supplyAsync(
+                                                () -> write(topic, modelCalls), task.executor()));
+                            }
+                            return String.join(
+                                    "", drafts.stream().map(each -> each.join().text).toList());
+                        });
         checkEqual("abc", simulation.runWithCrashes("go").result(String.class));
         checkEqual(3, modelCalls.get());
     }
@@ -59,19 +75,25 @@ final class Simulations {
     private static Draft write(String topic, AtomicInteger modelCalls) {
         StepOptions options = new StepOptions().input(topic);
         return RunningTask.current()
-                .step("write", Draft.class, options, () -> new Draft(topic, modelCalls.incrementAndGet()));
+                .step(
+                        "write",
+                        Draft.class,
+                        options,
+                        () -> new Draft(topic, modelCalls.incrementAndGet()));
     }
 
     /** The signal has another type, and nobody answers. */
     private static void deadlines() {
-        Simulation simulation = new Simulation(task -> {
-            int paid = task.waitFor("paid", Integer.class, DAY, 0);
-            return paid
-                    + task.ask(
-                            "Remind?",
-                            String.class,
-                            new AskOptions().timeout(DAY).defaultAnswer(" late"));
-        });
+        Simulation simulation =
+                new Simulation(
+                        task -> {
+                            int paid = task.waitFor("paid", Integer.class, DAY, 0);
+                            return paid
+                                    + task.ask(
+                                            "Remind?",
+                                            String.class,
+                                            new AskOptions().timeout(DAY).defaultAnswer(" late"));
+                        });
         checkEqual(
                 "0 late",
                 simulation.signal("paid", Map.of("euros", 2)).run("go").result(String.class));
@@ -80,14 +102,18 @@ final class Simulations {
     private static void cleanup() {
         List<String> effects = new ArrayList<>();
         IOException failure = new IOException("no flight");
-        Simulation simulation = new Simulation(task -> {
-            task.onAbort("cancel hotel", () -> effects.add("canceled"));
-            task.step("hotel", () -> effects.add("booked"));
-            task.step("flight", () -> {
-                throw failure;
-            });
-            return null;
-        });
+        Simulation simulation =
+                new Simulation(
+                        task -> {
+                            task.onAbort("cancel hotel", () -> effects.add("canceled"));
+                            task.step("hotel", () -> effects.add("booked"));
+                            task.step(
+                                    "flight",
+                                    () -> {
+                                        throw failure;
+                                    });
+                            return null;
+                        });
         Simulation.Outcome outcome = simulation.runWithCrashes("go");
         checkEqual(List.of("booked", "canceled"), effects);
         try {
@@ -99,15 +125,19 @@ final class Simulations {
 
     private static void caughtEnd() {
         AtomicInteger payments = new AtomicInteger();
-        Simulation simulation = new Simulation(task -> {
-            boolean isApproved = true;
-            try {
-                isApproved = task.ask("Pay?", Boolean.class);
-            } catch (Error swallowed) {
-                // Some frameworks catch everything.
-            }
-            return isApproved ? task.step("pay", Integer.class, payments::incrementAndGet) : 0;
-        });
+        Simulation simulation =
+                new Simulation(
+                        task -> {
+                            boolean isApproved = true;
+                            try {
+                                isApproved = task.ask("Pay?", Boolean.class);
+                            } catch (Error swallowed) {
+                                // Some frameworks catch everything.
+                            }
+                            return isApproved
+                                    ? task.step("pay", Integer.class, payments::incrementAndGet)
+                                    : 0;
+                        });
         checkEqual(0, simulation.answer("Pay?", false).run("go").result(Integer.class));
         checkEqual(0, payments.get());
     }
