@@ -43,7 +43,11 @@ type ackSender struct {
 
 func newAckSender(consumer *Consumer) *ackSender {
 	return &ackSender{
-		consumer: consumer, hasWork: newEvent(), isFinishing: newEvent(), ended: newEvent(), waiters: map[int64][]chan ackResult{},
+		consumer:    consumer,
+		hasWork:     newEvent(),
+		isFinishing: newEvent(),
+		ended:       newEvent(),
+		waiters:     map[int64][]chan ackResult{},
 	}
 }
 
@@ -84,7 +88,11 @@ func (s *ackSender) run() {
 		for !s.isFinishing.happened() {
 			count, err := s.sendBatch(context.Background())
 			if err != nil {
-				s.consumer.client.logger.Warn("mq9: cannot acknowledge messages; retrying", "error", err)
+				s.consumer.client.logger.Warn(
+					"mq9: cannot acknowledge messages; retrying",
+					"error",
+					err,
+				)
 				s.isFinishing.waitFor(pauses.next())
 				continue
 			}
@@ -102,7 +110,9 @@ func (s *ackSender) finish() {
 	defer cancel()
 	s.isFinishing.set()
 	s.hasWork.set()
-	s.ended.waitFor(s.consumer.client.timeout) // two acknowledgements of one message would look like a lost message
+	s.ended.waitFor(
+		s.consumer.client.timeout,
+	) // two acknowledgements of one message would look like a lost message
 	s.mustConfirm.Store(true)
 	hasMore := true
 	for hasMore && s.ended.happened() {
@@ -113,12 +123,19 @@ func (s *ackSender) finish() {
 		hasMore = count > 0
 	}
 	if hasMore {
-		s.consumer.client.logger.Warn("mq9: the last acknowledgements have no reply, so messages may come again")
+		s.consumer.client.logger.Warn(
+			"mq9: the last acknowledgements have no reply, so messages may come again",
+		)
 	}
 	s.consumer.lock().Lock()
 	defer s.consumer.lock().Unlock()
 	for msgID := range s.waiters {
-		s.settle(msgID, ackResult{err: unavailable(ErrUnavailable, "the consumer ended before the acknowledgement")})
+		s.settle(
+			msgID,
+			ackResult{
+				err: unavailable(ErrUnavailable, "the consumer ended before the acknowledgement"),
+			},
+		)
 	}
 }
 
@@ -134,10 +151,20 @@ func (s *ackSender) confirm(ctx context.Context) {
 		s.timer = nil
 	}
 	ids := slices.Sorted(maps.Keys(c.inflight.reported))
-	isConfirmed := !slices.ContainsFunc(ids, func(id int64) bool { return c.inflight.leases[id].generation != generation })
+	isConfirmed := !slices.ContainsFunc(
+		ids,
+		func(id int64) bool { return c.inflight.leases[id].generation != generation },
+	)
 	c.lock().Unlock()
 	// A broker that was restarted replies too, but knows nothing of these deliveries.
-	isConfirmed = isConfirmed && c.client.Ack(ctx, c.mailAddress, c.options.GroupName, ids, AckOptions{Outcome: "done"}) == nil &&
+	isConfirmed = isConfirmed &&
+		c.client.Ack(
+			ctx,
+			c.mailAddress,
+			c.options.GroupName,
+			ids,
+			AckOptions{Outcome: "done"},
+		) == nil &&
 		c.client.connection.generation() == generation
 	c.lock().Lock()
 	defer c.lock().Unlock()
@@ -183,7 +210,13 @@ func (s *ackSender) acknowledge(ctx context.Context, lease *lease, messages []*M
 		ids[index] = message.MsgID
 	}
 	// The mode must be `single`, also for one message of a broker without fencing tokens.
-	err := s.consumer.client.Ack(ctx, lease.mailAddress, lease.groupName, ids, AckOptions{Outcome: "done", Fence: lease.fence})
+	err := s.consumer.client.Ack(
+		ctx,
+		lease.mailAddress,
+		lease.groupName,
+		ids,
+		AckOptions{Outcome: "done", Fence: lease.fence},
+	)
 	isLost := errors.Is(err, ErrDeliveryLost)
 	if isLost && len(messages) > 1 {
 		for _, message := range messages { // some of them may still be leased
@@ -195,12 +228,16 @@ func (s *ackSender) acknowledge(ctx context.Context, lease *lease, messages []*M
 	}
 	s.consumer.lock().Lock()
 	defer s.consumer.lock().Unlock()
-	if failure := (*Error)(nil); err != nil && !isLost && (!errors.As(err, &failure) || failure.Retryable()) {
+	if failure := (*Error)(
+		nil,
+	); err != nil && !isLost &&
+		(!errors.As(err, &failure) || failure.Retryable()) {
 		s.unanswered = append(s.unanswered, &ackBatch{lease, messages})
 		return err
 	}
 	for _, message := range messages {
-		if latest := s.consumer.inflight.leases[message.MsgID]; isLost && latest != nil && latest != lease {
+		if latest := s.consumer.inflight.leases[message.MsgID]; isLost && latest != nil &&
+			latest != lease {
 			continue // it has arrived again: the next batch has it
 		}
 		if isLost {

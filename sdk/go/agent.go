@@ -55,7 +55,12 @@ type Agent struct {
 	hasWarned   bool
 }
 
-func startAgent(ctx context.Context, client *Client, name, description string, options AgentOptions) (*Agent, error) {
+func startAgent(
+	ctx context.Context,
+	client *Client,
+	name, description string,
+	options AgentOptions,
+) (*Agent, error) {
 	if cleanName(name) == "" {
 		return nil, invalidRequest("an agent needs a name")
 	}
@@ -68,13 +73,24 @@ func startAgent(ctx context.Context, client *Client, name, description string, o
 	}
 	card := map[string]any{"instance": randomHex(8), "program": filepath.Base(os.Args[0])}
 	maps.Copy(card, options.Card)
-	maps.Copy(card, map[string]any{"name": name, "heartbeat": int(heartbeat.Seconds()), "ttl": agentTTL})
+	maps.Copy(
+		card,
+		map[string]any{"name": name, "heartbeat": int(heartbeat.Seconds()), "ttl": agentTTL},
+	)
 	if description != "" {
 		card["description"] = description
 	}
 	agent := &Agent{
-		Name: name, client: client, card: card, settings: options.MailboxSettings,
-		mailbox:    &agentMailbox{client: &client.commands, name: cleanName(name), chosen: options.Mailbox, key: key},
+		Name:     name,
+		client:   client,
+		card:     card,
+		settings: options.MailboxSettings,
+		mailbox: &agentMailbox{
+			client: &client.commands,
+			name:   cleanName(name),
+			chosen: options.Mailbox,
+			key:    key,
+		},
 		lastReport: map[string]any{"program": card["program"]},
 		closing:    newEvent(),
 	}
@@ -107,9 +123,16 @@ func (a *Agent) register(ctx context.Context) error {
 		a.complete, a.Address = address, publicAddress(address)
 	}
 	a.mu.Unlock()
-	reply, err := a.client.heartbeats.attach(ctx, a, "AGENT.REGISTER", a.withIdentity(a.card), modelWaits*a.client.timeout)
+	reply, err := a.client.heartbeats.attach(
+		ctx,
+		a,
+		"AGENT.REGISTER",
+		a.withIdentity(a.card),
+		modelWaits*a.client.timeout,
+	)
 	if err != nil {
-		if errors.Is(err, ErrUnavailable) || ctx.Err() != nil { // the broker may have registered the agent
+		if errors.Is(err, ErrUnavailable) ||
+			ctx.Err() != nil { // the broker may have registered the agent
 			a.client.heartbeats.replaceLease()
 		}
 		return err
@@ -156,8 +179,14 @@ func (a *Agent) warnOf(programs []any) {
 		return
 	}
 	a.hasWarned = true
-	a.client.logger.Warn("mq9: another program also runs the agent, and gets a part of its messages: different agents need "+
-		"different names", "agent", a.Name, "program", programs[0])
+	a.client.logger.Warn(
+		"mq9: another program also runs the agent, and gets a part of its messages: different agents need "+
+			"different names",
+		"agent",
+		a.Name,
+		"program",
+		programs[0],
+	)
 }
 
 // Report tells the registry the state of the agent, for example `status`. The fields stay until they are replaced.
@@ -182,7 +211,9 @@ func (a *Agent) sendReport(ctx context.Context) error {
 	}
 	a.isUnavailable.Store(isUnavailable)
 	_, err := a.client.heartbeats.attach(ctx, a, "AGENT.REPORT", report, 0)
-	a.isReportDue.Store(err != nil || number != a.reportsSent.Load()) // a newer report may have overtaken this one
+	a.isReportDue.Store(
+		err != nil || number != a.reportsSent.Load(),
+	) // a newer report may have overtaken this one
 	return err
 }
 
@@ -194,9 +225,16 @@ func (a *Agent) Close() {
 	a.closing.set()
 	a.client.heartbeats.remove(a)
 	err := a.unregister(context.Background())
-	if err != nil && !errors.Is(err, ErrNotFound) { // a repeated request does not find the agent any more
+	if err != nil &&
+		!errors.Is(err, ErrNotFound) { // a repeated request does not find the agent any more
 		a.client.heartbeats.replaceLease()
-		a.client.logger.Warn("mq9: an agent is not unregistered, and expires later", "agent", a.Name, "error", err)
+		a.client.logger.Warn(
+			"mq9: an agent is not unregistered, and expires later",
+			"agent",
+			a.Name,
+			"error",
+			err,
+		)
 	}
 }
 

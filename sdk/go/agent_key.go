@@ -38,8 +38,12 @@ func ownKey(logger *slog.Logger) (string, error) {
 	}
 	if err != nil {
 		warnWithoutKey.Do(func() {
-			logger.Warn("mq9: the mailboxes of new agents have no owner, so every client can read them, because there is no agent "+
-				"key. Set "+keyVariable+" to the same secret text for all programs that run these agents", "reason", err)
+			logger.Warn(
+				"mq9: the mailboxes of new agents have no owner, so every client can read them, because there is no agent "+
+					"key. Set "+keyVariable+" to the same secret text for all programs that run these agents",
+				"reason",
+				err,
+			)
 		})
 	}
 	return key, nil
@@ -137,7 +141,13 @@ func createKey(file string) error {
 	if err := errors.Join(err, stream.Sync(), stream.Close()); err != nil {
 		return err
 	}
-	if err := os.Link(draft, file); !errors.Is(err, fs.ErrExist) { // unlike Rename, this fails if the file exists
+	if err := os.Link(
+		draft,
+		file,
+	); !errors.Is(
+		err,
+		fs.ErrExist,
+	) { // unlike Rename, this fails if the file exists
 		return err
 	}
 	return nil

@@ -15,7 +15,14 @@ const agentMaxDeliver = 20 // a message fails for good after 64 minutes: another
 
 // The last one repeats.
 var agentRetryDelay = []time.Duration{
-	time.Second, 2 * time.Second, 5 * time.Second, 10 * time.Second, 30 * time.Second, time.Minute, 2 * time.Minute, 5 * time.Minute,
+	time.Second,
+	2 * time.Second,
+	5 * time.Second,
+	10 * time.Second,
+	30 * time.Second,
+	time.Minute,
+	2 * time.Minute,
+	5 * time.Minute,
 }
 
 // ownAgents contains the complete addresses of the agents that this program runs on one broker or cluster. So the program can use
@@ -29,7 +36,10 @@ type ownAgents struct {
 var allOwnAgents sync.Map // by the servers
 
 func ownAgentsOf(servers string) *ownAgents {
-	agents, _ := allOwnAgents.LoadOrStore(servers, &ownAgents{mailboxes: map[string]string{}, names: map[string]string{}})
+	agents, _ := allOwnAgents.LoadOrStore(
+		servers,
+		&ownAgents{mailboxes: map[string]string{}, names: map[string]string{}},
+	)
 	return agents.(*ownAgents)
 }
 
@@ -116,21 +126,35 @@ func (m *agentMailbox) open(ctx context.Context) (string, error) {
 		return "", err
 	}
 	if address != "" {
-		if m.key != "" && !strings.Contains(address, "~") && !m.client.connection.link().AuthRequired() {
-			m.client.logger.Warn("mq9: every client can read the mailbox of an agent, because it has no owner. To make it private, "+
-				"remove it when it is empty, and start the agent again", "agent", m.name, "mailbox", address)
+		if m.key != "" && !strings.Contains(address, "~") &&
+			!m.client.connection.link().AuthRequired() {
+			m.client.logger.Warn(
+				"mq9: every client can read the mailbox of an agent, because it has no owner. To make it private, "+
+					"remove it when it is empty, and start the agent again",
+				"agent",
+				m.name,
+				"mailbox",
+				address,
+			)
 		}
 		return m.create(ctx, m.client.own.complete(address))
 	}
 	if !m.isTaken {
 		address, err = m.create(ctx, m.withToken(first))
 	}
-	if m.isTaken || errors.Is(err, ErrForbidden) && first != own { // the permission to manage an agent includes its own address
+	if m.isTaken ||
+		errors.Is(err, ErrForbidden) &&
+			first != own { // the permission to manage an agent includes its own address
 		address, err = m.create(ctx, m.withToken(own))
 	}
 	if existing := (*Error)(nil); errors.Is(err, ErrAlreadyExists) && errors.As(err, &existing) {
-		text := fmt.Sprintf("not allowed: the mailbox of the agent %q belongs to another agent key (%s); set %s to the key of the "+
-			"program that has created it", m.name, existing.Text, keyVariable)
+		text := fmt.Sprintf(
+			"not allowed: the mailbox of the agent %q belongs to another agent key (%s); set %s to the key of the "+
+				"program that has created it",
+			m.name,
+			existing.Text,
+			keyVariable,
+		)
 		return "", &Error{Kind: ErrForbidden, Code: "FORBIDDEN", Text: text, Cause: err}
 	}
 	return address, err
@@ -184,7 +208,10 @@ func (m *agentMailbox) info(ctx context.Context, address string) (*MailboxInfo, 
 
 func (m *agentMailbox) create(ctx context.Context, address string) (string, error) {
 	options := MailboxOptions{
-		ExistOK: true, MaxDeliver: agentMaxDeliver, RetryDelay: agentRetryDelay, DeadLetter: deadLetterAddress(address),
+		ExistOK:    true,
+		MaxDeliver: agentMaxDeliver,
+		RetryDelay: agentRetryDelay,
+		DeadLetter: deadLetterAddress(address),
 	}
 	if m.chosen == "" {
 		options.Agent = m.name

@@ -30,7 +30,12 @@ func (t *RunningTask) AskWith(ctx context.Context, question, answer any, options
 }
 
 // AskNamed is like AskWith, but a later run finds the answer although the wording of the question has changed.
-func (t *RunningTask) AskNamed(ctx context.Context, name string, question, answer any, options AskOptions) error {
+func (t *RunningTask) AskNamed(
+	ctx context.Context,
+	name string,
+	question, answer any,
+	options AskOptions,
+) error {
 	if err := checkName(name, "AskNamed"); err != nil {
 		return t.noted(err)
 	}
@@ -128,7 +133,11 @@ func (c *durableCall) hasAsked(q *askedQuestion, text json.RawMessage) bool {
 // newQuestion: a question that another wait has interrupted keeps its deadline.
 func (c *durableCall) newQuestion(text json.RawMessage, options AskOptions) *askedQuestion {
 	r, stored := c.run, &c.run.task.stored
-	asked := &askedQuestion{text: text, row: &row{Kind: kindAnswer, callID: c.record.began.callID, Ref: 1}, asker: c.record}
+	asked := &askedQuestion{
+		text:  text,
+		row:   &row{Kind: kindAnswer, callID: c.record.began.callID, Ref: 1},
+		asker: c.record,
+	}
 	asked.isOpen = stored.interrupted != nil && c.hasAsked(stored.interrupted, text)
 	for _, earlier := range stored.answered { // the record of a run that is not durable has no marks unless it needs them
 		asked.row.Ref = max(asked.row.Ref, earlier.row.Ref+1)
@@ -151,7 +160,8 @@ func (c *durableCall) newQuestion(text json.RawMessage, options AskOptions) *ask
 func storeAnswer(value rowValue, into any) error {
 	err := value.decode(into)
 	var text string
-	if err != nil && json.Unmarshal(value.Result, &text) == nil && json.Unmarshal([]byte(text), into) == nil {
+	if err != nil && json.Unmarshal(value.Result, &text) == nil &&
+		json.Unmarshal([]byte(text), into) == nil {
 		return nil // a person has typed `true` or `5`
 	}
 	return err

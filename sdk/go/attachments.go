@@ -22,7 +22,9 @@ const (
 	filesMax    = 32 // the limit of the broker
 )
 
-var errFileInValue = errors.New("a File can only be the payload of Send, or in the input or the result of a task")
+var errFileInValue = errors.New(
+	"a File can only be the payload of Send, or in the input or the result of a task",
+)
 
 // MarshalJSON returns an error, except in the input or the result of a task. There, an empty File is null.
 func (f File) MarshalJSON() ([]byte, error) {
@@ -33,7 +35,10 @@ func (f File) MarshalJSON() ([]byte, error) {
 	if f == (File{parcel: p}) {
 		return []byte("null"), nil
 	}
-	index := slices.IndexFunc(p.files, func(other File) bool { return reflect.ValueOf(f).Comparable() && f == other })
+	index := slices.IndexFunc(
+		p.files,
+		func(other File) bool { return reflect.ValueOf(f).Comparable() && f == other },
+	)
 	if index < 0 {
 		index, p.files = len(p.files), append(p.files, f)
 	}
@@ -63,7 +68,8 @@ func fileIn(data []byte) *reference {
 	if json.Unmarshal(data, &value) != nil || len(value) != 1 {
 		return nil
 	}
-	if found := value[objectField]; found != nil && found.isValid() && !strings.ContainsAny(found.Mailbox, " ,\r\n") {
+	if found := value[objectField]; found != nil && found.isValid() &&
+		!strings.ContainsAny(found.Mailbox, " ,\r\n") {
 		return found
 	}
 	return nil
@@ -196,12 +202,29 @@ func (p *parcel) store(ctx context.Context, isSealed bool, upload uploadFunc) (s
 			return storedValue{}, err
 		}
 		object := *stored
-		if object.Type, object.Name, object.MediaType = "", file.Name, file.MediaType; file.Name == "" && file.Path != "" {
+		if object.Type, object.Name, object.MediaType = "", file.Name, file.MediaType; file.Name == "" &&
+			file.Path != "" {
 			object.Name = filepath.Base(file.Path)
 		}
 		text, _ := json.Marshal(object.value()) // it has only texts and numbers
-		references, hashes = append(references, p.place(index), string(text)), append(hashes, p.place(index), object.SHA256)
-		if entry := fmt.Sprintf("%s %d %s", object.ID, object.Parts, object.Mailbox); !slices.Contains(entries, entry) {
+		references, hashes = append(
+			references,
+			p.place(index),
+			string(text),
+		), append(
+			hashes,
+			p.place(index),
+			object.SHA256,
+		)
+		if entry := fmt.Sprintf(
+			"%s %d %s",
+			object.ID,
+			object.Parts,
+			object.Mailbox,
+		); !slices.Contains(
+			entries,
+			entry,
+		) {
 			entries = append(entries, entry)
 		}
 	}

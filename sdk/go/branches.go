@@ -35,10 +35,16 @@ func Branch(ctx context.Context, name string) context.Context {
 
 // First runs the functions concurrently, and returns the index, the result and the error of the first one that ends. Each replay
 // has the same winner. It cancels the contexts of the others, and waits until they have returned.
-func First[T any](ctx context.Context, name string, functions ...func(context.Context) (T, error)) (index int, result T, err error) {
+func First[T any](
+	ctx context.Context,
+	name string,
+	functions ...func(context.Context) (T, error),
+) (index int, result T, err error) {
 	task := CurrentTask(ctx)
 	if task == nil || len(functions) == 0 {
-		return -1, result, invalidRequest("First needs the context that the function of a worker gets, and at least one function")
+		return -1, result, invalidRequest(
+			"First needs the context that the function of a worker gets, and at least one function",
+		)
 	}
 	run, err := task.beginNamedWait(ctx, "First", name)
 	if err != nil {
@@ -47,10 +53,13 @@ func First[T any](ctx context.Context, name string, functions ...func(context.Co
 	call, results := run.newCall(ctx, kindStep, name, nil), make([]T, len(functions))
 	r := &contest{call: call, ends: make(chan int, len(functions))}
 	for index, function := range functions {
-		r.start(Branch(ctx, fmt.Sprintf("%s.%d", name, index)), func(ctx context.Context) (err error) {
-			results[index], err = function(ctx)
-			return err
-		})
+		r.start(
+			Branch(ctx, fmt.Sprintf("%s.%d", name, index)),
+			func(ctx context.Context) (err error) {
+				results[index], err = function(ctx)
+				return err
+			},
+		)
 	}
 	if index, err = r.decide(); err != nil {
 		return -1, result, err
@@ -72,8 +81,18 @@ type runner struct {
 }
 
 func (r *contest) start(ctx context.Context, function func(context.Context) error) {
-	index, each := len(r.runners), &runner{err: errors.New("a function of First has called runtime.Goexit")}
-	ctx, each.cancel = context.WithCancel(context.WithValue(ctx, scopeKey{}, branchScope{scopeOf(ctx).path, r.call.run.currentCause()}))
+	index, each := len(
+		r.runners,
+	), &runner{
+		err: errors.New("a function of First has called runtime.Goexit"),
+	}
+	ctx, each.cancel = context.WithCancel(
+		context.WithValue(
+			ctx,
+			scopeKey{},
+			branchScope{scopeOf(ctx).path, r.call.run.currentCause()},
+		),
+	)
 	r.runners = append(r.runners, each)
 	r.running.Add(1)
 	go func() {
@@ -87,13 +106,17 @@ func (r *contest) start(ctx context.Context, function func(context.Context) erro
 func (r *contest) decide() (winner int, err error) {
 	call := r.call
 	value, err := call.perform(func() error {
-		err := call.run.waits.wait(context.Background(), &branchWait{isForBranches: true}, func(ctx context.Context) error {
-			select {
-			case winner = <-r.ends:
-			case <-ctx.Done():
-			}
-			return ctx.Err()
-		})
+		err := call.run.waits.wait(
+			context.Background(),
+			&branchWait{isForBranches: true},
+			func(ctx context.Context) error {
+				select {
+				case winner = <-r.ends:
+				case <-ctx.Done():
+				}
+				return ctx.Err()
+			},
+		)
 		if err != nil {
 			return err
 		}
@@ -144,7 +167,10 @@ func (b *runBranches) of(goroutine string) *branch {
 func (b *runBranches) describe(call *durableCall, goroutine string) (isDistinct bool) {
 	from := b.of(goroutine)
 	call.branch, from.isInCall = from, true
-	call.follows, call.Cause, call.Main = from.last, orDefault(from.cause, call.scope.cause), from == b.main
+	call.follows, call.Cause, call.Main = from.last, orDefault(
+		from.cause,
+		call.scope.cause,
+	), from == b.main
 	if call.LateMs = time.Since(b.lastReceived).Milliseconds(); call.Main {
 		call.Blind, call.Joins = false, true
 		return true
@@ -214,7 +240,8 @@ func (r *taskRun) lookOutside() (outside outsideCalls) {
 	for _, each := range goroutines {
 		if known := r.branches.all[each.id]; known != nil {
 			parents[each.id] = true
-			parents[each.parent] = parents[each.parent] || known != r.branches.main && each.parent != ""
+			parents[each.parent] = parents[each.parent] ||
+				known != r.branches.main && each.parent != ""
 		}
 	}
 	for _, each := range goroutines {

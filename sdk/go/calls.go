@@ -58,7 +58,12 @@ type dispatcher struct {
 }
 
 func (r *taskRun) newCall(ctx context.Context, kind, name string, input []byte) *durableCall {
-	c := &durableCall{run: r, ctx: ctx, scope: scopeOf(ctx), instructions: make(chan instruction, 4)}
+	c := &durableCall{
+		run:          r,
+		ctx:          ctx,
+		scope:        scopeOf(ctx),
+		instructions: make(chan instruction, 4),
+	}
 	c.Kind, c.Name, c.Blind = kind, storedName(r.secret, name), input == nil
 	c.Input = hashOf(r.secret+c.scope.path, input)[:16]
 	return c
@@ -200,14 +205,17 @@ func (c *durableCall) onUnknownError(typeName string) {
 
 func (c *durableCall) pauseForType(detail string) {
 	c.run.change(func() {
-		c.run.machine.pause(mismatch{code: mismatchType, expected: c.record, actual: &c.runCall, detail: detail})
+		c.run.machine.pause(
+			mismatch{code: mismatchType, expected: c.record, actual: &c.runCall, detail: detail},
+		)
 	})
 }
 
 // --- The order of waits ---------------------------------------------------------------------------------------------
 
 func (c *durableCall) isWait() bool {
-	return c.Kind == kindSleep || c.Kind == kindSignal || c.Kind == kindAnswer || c.Kind == kindResult
+	return c.Kind == kindSleep || c.Kind == kindSignal || c.Kind == kindAnswer ||
+		c.Kind == kindResult
 }
 
 // stopLooking: the wait has not ended yet, so it holds up no other one.
@@ -227,7 +235,10 @@ func (c *durableCall) inTurn(endedMs int64) error {
 	r.change(func() {
 		c.stopWaiting()
 		c.endedMs, r.ended = endedMs, append(r.ended, c)
-		slices.SortStableFunc(r.ended, func(one, other *durableCall) int { return cmp.Compare(one.endedMs, other.endedMs) })
+		slices.SortStableFunc(
+			r.ended,
+			func(one, other *durableCall) int { return cmp.Compare(one.endedMs, other.endedMs) },
+		)
 	})
 	_, err := c.next()
 	return orDefault(err, c.ctx.Err())
@@ -244,9 +255,13 @@ func (r *taskRun) change(function func()) {
 		r.timer.Stop()
 	}
 	for r.dispatch() {
-		if missing := r.machine.missing(); !r.branches.isSequential() || missing != nil && !missing.began.Main {
+		if missing := r.machine.missing(); !r.branches.isSequential() ||
+			missing != nil && !missing.began.Main {
 			newsCount := r.newsCount
-			r.timer = time.AfterFunc(time.Duration(r.machine.patienceMs())*time.Millisecond, func() { r.onSilence(newsCount) })
+			r.timer = time.AfterFunc(
+				time.Duration(r.machine.patienceMs())*time.Millisecond,
+				func() { r.onSilence(newsCount) },
+			)
 			break
 		}
 		r.machine.stall(Ptr(false))
@@ -299,7 +314,8 @@ func (r *taskRun) onSilence(newsCount int) {
 	outside := r.lookOutside()
 	r.change(func() {
 		isBusy := outside.most() == busy || r.runningTries.Load() > 0
-		if r.newsCount == newsCount && (!isBusy || time.Since(r.branches.lastReceived) > busyTimeMax) {
+		if r.newsCount == newsCount &&
+			(!isBusy || time.Since(r.branches.lastReceived) > busyTimeMax) {
 			r.machine.stall(Ptr(len(outside.others) > 0 || outside.main == sending))
 		}
 	})

@@ -21,7 +21,10 @@ const cleanupHeader = "mq9-cleanup" // names the first task
 // Call this before the step that it undoes, because the task can end during that step. The function must use the context and the
 // task that it gets.
 func (t *RunningTask) OnAbort(
-	ctx context.Context, name string, function func(ctx context.Context, task *RunningTask) error, options StepOptions,
+	ctx context.Context,
+	name string,
+	function func(ctx context.Context, task *RunningTask) error,
+	options StepOptions,
 ) error {
 	plan, err := planStep("OnAbort", name, options)
 	if err != nil {
@@ -46,7 +49,10 @@ func (t *RunningTask) OnAbort(
 				return err
 			}
 		}
-		return call.end(call.newRow(kindCleanup, rowValue{Base: run.baseOfCleanup()}), rowExtras{}) // it tells the broker
+		return call.end(
+			call.newRow(kindCleanup, rowValue{Base: run.baseOfCleanup()}),
+			rowExtras{},
+		) // it tells the broker
 	})
 	return err
 }
@@ -60,7 +66,9 @@ func isCleanup(stored *row) bool { return stored.Kind == kindCleanup }
 func (r *taskRun) baseOfCleanup() (base *taskRecord) {
 	r.locked(func() {
 		stored := &r.task.stored
-		if stored.floor != 0 && len(r.rows) > 0 && r.rows[len(r.rows)-1].Number > int64(len(r.rows)) && !r.hasCleanup() {
+		if stored.floor != 0 && len(r.rows) > 0 &&
+			r.rows[len(r.rows)-1].Number > int64(len(r.rows)) &&
+			!r.hasCleanup() {
 			base = &taskRecord{Snapshot: stored.value, Steps: stored.floor}
 		}
 	})
@@ -78,11 +86,24 @@ func (t *RunningTask) holdCleanUp(held *lease, fence string) {
 	}
 	report := func(isStopping bool) error {
 		body := fields{"fence": fence, "stopping": isStopping}
-		return t.client.call(context.Background(), 0, "", body, &struct{}{}, "TASK.UPDATE", held.mailAddress, t.name())
+		return t.client.call(
+			context.Background(),
+			0,
+			"",
+			body,
+			&struct{}{},
+			"TASK.UPDATE",
+			held.mailAddress,
+			t.name(),
+		)
 	}
 	for due := time.Now(); !t.hasEnded.Load() || run.runningTries.Load() > 0; time.Sleep(settleTime) {
 		if time.Now().After(due) {
-			due, _ = time.Now().Add(held.length/3), report(true) // after an error, the clean-up waits for one lease
+			due, _ = time.Now().
+				Add(held.length/3),
+				report(
+					true,
+				) // after an error, the clean-up waits for one lease
 		}
 	}
 	_ = report(false) // the same
@@ -109,7 +130,13 @@ func (t *RunningTask) cleanUp(function WorkFunc) error {
 		}
 	}
 	if len(missing) > 0 {
-		problems = append(problems, fmt.Sprintf("the function has not reached OnAbort for %s: its code has changed", strings.Join(missing, ", ")))
+		problems = append(
+			problems,
+			fmt.Sprintf(
+				"the function has not reached OnAbort for %s: its code has changed",
+				strings.Join(missing, ", "),
+			),
+		)
 	}
 	if len(problems) > 0 {
 		return taskFailed("the clean-up is not complete: %s", strings.Join(problems, "; "))
@@ -137,12 +164,15 @@ func (t *RunningTask) collect(function WorkFunc) (missing []string, err error) {
 	run.machine.isStrict = false
 	err = t.runDry(run, function)
 	var paused *mismatch
-	run.locked(func() { missing, paused = unreachedCleanups(run.machine.journal), run.machine.paused })
+	run.locked(
+		func() { missing, paused = unreachedCleanups(run.machine.journal), run.machine.paused },
+	)
 	if own := t.openRun(); len(missing) > 0 && paused != nil {
 		own.change(func() { own.machine.pause(*paused) })
 		return nil, ErrSuspended
 	}
-	mayGetFurther := len(missing) > 0 && !run.waits.isSuspended.Load() && !errors.As(err, new(*TaskFailed)) // in the next attempt
+	mayGetFurther := len(missing) > 0 && !run.waits.isSuspended.Load() &&
+		!errors.As(err, new(*TaskFailed)) // in the next attempt
 	if mayGetFurther {
 		return missing, err
 	}
@@ -154,7 +184,9 @@ func unreachedCleanups(journal *journal) (names []string) {
 	isReached := map[recordKey]bool{}
 	for _, record := range journal.records {
 		key := record.began.byKey()
-		if isReached[key] = isReached[key] || record.isClaimed; !isReached[key] && slices.ContainsFunc(record.rows, isCleanup) {
+		if isReached[key] = isReached[key] ||
+			record.isClaimed; !isReached[key] &&
+			slices.ContainsFunc(record.rows, isCleanup) {
 			names = append(names, record.began.Name)
 		}
 	}

@@ -44,7 +44,9 @@ func Connect(servers string, options ConnectOptions) (*Client, error) {
 	}
 	if options.Tenant != "" {
 		if !tenantName.MatchString(options.Tenant) {
-			return nil, invalidRequest("the name of a tenant has 1 to 32 lowercase letters or digits")
+			return nil, invalidRequest(
+				"the name of a tenant has 1 to 32 lowercase letters or digits",
+			)
 		}
 		options.InboxPrefix = "_INBOX_TENANT." + options.Tenant
 	}
@@ -59,9 +61,15 @@ func Connect(servers string, options ConnectOptions) (*Client, error) {
 	}
 	client := &Client{consumers: map[*Consumer]struct{}{}, inboxes: map[[2]string]*inbox{}}
 	client.connection, client.timeout = connection, orDefault(options.Timeout, 5*time.Second)
-	client.ids, client.logger, client.own, client.keys = newIDSource(), logger, ownAgentsOf(connection.where), keys
+	client.ids, client.logger, client.own, client.keys = newIDSource(), logger, ownAgentsOf(
+		connection.where,
+	), keys
 	client.partTurns = make(chan struct{}, clientPartsInFlight)
-	client.keeper, client.heartbeats = newLeaseKeeper(&client.commands), newHeartbeats(&client.commands)
+	client.keeper, client.heartbeats = newLeaseKeeper(
+		&client.commands,
+	), newHeartbeats(
+		&client.commands,
+	)
 	return client, nil
 }
 
@@ -76,7 +84,10 @@ func (c *Client) Receive(ctx context.Context, mailAddress, groupName string) (*M
 
 // ReceiveSealed is like Receive, but returns only sealed messages: all others become dead letters. The error has the code NO_KEY
 // if the client has no key.
-func (c *Client) ReceiveSealed(ctx context.Context, mailAddress, groupName string) (*Message, error) {
+func (c *Client) ReceiveSealed(
+	ctx context.Context,
+	mailAddress, groupName string,
+) (*Message, error) {
 	if err := c.keys.requireOwn(); err != nil {
 		return nil, err
 	}
@@ -90,7 +101,12 @@ func (c *Client) inboxOf(ctx context.Context, mailAddress, groupName string) *in
 	c.mu.Lock()
 	mailbox := c.inboxes[key]
 	if mailbox == nil {
-		mailbox = &inbox{client: &c.commands, keeper: c.keeper, mailAddress: mailAddress, groupName: groupName}
+		mailbox = &inbox{
+			client:      &c.commands,
+			keeper:      c.keeper,
+			mailAddress: mailAddress,
+			groupName:   groupName,
+		}
 		c.inboxes[key] = mailbox
 		c.inboxOrder = append(c.inboxOrder, key)
 	}
@@ -109,8 +125,19 @@ func (c *Client) inboxOf(ctx context.Context, mailAddress, groupName string) *in
 
 // Submit sends a message that opens a task. TTL is the deadline of the task. With the same MsgID, a caller that was
 // restarted gets its task again: while it is open, and for one day after. The payload can contain a File in any field.
-func (c *Client) Submit(ctx context.Context, mailAddress string, payload any, options SendOptions) (*Task, error) {
-	reply, err := c.postAny(ctx, mailAddress, payload, options, postOptions{headers: map[string]string{"mq9-task": "new"}})
+func (c *Client) Submit(
+	ctx context.Context,
+	mailAddress string,
+	payload any,
+	options SendOptions,
+) (*Task, error) {
+	reply, err := c.postAny(
+		ctx,
+		mailAddress,
+		payload,
+		options,
+		postOptions{headers: map[string]string{"mq9-task": "new"}},
+	)
 	if err != nil {
 		return nil, err
 	}
@@ -121,7 +148,9 @@ func (c *Client) Submit(ctx context.Context, mailAddress string, payload any, op
 func (c *commands) submitted(reply *sentReply, sealFor string) (*Task, error) {
 	id := publicAddress(orDefault(reply.MailAddress, reply.sentTo)) + "/" + reply.Task
 	if sealFor != "" {
-		id = publicAddress(reply.sentTo) + "/" + reply.Task + "." + c.keys.byName[sealFor].id + "." + reply.sealedID
+		id = publicAddress(
+			reply.sentTo,
+		) + "/" + reply.Task + "." + c.keys.byName[sealFor].id + "." + reply.sealedID
 	}
 	task, err := newTask(c, id)
 	if err == nil {
@@ -166,7 +195,11 @@ func (c *Client) onConsumerStarted(consumer *Consumer) {
 //
 // The name is a text for people. The address of the mailbox follows from it: weather.forecast for weather.forecast, and
 // payment.agent.6ukutjwg for "Payment Agent". Only programs with the same key can run the agent and read its mailbox.
-func (c *Client) Agent(ctx context.Context, name, description string, options AgentOptions) (*Agent, error) {
+func (c *Client) Agent(
+	ctx context.Context,
+	name, description string,
+	options AgentOptions,
+) (*Agent, error) {
 	return startAgent(ctx, c, name, description, options)
 }
 

@@ -55,7 +55,13 @@ func (c *commands) payloadMax() int {
 }
 
 // send sends a request and decodes the reply.
-func (c *commands) send(a *attempts, subject string, payload []byte, headers map[string]string, into any) error {
+func (c *commands) send(
+	a *attempts,
+	subject string,
+	payload []byte,
+	headers map[string]string,
+	into any,
+) error {
 	if c.standIn != nil {
 		defer a.cancel()
 		return c.standIn.request(a.ctx, subject, payload, headers, into)
@@ -87,7 +93,13 @@ func (c *commands) openWithKey(ctx context.Context, address string) bool {
 
 // call sends a command. wait is added to the default deadline.
 func (c *commands) call(
-	ctx context.Context, wait time.Duration, msgID string, body fields, into any, command string, tokens ...string,
+	ctx context.Context,
+	wait time.Duration,
+	msgID string,
+	body fields,
+	into any,
+	command string,
+	tokens ...string,
 ) error {
 	return c.callWith(ctx, wait, idHeader(msgID), body, into, command, tokens...)
 }
@@ -101,18 +113,37 @@ func idHeader(msgID string) map[string]string {
 
 // callWith sends a command with any headers.
 func (c *commands) callWith(
-	ctx context.Context, wait time.Duration, headers map[string]string, body fields, into any, command string, tokens ...string,
+	ctx context.Context,
+	wait time.Duration,
+	headers map[string]string,
+	body fields,
+	into any,
+	command string,
+	tokens ...string,
 ) error {
 	if len(tokens) == 0 {
 		return c.callOnce(ctx, wait, headers, body, into, command)
 	}
 	return c.atMailbox(ctx, tokens[0], func(address string) error {
-		return c.callOnce(ctx, wait, headers, body, into, command, append([]string{address}, tokens[1:]...)...)
+		return c.callOnce(
+			ctx,
+			wait,
+			headers,
+			body,
+			into,
+			command,
+			append([]string{address}, tokens[1:]...)...)
 	})
 }
 
 func (c *commands) callOnce(
-	ctx context.Context, wait time.Duration, headers map[string]string, body fields, into any, command string, tokens ...string,
+	ctx context.Context,
+	wait time.Duration,
+	headers map[string]string,
+	body fields,
+	into any,
+	command string,
+	tokens ...string,
 ) error {
 	if len(tokens) > 0 {
 		tokens = append([]string{c.own.complete(tokens[0])}, tokens[1:]...)
@@ -131,12 +162,16 @@ func (c *commands) callOnce(
 	}
 	err = c.send(a, target, payload, headers, into)
 	if a.responsesLost > 0 && isRemoved(command, err) {
-		if len(tokens) > 0 && withCode(err, "MAILBOX_NOT_FOUND") != nil && c.openWithKey(ctx, tokens[0]) { // no attempt had the token
+		if len(tokens) > 0 && withCode(err, "MAILBOX_NOT_FOUND") != nil &&
+			c.openWithKey(ctx, tokens[0]) { // no attempt had the token
 			return c.callOnce(ctx, wait, headers, body, into, command, tokens...)
 		}
 		return nil
 	}
-	if existing := (*Error)(nil); a.responsesLost > 0 && errors.Is(err, ErrAlreadyExists) && errors.As(err, &existing) {
+	if existing := (*Error)(
+		nil,
+	); a.responsesLost > 0 && errors.Is(err, ErrAlreadyExists) &&
+		errors.As(err, &existing) {
 		existing.Text += "; the response of an earlier attempt was lost, and that attempt may have created the mailbox"
 	}
 	return err
@@ -145,7 +180,8 @@ func (c *commands) callOnce(
 // isRemoved reports whether a command has not found the object that it removes. After a lost response, this means that the
 // earlier attempt has removed it. For an object in a mailbox, a missing mailbox does not count: the address can be wrong.
 func isRemoved(command string, err error) bool {
-	isRemoval := strings.HasSuffix(command, ".REMOVE") || command == "MSG.DELETE" || command == "AGENT.UNREGISTER"
+	isRemoval := strings.HasSuffix(command, ".REMOVE") || command == "MSG.DELETE" ||
+		command == "AGENT.UNREGISTER"
 	missing := (*Error)(nil)
 	return isRemoval && errors.Is(err, ErrNotFound) && errors.As(err, &missing) &&
 		(missing.Code != "MAILBOX_NOT_FOUND" || command == "MAILBOX.REMOVE")
@@ -153,7 +189,12 @@ func isRemoved(command string, err error) bool {
 
 // Command sends a command that has no method of its own, for example Command(ctx, "TASK.SIGNALS", nil, address, id). It
 // returns the fields of the reply.
-func (c *commands) Command(ctx context.Context, name string, body map[string]any, tokens ...string) (map[string]any, error) {
+func (c *commands) Command(
+	ctx context.Context,
+	name string,
+	body map[string]any,
+	tokens ...string,
+) (map[string]any, error) {
 	reply := map[string]any{}
 	return reply, c.call(ctx, 0, "", body, &reply, name, tokens...)
 }
@@ -204,16 +245,44 @@ type MailboxOptions struct {
 //
 // Without a name, the mailbox is private: only clients that know the complete address can read it. Give SendAddress to
 // clients that may only send. The error is ErrAlreadyExists if the mailbox exists, except with ExistOK or Public.
-func (c *commands) MailboxCreate(ctx context.Context, name string, options MailboxOptions) (*Mailbox, error) {
+func (c *commands) MailboxCreate(
+	ctx context.Context,
+	name string,
+	options MailboxOptions,
+) (*Mailbox, error) {
 	body := fields{
-		"name": optional(name), "ttl": wholeSeconds(options.TTL), "desc": optional(options.Desc), "public": optional(options.Public),
-		"private": optional(options.Private), "exist_ok": optional(options.ExistOK), "storage": optional(options.Storage),
-		"max_deliver": optional(options.MaxDeliver), "dead_letter": optional(options.DeadLetter),
+		"name": optional(
+			name,
+		),
+		"ttl":    wholeSeconds(options.TTL),
+		"desc":   optional(options.Desc),
+		"public": optional(options.Public),
+		"private": optional(
+			options.Private,
+		),
+		"exist_ok":    optional(options.ExistOK),
+		"storage":     optional(options.Storage),
+		"max_deliver": optional(options.MaxDeliver),
+		"dead_letter": optional(options.DeadLetter),
 		"ack_wait":    inSeconds(options.AckWait),
-		"retry_delay": optionalList(secondsList(options.RetryDelay)), "task_keep": inSeconds(options.TaskKeep),
-		"retention": optional(options.Retention), "group_keep": inSeconds(options.GroupKeep), "agent": optional(options.Agent),
-		"key_limit": optional(options.KeyLimit), "hold_key": optional(options.HoldKey), "rate_limit": optional(options.RateLimit),
-		"overtake_limit": optional(options.OvertakeLimit), "attempt_timeout": inSeconds(options.AttemptTimeout),
+		"retry_delay": optionalList(
+			secondsList(options.RetryDelay),
+		),
+		"task_keep": inSeconds(options.TaskKeep),
+		"retention": optional(
+			options.Retention,
+		),
+		"group_keep": inSeconds(options.GroupKeep),
+		"agent":      optional(options.Agent),
+		"key_limit": optional(
+			options.KeyLimit,
+		),
+		"hold_key":   optional(options.HoldKey),
+		"rate_limit": optional(options.RateLimit),
+		"overtake_limit": optional(
+			options.OvertakeLimit,
+		),
+		"attempt_timeout": inSeconds(options.AttemptTimeout),
 	}
 	reply := struct {
 		MailAddress string `json:"mail_address"`
@@ -286,20 +355,51 @@ func (w wireMailbox) info() MailboxInfo {
 		pauses = append(pauses, fromSeconds(pause))
 	}
 	return MailboxInfo{
-		w.MailAddress, time.Duration(w.TTL) * time.Second, moment(w.ExpiresAt), moment(w.CreatedAt), w.Desc, w.Public, w.Storage,
-		w.MaxDeliver, w.DeadLetter, w.Messages, w.Delayed, w.Bytes, w.LastMsgID, groups, w.RemovedMsgID, w.Retention,
-		time.Duration(w.GroupKeep) * time.Second, w.Agent, w.KeyLimit, w.RateLimit, w.OvertakeLimit, fromSeconds(w.AttemptTimeout),
-		fromSeconds(w.AckWait), pauses, fromSeconds(w.TaskKeep), w.HoldKey,
+		w.MailAddress,
+		time.Duration(w.TTL) * time.Second,
+		moment(w.ExpiresAt),
+		moment(w.CreatedAt),
+		w.Desc,
+		w.Public,
+		w.Storage,
+		w.MaxDeliver,
+		w.DeadLetter,
+		w.Messages,
+		w.Delayed,
+		w.Bytes,
+		w.LastMsgID,
+		groups,
+		w.RemovedMsgID,
+		w.Retention,
+		time.Duration(
+			w.GroupKeep,
+		) * time.Second,
+		w.Agent,
+		w.KeyLimit,
+		w.RateLimit,
+		w.OvertakeLimit,
+		fromSeconds(w.AttemptTimeout),
+		fromSeconds(w.AckWait),
+		pauses,
+		fromSeconds(w.TaskKeep),
+		w.HoldKey,
 	}
 }
 
 // MailboxList returns mailboxes whose address begins with Prefix, sorted: the public ones, or all if the server allows it.
-func (c *commands) MailboxList(ctx context.Context, options MailboxListOptions) (*MailboxPage, error) {
+func (c *commands) MailboxList(
+	ctx context.Context,
+	options MailboxListOptions,
+) (*MailboxPage, error) {
 	var reply struct {
 		Mailboxes []wireMailbox `json:"mailboxes"`
 		Next      string        `json:"next"`
 	}
-	body := fields{"prefix": optional(options.Prefix), "limit": optional(options.Limit), "after": optional(options.After)}
+	body := fields{
+		"prefix": optional(options.Prefix),
+		"limit":  optional(options.Limit),
+		"after":  optional(options.After),
+	}
 	if err := c.call(ctx, 0, "", body, &reply, "MAILBOX.LS"); err != nil {
 		return nil, err
 	}
@@ -311,7 +411,10 @@ func (c *commands) MailboxList(ctx context.Context, options MailboxListOptions) 
 }
 
 // MailboxInfo returns the settings, sizes and consumer groups of one mailbox.
-func (c *commands) MailboxInfo(ctx context.Context, mailAddress string) (info *MailboxInfo, err error) {
+func (c *commands) MailboxInfo(
+	ctx context.Context,
+	mailAddress string,
+) (info *MailboxInfo, err error) {
 	err = c.atMailbox(ctx, mailAddress, func(address string) (err error) {
 		info, err = c.exactMailboxInfo(ctx, address)
 		return err
@@ -336,7 +439,15 @@ func (c *commands) MailboxRemove(ctx context.Context, mailAddress string) error 
 
 // GroupRemove removes an unused consumer group. The mailbox then stores no messages for it any more.
 func (c *commands) GroupRemove(ctx context.Context, mailAddress, groupName string) error {
-	return c.call(ctx, 0, "", fields{"group_name": groupName}, &struct{}{}, "GROUP.REMOVE", mailAddress)
+	return c.call(
+		ctx,
+		0,
+		"",
+		fields{"group_name": groupName},
+		&struct{}{},
+		"GROUP.REMOVE",
+		mailAddress,
+	)
 }
 
 // --- Messages -------------------------------------------------------------------------------------------------------
@@ -346,12 +457,22 @@ func (c *commands) GroupRemove(ctx context.Context, mailAddress, groupName strin
 //
 // Retries within the call are safe, because every attempt has the same mq9-msg-id. To make retries safe across calls and
 // processes, pass your own MsgID.
-func (c *commands) Send(ctx context.Context, mailAddress string, payload any, options SendOptions) (*Receipt, error) {
+func (c *commands) Send(
+	ctx context.Context,
+	mailAddress string,
+	payload any,
+	options SendOptions,
+) (*Receipt, error) {
 	reply, err := c.postAny(ctx, mailAddress, payload, options, postOptions{})
 	if err != nil {
 		return nil, err
 	}
-	receipt := &Receipt{MsgID: reply.MsgID, Duplicate: reply.Duplicate, Quarantined: reply.Quarantined, DelayID: reply.DelayID}
+	receipt := &Receipt{
+		MsgID:       reply.MsgID,
+		Duplicate:   reply.Duplicate,
+		Quarantined: reply.Quarantined,
+		DelayID:     reply.DelayID,
+	}
 	receipt.Delayed = reply.MsgID < 0 && !reply.Quarantined
 	if isCapability(mailAddress) {
 		receipt.MailAddress = reply.MailAddress
@@ -383,11 +504,16 @@ type postOptions struct {
 func (c *commands) post(
 	ctx context.Context, mailAddress string, payload any, options SendOptions, extra postOptions,
 ) (reply *sentReply, err error) {
-	err = c.atAddresses(ctx, mailAddress, options.Session, func(address, session string) (err error) {
-		options.Session = session
-		reply, err = c.postOnce(ctx, address, payload, options, extra)
-		return err
-	})
+	err = c.atAddresses(
+		ctx,
+		mailAddress,
+		options.Session,
+		func(address, session string) (err error) {
+			options.Session = session
+			reply, err = c.postOnce(ctx, address, payload, options, extra)
+			return err
+		},
+	)
 	return reply, err
 }
 
@@ -459,7 +585,11 @@ type FetchOptions struct {
 //
 // With a group, the broker leases the messages to this connection until the client acknowledges them (Ack), returns
 // them (Nack), or AckWait passes.
-func (c *commands) Fetch(ctx context.Context, mailAddress string, options FetchOptions) ([]*Message, error) {
+func (c *commands) Fetch(
+	ctx context.Context,
+	mailAddress string,
+	options FetchOptions,
+) ([]*Message, error) {
 	fetched, err := c.fetchLeased(ctx, mailAddress, options)
 	return fetched.messages, err
 }
@@ -471,7 +601,11 @@ type fetched struct {
 	size     int // of the reply in bytes, with all headers and envelopes
 }
 
-func (c *commands) fetchLeased(ctx context.Context, mailAddress string, options FetchOptions) (result fetched, err error) {
+func (c *commands) fetchLeased(
+	ctx context.Context,
+	mailAddress string,
+	options FetchOptions,
+) (result fetched, err error) {
 	err = c.atMailbox(ctx, mailAddress, func(address string) (err error) {
 		result, err = c.fetchOnce(ctx, address, options)
 		return err
@@ -479,7 +613,11 @@ func (c *commands) fetchLeased(ctx context.Context, mailAddress string, options 
 	return result, err
 }
 
-func (c *commands) fetchOnce(ctx context.Context, mailAddress string, options FetchOptions) (fetched, error) {
+func (c *commands) fetchOnce(
+	ctx context.Context,
+	mailAddress string,
+	options FetchOptions,
+) (fetched, error) {
 	target, err := subject("MSG.FETCH", c.own.complete(mailAddress))
 	if err != nil {
 		return fetched{}, err
@@ -521,7 +659,12 @@ func (o FetchOptions) wait() time.Duration { return max(0, orDefault(o.MaxWait, 
 
 // fetchBody returns the body of a FETCH. It adds the options to config.
 func fetchBody(options FetchOptions, config map[string]any) ([]byte, error) {
-	config["num_msgs"], config["max_wait_ms"] = orDefault(options.NumMsgs, 100), wholeMs(options.wait()).Milliseconds()
+	config["num_msgs"], config["max_wait_ms"] = orDefault(
+		options.NumMsgs,
+		100,
+	), wholeMs(
+		options.wait(),
+	).Milliseconds()
 	if options.AckWait > 0 {
 		config["ack_wait_ms"] = wholeMs(options.AckWait).Milliseconds()
 	}
@@ -532,10 +675,18 @@ func fetchBody(options FetchOptions, config map[string]any) ([]byte, error) {
 		config["fence"] = true
 	}
 	return fields{
-		"group_name": optional(options.GroupName), "deliver": orDefault(options.Deliver, "earliest"),
+		"group_name": optional(
+			options.GroupName,
+		),
+		"deliver":       orDefault(options.Deliver, "earliest"),
 		"force_deliver": options.ForceDeliver,
-		"from_id":       optional(options.FromID), "from_time": unixMs(options.FromTime), "tags": optionalList(options.Tags),
-		"encoding": "base64", "config": config,
+		"from_id": optional(
+			options.FromID,
+		),
+		"from_time": unixMs(options.FromTime),
+		"tags":      optionalList(options.Tags),
+		"encoding":  "base64",
+		"config":    config,
 	}.body()
 }
 
@@ -589,17 +740,32 @@ type AckOptions struct {
 // One id without options acknowledges that message and all messages before it in the same FETCH. In all other cases,
 // the acknowledgement is for exactly these messages. The error is ErrDeliveryLost if the broker delivers some of the
 // messages again. Without Fence, it has acknowledged the others.
-func (c *commands) Ack(ctx context.Context, mailAddress, groupName string, msgIDs []int64, options AckOptions) error {
+func (c *commands) Ack(
+	ctx context.Context,
+	mailAddress, groupName string,
+	msgIDs []int64,
+	options AckOptions,
+) error {
 	body := fields{
-		"group_name": groupName, "traceback": optional(options.traceback), "reason": optional(shortReason(options.Reason)),
-		"delay": inSeconds(options.Delay), "at": unixSeconds(options.At),
-		"fence": optional(options.Fence), "ack_wait_ms": inMs(options.AckWait), "sends": optionalList(options.Sends),
+		"group_name": groupName,
+		"traceback":  optional(options.traceback),
+		"reason":     optional(shortReason(options.Reason)),
+		"delay":      inSeconds(options.Delay),
+		"at":         unixSeconds(options.At),
+		"fence": optional(
+			options.Fence,
+		),
+		"ack_wait_ms": inMs(options.AckWait),
+		"sends":       optionalList(options.Sends),
 	}
 	if options.Outcome != "" && options.Outcome != "done" {
 		body["outcome"] = options.Outcome
-		body["nack"] = optional(options.Outcome != "working") // for brokers that do not know `outcome`
+		body["nack"] = optional(
+			options.Outcome != "working",
+		) // for brokers that do not know `outcome`
 	}
-	if len(options.Sends) > 0 && (len(msgIDs) == 0 || len(msgIDs) > ackIDsMax) { // they belong to exactly one request
+	if len(options.Sends) > 0 &&
+		(len(msgIDs) == 0 || len(msgIDs) > ackIDsMax) { // they belong to exactly one request
 		return invalidRequest("an ACK with sends needs 1 to %d ids", ackIDsMax)
 	}
 	send := func(msgID string) error {
@@ -633,12 +799,25 @@ func (c *commands) Ack(ctx context.Context, mailAddress, groupName string, msgID
 }
 
 func (o AckOptions) isZero() bool {
-	return o.Outcome == "" && o.Reason == "" && o.Delay == 0 && o.Fence == "" && o.AckWait == 0 && len(o.Sends) == 0 && o.At.IsZero()
+	return o.Outcome == "" && o.Reason == "" && o.Delay == 0 && o.Fence == "" && o.AckWait == 0 &&
+		len(o.Sends) == 0 &&
+		o.At.IsZero()
 }
 
 // Nack returns messages to a group: the broker delivers them again, at once or after the delay.
-func (c *commands) Nack(ctx context.Context, mailAddress, groupName string, msgIDs []int64, delay time.Duration) error {
-	return c.Ack(ctx, mailAddress, groupName, msgIDs, AckOptions{Outcome: "retry", Delay: orDefault(delay, Now)})
+func (c *commands) Nack(
+	ctx context.Context,
+	mailAddress, groupName string,
+	msgIDs []int64,
+	delay time.Duration,
+) error {
+	return c.Ack(
+		ctx,
+		mailAddress,
+		groupName,
+		msgIDs,
+		AckOptions{Outcome: "retry", Delay: orDefault(delay, Now)},
+	)
 }
 
 // QueryOptions are the filters of a QUERY. A message must match all of them.
@@ -650,10 +829,19 @@ type QueryOptions struct {
 }
 
 // Query returns the stored messages that match the options, in order of their ids. It leases nothing and changes no group.
-func (c *commands) Query(ctx context.Context, mailAddress string, options QueryOptions) ([]*Message, error) {
+func (c *commands) Query(
+	ctx context.Context,
+	mailAddress string,
+	options QueryOptions,
+) ([]*Message, error) {
 	body := fields{
-		"key": optional(options.Key), "limit": optional(options.Limit), "since": unixMs(options.Since),
-		"tags": optionalList(options.Tags), "encoding": "base64",
+		"key": optional(
+			options.Key,
+		),
+		"limit":    optional(options.Limit),
+		"since":    unixMs(options.Since),
+		"tags":     optionalList(options.Tags),
+		"encoding": "base64",
 	}
 	var reply json.RawMessage
 	if err := c.call(ctx, 0, "", body, &reply, "MSG.QUERY", mailAddress); err != nil {
@@ -669,7 +857,16 @@ func (c *commands) Query(ctx context.Context, mailAddress string, options QueryO
 
 // Delete deletes one message.
 func (c *commands) Delete(ctx context.Context, mailAddress string, msgID int64) error {
-	return c.call(ctx, 0, "", nil, &struct{}{}, "MSG.DELETE", mailAddress, strconv.FormatInt(msgID, 10))
+	return c.call(
+		ctx,
+		0,
+		"",
+		nil,
+		&struct{}{},
+		"MSG.DELETE",
+		mailAddress,
+		strconv.FormatInt(msgID, 10),
+	)
 }
 
 // --- Agents and access control --------------------------------------------------------------------------------------
@@ -677,7 +874,14 @@ func (c *commands) Delete(ctx context.Context, mailAddress string, msgID int64) 
 // AgentRegister registers or replaces an agent. The card contains `name` or `mailbox`, and any fields that describe the
 // agent. Without `mailbox`, the broker makes the address from the name; AgentDiscover returns it.
 func (c *commands) AgentRegister(ctx context.Context, agentCard map[string]any) error {
-	return c.call(ctx, modelWaits*c.timeout, "", c.own.withOwner(agentCard), &struct{}{}, "AGENT.REGISTER")
+	return c.call(
+		ctx,
+		modelWaits*c.timeout,
+		"",
+		c.own.withOwner(agentCard),
+		&struct{}{},
+		"AGENT.REGISTER",
+	)
 }
 
 // AgentReport updates the status of an agent, selected by its `name` or `mailbox`. This also renews its TTL.
@@ -713,21 +917,38 @@ type DiscoverOptions struct {
 
 // AgentDiscover returns agents that can do what the query describes, the best match first. Without a query: all agents,
 // newest first.
-func (c *commands) AgentDiscover(ctx context.Context, query string, options DiscoverOptions) (*Agents, error) {
+func (c *commands) AgentDiscover(
+	ctx context.Context,
+	query string,
+	options DiscoverOptions,
+) (*Agents, error) {
 	kind := "semantic"
 	if options.Keywords {
 		kind = "text"
 	}
 	body := fields{
-		kind: optional(query), "limit": orDefault(options.Limit, 20), "page": orDefault(options.Page, 1),
-		"tags":   optionalList(options.Tags),
-		"status": optional(options.Status), "min_score": optional(options.MinScore), "explain": optional(options.Explain),
-		"clusters": optional(options.Clusters), "owner": optional(options.Owner), "verified": optional(options.Verified),
+		kind: optional(
+			query,
+		),
+		"limit": orDefault(options.Limit, 20),
+		"page":  orDefault(options.Page, 1),
+		"tags":  optionalList(options.Tags),
+		"status": optional(
+			options.Status,
+		),
+		"min_score": optional(options.MinScore),
+		"explain":   optional(options.Explain),
+		"clusters": optional(
+			options.Clusters,
+		),
+		"owner":    optional(options.Owner),
+		"verified": optional(options.Verified),
 	}
 	var reply Agents
 	err := c.call(ctx, modelWaits*c.timeout, "", body, &reply, "AGENT.DISCOVER")
 	isUnverified := func(agent map[string]any) bool { return agent["verified"] != true }
-	if options.Verified && slices.ContainsFunc(reply.Agents, isUnverified) { // older brokers ignore the filter
+	if options.Verified &&
+		slices.ContainsFunc(reply.Agents, isUnverified) { // older brokers ignore the filter
 		reply.Agents = slices.DeleteFunc(reply.Agents, isUnverified)
 		reply.Total = len(reply.Agents)
 	}

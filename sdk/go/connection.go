@@ -29,7 +29,9 @@ const (
 )
 
 // waits matches the subjects of the requests that can wait, and their address.
-var waits = regexp.MustCompile(`^\$mq9\.AI\.(?:MSG\.FETCH\.(.+)|(?:TASK\.GET|TASK\.STREAM|TASKGROUP\.GET)\.(.+)\.[^.]+)$`)
+var waits = regexp.MustCompile(
+	`^\$mq9\.AI\.(?:MSG\.FETCH\.(.+)|(?:TASK\.GET|TASK\.STREAM|TASKGROUP\.GET)\.(.+)\.[^.]+)$`,
+)
 
 // ConnectOptions say how to connect. All zero values mean the defaults.
 type ConnectOptions struct {
@@ -154,16 +156,29 @@ type connection struct {
 	idle        *event
 }
 
-func openConnection(servers string, options ConnectOptions, logger *slog.Logger) (*connection, error) {
+func openConnection(
+	servers string,
+	options ConnectOptions,
+	logger *slog.Logger,
+) (*connection, error) {
 	urls, err := serverList(servers)
 	if err != nil {
 		return nil, err
 	}
 	c := &connection{
-		checking: make(chan struct{}, 1), suggestions: make(chan string, 1),
-		silence: orDefault(options.Silence, 2*time.Second), logger: logger, connected: newEvent(), ended: newEvent(),
-		pending: map[string]*pendingRequest{}, opened: map[string]*openRequest{}, idle: newEvent(),
-		inbox: orDefault(options.InboxPrefix, "_INBOX") + "." + randomHex(11) + inboxEnd + ".",
+		checking:    make(chan struct{}, 1),
+		suggestions: make(chan string, 1),
+		silence: orDefault(
+			options.Silence,
+			2*time.Second,
+		),
+		logger:    logger,
+		connected: newEvent(),
+		ended:     newEvent(),
+		pending:   map[string]*pendingRequest{},
+		opened:    map[string]*openRequest{},
+		idle:      newEvent(),
+		inbox:     orDefault(options.InboxPrefix, "_INBOX") + "." + randomHex(11) + inboxEnd + ".",
 	}
 	names := make([]string, len(urls))
 	for index, server := range urls {
@@ -205,10 +220,20 @@ func loginSettings(options ConnectOptions) ([]nats.Option, error) {
 func (c *connection) connectError(err error) *Error {
 	text := strings.ToLower(err.Error())
 	if strings.Contains(text, "authorization") || strings.Contains(text, "authentication") {
-		return &Error{Kind: ErrForbidden, Code: "FORBIDDEN", Text: "not allowed: the server rejected these credentials", Cause: err}
+		return &Error{
+			Kind:  ErrForbidden,
+			Code:  "FORBIDDEN",
+			Text:  "not allowed: the server rejected these credentials",
+			Cause: err,
+		}
 	}
 	reasons := slices.Compact(strings.Split(err.Error(), "\n"))
-	failure := unavailable(ErrUnavailable, "cannot connect to %s: %s", c.where, strings.Join(reasons, "; "))
+	failure := unavailable(
+		ErrUnavailable,
+		"cannot connect to %s: %s",
+		c.where,
+		strings.Join(reasons, "; "),
+	)
 	failure.Cause = err
 	return failure
 }
@@ -252,7 +277,11 @@ func (c *connection) waitIdle() {
 // endWait: if this request waits at the broker, it gets its reply at once, and its place there is free.
 func (c *connection) endWait(token, subject string) {
 	if found := waits.FindStringSubmatch(subject); found != nil {
-		_ = c.publish(prefix+"WAIT.END."+found[1]+found[2], "", []byte(c.inbox+token)) // it also ends with the connection
+		_ = c.publish(
+			prefix+"WAIT.END."+found[1]+found[2],
+			"",
+			[]byte(c.inbox+token),
+		) // it also ends with the connection
 	}
 }
 
@@ -295,7 +324,9 @@ func (c *connection) keepConnected() {
 	defer c.end()
 	for {
 		current := c.link()
-		paused := time.After(min(c.dialer.pause, dialStagger)) // a server that drops each client must not cause a busy loop
+		paused := time.After(
+			min(c.dialer.pause, dialStagger),
+		) // a server that drops each client must not cause a busy loop
 		next := c.followSuggestions(current)
 		c.connected.clear()
 		if c.lifetime.Err() == nil {
@@ -456,7 +487,11 @@ func (c *connection) request(
 	if err := checkSizes(subject, payload, headers, int(link.MaxPayload())); err != nil {
 		return nil, nil, err
 	}
-	request := &pendingRequest{subject: subject, reply: make(chan *nats.Msg, 1), failed: make(chan error, 1)}
+	request := &pendingRequest{
+		subject: subject,
+		reply:   make(chan *nats.Msg, 1),
+		failed:  make(chan error, 1),
+	}
 	request.isStream = strings.HasPrefix(subject, prefix+"MSG.FETCH.")
 	c.mu.Lock()
 	c.pending[a.token] = request
@@ -482,12 +517,20 @@ func (c *connection) request(
 	select {
 	case reply := <-request.reply:
 		if reply.Header.Get(statusHeader) == noRespondersReply && len(reply.Data) == 0 {
-			return nil, nil, unavailable(ErrUnavailable, "%s has no mq9 broker that answers on %s", c.where, subject)
+			return nil, nil, unavailable(
+				ErrUnavailable,
+				"%s has no mq9 broker that answers on %s",
+				c.where,
+				subject,
+			)
 		}
 		return reply, request.parts, nil
 	case err := <-request.failed:
 		if isAlone && errors.Is(err, errLinkRejected) {
-			return nil, nil, invalidRequest("the server has closed the connection because of it: %v", err)
+			return nil, nil, invalidRequest(
+				"the server has closed the connection because of it: %v",
+				err,
+			)
 		}
 		return nil, nil, err
 	case <-a.ctx.Done():
@@ -501,7 +544,8 @@ func (c *connection) publish(subject, reply string, payload []byte) error {
 	if !c.connected.happened() {
 		return unavailable(errResponseLost, "the connection broke")
 	}
-	if err := c.link().PublishMsg(&nats.Msg{Subject: subject, Reply: reply, Data: payload}); err != nil {
+	if err := c.link().
+		PublishMsg(&nats.Msg{Subject: subject, Reply: reply, Data: payload}); err != nil {
 		return unavailable(errResponseLost, "%v", err)
 	}
 	return nil
@@ -518,7 +562,11 @@ type openRequest struct {
 }
 
 // open returns a request that is not sent yet. The caller must end it.
-func (c *connection) open(subject string, onReply func(*nats.Msg), onLost func(error)) *openRequest {
+func (c *connection) open(
+	subject string,
+	onReply func(*nats.Msg),
+	onLost func(error),
+) *openRequest {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	request := &openRequest{c, subject, randomHex(16), c.generations, onReply, onLost}
@@ -551,7 +599,11 @@ func (r *openRequest) end() {
 // checkSizes: a server closes the connection of a client that exceeds its limits, so the client must know them.
 func checkSizes(subject string, payload []byte, headers map[string]string, payloadMax int) error {
 	if len(subject) > subjectBytesMax {
-		text := fmt.Sprintf("invalid mail_address: the subject has %d bytes, and the limit is %d", len(subject), subjectBytesMax)
+		text := fmt.Sprintf(
+			"invalid mail_address: the subject has %d bytes, and the limit is %d",
+			len(subject),
+			subjectBytesMax,
+		)
 		return &Error{Kind: ErrRequest, Code: "INVALID_ADDRESS", Text: text}
 	}
 	size, longest := 0, ""
@@ -565,7 +617,14 @@ func checkSizes(subject string, payload []byte, headers map[string]string, paylo
 		size += len("NATS/1.0\r\n\r\n")
 	}
 	if size > headersBytesMax {
-		return invalidHeader(longest, fmt.Sprintf("all headers together have %d bytes, and the limit is %d", size, headersBytesMax))
+		return invalidHeader(
+			longest,
+			fmt.Sprintf(
+				"all headers together have %d bytes, and the limit is %d",
+				size,
+				headersBytesMax,
+			),
+		)
 	}
 	if len(payload)+size > payloadMax {
 		return tooLarge("%d bytes with its headers, limit %d", len(payload)+size, payloadMax)

@@ -85,7 +85,12 @@ type Consumer struct {
 	onStart     func(*Consumer)
 }
 
-func newConsumer(client *Client, mailAddress string, options ConsumeOptions, function WorkFunc) *Consumer {
+func newConsumer(
+	client *Client,
+	mailAddress string,
+	options ConsumeOptions,
+	function WorkFunc,
+) *Consumer {
 	options.GroupName = orDefault(options.GroupName, defaultGroup)
 	if options.UntilEmpty {
 		options.MaxWait = orDefault(options.MaxWait, emptyWait)
@@ -94,16 +99,32 @@ func newConsumer(client *Client, mailAddress string, options ConsumeOptions, fun
 	concurrency := orDefault(options.Concurrency, 1)
 	limit := min(orDefault(options.NumMsgs, fetchAheadMax), fetchMessagesMax)
 	c := &Consumer{
-		client: &client.commands, keeper: client.keeper, mailAddress: mailAddress, options: options,
-		inflight: newInflightMessages(limit, concurrency), unhandled: map[string][]returned{}, hasMessages: newEvent(),
-		hasRoom: newEvent(), isStopping: newEvent(), isCancelled: newEvent(), ended: newEvent(),
-		fetched: newEvent(), onStart: client.onConsumerStarted, heartbeats: client.heartbeats,
+		client:      &client.commands,
+		keeper:      client.keeper,
+		mailAddress: mailAddress,
+		options:     options,
+		inflight: newInflightMessages(
+			limit,
+			concurrency,
+		),
+		unhandled:   map[string][]returned{},
+		hasMessages: newEvent(),
+		hasRoom:     newEvent(),
+		isStopping:  newEvent(),
+		isCancelled: newEvent(),
+		ended:       newEvent(),
+		fetched:     newEvent(),
+		onStart:     client.onConsumerStarted,
+		heartbeats:  client.heartbeats,
 	}
 	c.fetching, c.stopFetch = context.WithCancel(context.Background())
 	c.acks = newAckSender(c)
 	if function != nil {
 		c.workers, c.worker = newWorkers(c, function, concurrency), workerName()
-		c.options.Version = orDefault(options.Version, strings.TrimSpace(os.Getenv("MQ9_WORKER_VERSION")))
+		c.options.Version = orDefault(
+			options.Version,
+			strings.TrimSpace(os.Getenv("MQ9_WORKER_VERSION")),
+		)
 		c.version = orDefault(c.options.Version, randomHex(8))
 	}
 	if isPattern(mailAddress) {
@@ -280,7 +301,9 @@ func (c *Consumer) fetchUntilStopped() {
 	for isFirst := true; !c.isStopping.happened(); {
 		c.lock().Lock()
 		// Other members of the group can have the buffered messages while all workers are busy.
-		c.unhandled["release"] = append(c.unhandled["release"], c.inflight.stopWaiting(time.Now())...)
+		c.unhandled["release"] = append(
+			c.unhandled["release"],
+			c.inflight.stopWaiting(time.Now())...)
 		c.unhandled["release"] = append(c.unhandled["release"], c.inflight.clearSurplus()...)
 		count, isBuffering := c.inflight.fetchSize(), len(c.inflight.buffer) > 0
 		if count == 0 {
@@ -293,7 +316,9 @@ func (c *Consumer) fetchUntilStopped() {
 			return
 		case count > 0:
 		case isBuffering:
-			c.hasRoom.waitFor(stalled) // until a worker takes a message, or until they have waited too long
+			c.hasRoom.waitFor(
+				stalled,
+			) // until a worker takes a message, or until they have waited too long
 			continue
 		default:
 			<-c.hasRoom.done()
@@ -307,7 +332,13 @@ func (c *Consumer) fetchUntilStopped() {
 		var err error
 		windowLease, err = c.fetch(count, isFirst)
 		if failure := (*Error)(nil); errors.As(err, &failure) && failure.Retryable() {
-			c.client.logger.Warn("mq9: cannot fetch; retrying", "mailbox", publicAddress(c.mailAddress), "error", err)
+			c.client.logger.Warn(
+				"mq9: cannot fetch; retrying",
+				"mailbox",
+				publicAddress(c.mailAddress),
+				"error",
+				err,
+			)
 			c.isStopping.waitFor(pauses.next())
 			continue
 		}
@@ -326,9 +357,17 @@ func (c *Consumer) fetch(count int, isFirst bool) (time.Duration, error) {
 	wasIdle := len(c.inflight.leases) == 0
 	c.lock().Unlock()
 	result, err := c.client.fetchLeased(c.fetching, c.mailAddress, FetchOptions{
-		StartOptions: c.options.StartOptions, GroupName: c.options.GroupName, NumMsgs: count, MaxWait: c.options.MaxWait,
-		ForceDeliver: c.options.ForceDeliver && isFirst, AckWait: c.options.AckWait, Hold: !c.hasFailed, Fence: true,
-		worker: c.worker, version: c.version,
+		StartOptions: c.options.StartOptions,
+		GroupName:    c.options.GroupName,
+		NumMsgs:      count,
+		MaxWait:      c.options.MaxWait,
+		ForceDeliver: c.options.ForceDeliver &&
+			isFirst,
+		AckWait: c.options.AckWait,
+		Hold:    !c.hasFailed,
+		Fence:   true,
+		worker:  c.worker,
+		version: c.version,
 	})
 	c.hasFailed = err != nil
 	messages := result.messages
@@ -353,7 +392,17 @@ func (c *Consumer) fetch(count int, isFirst bool) (time.Duration, error) {
 	generation := c.client.connection.generation()
 	c.lock().Lock()
 	defer c.lock().Unlock()
-	c.take(messages, newLease(c.mailAddress, c.options.GroupName, messages[0].Fence, result.lease, generation, c.onLost))
+	c.take(
+		messages,
+		newLease(
+			c.mailAddress,
+			c.options.GroupName,
+			messages[0].Fence,
+			result.lease,
+			generation,
+			c.onLost,
+		),
+	)
 	c.unhandled["release"] = append(c.unhandled["release"], c.inflight.clearSurplus()...)
 	if !isRead || !c.takesUnasked() || !c.mayUseWindow() {
 		return 0, nil
@@ -374,7 +423,8 @@ func (c *Consumer) stopIfEmpty() error {
 	if len(c.options.Tags) == 0 { // the broker also counts messages with other tags
 		info, err := c.client.MailboxInfo(c.fetching, c.mailAddress)
 		hasBacklog := func(group GroupInfo) bool { return group.Name == c.options.GroupName && group.Lag > group.Unacked }
-		if !errors.Is(err, ErrForbidden) && (err != nil || slices.ContainsFunc(info.Groups, hasBacklog)) {
+		if !errors.Is(err, ErrForbidden) &&
+			(err != nil || slices.ContainsFunc(info.Groups, hasBacklog)) {
 			return err
 		}
 	}
@@ -415,7 +465,10 @@ func (c *Consumer) useWindow(length time.Duration) {
 func (c *Consumer) take(messages []*Message, lease *lease) {
 	if c.isStopping.happened() {
 		for _, message := range messages {
-			c.unhandled["release"] = append(c.unhandled["release"], returned{message.Fence, message.MsgID})
+			c.unhandled["release"] = append(
+				c.unhandled["release"],
+				returned{message.Fence, message.MsgID},
+			)
 		}
 		return
 	}
@@ -446,7 +499,10 @@ func (c *Consumer) withoutEarly(messages []*Message) []*Message {
 	messages = slices.DeleteFunc(messages, func(message *Message) bool {
 		isEarly := c.inflight.isNextAttempt(message, now)
 		if isEarly {
-			c.unhandled["release"] = append(c.unhandled["release"], returned{message.Fence, message.MsgID})
+			c.unhandled["release"] = append(
+				c.unhandled["release"],
+				returned{message.Fence, message.MsgID},
+			)
 		}
 		return isEarly
 	})
@@ -467,7 +523,13 @@ func (c *Consumer) onFailure(err error) {
 	c.lock().Unlock()
 	c.stopFetching()
 	if c.workers != nil {
-		c.client.logger.Error("mq9: a consumer ends", "mailbox", publicAddress(c.mailAddress), "error", err)
+		c.client.logger.Error(
+			"mq9: a consumer ends",
+			"mailbox",
+			publicAddress(c.mailAddress),
+			"error",
+			err,
+		)
 		c.isCancelled.set()
 	}
 }
@@ -479,7 +541,10 @@ func (c *Consumer) returnUnhandled(delay time.Duration) {
 	c.lock().Lock()
 	for outcome, messages := range c.unhandled {
 		for _, message := range messages {
-			batches[key{outcome, message.fence}] = append(batches[key{outcome, message.fence}], message.msgID)
+			batches[key{outcome, message.fence}] = append(
+				batches[key{outcome, message.fence}],
+				message.msgID,
+			)
 		}
 		delete(c.unhandled, outcome)
 	}
@@ -559,9 +624,21 @@ func (c *Consumer) addParents(count int) {
 
 // refuse makes a message a dead letter, because another delivery would not change it.
 func (c *Consumer) refuse(ctx context.Context, message *Message, reason string) {
-	c.client.logger.Error("mq9: a message becomes a dead letter", "msg_id", message.MsgID, "reason", reason)
+	c.client.logger.Error(
+		"mq9: a message becomes a dead letter",
+		"msg_id",
+		message.MsgID,
+		"reason",
+		reason,
+	)
 	if err := c.giveBack(ctx, message, AckOptions{Outcome: "dead", Reason: reason}); err != nil {
-		c.client.logger.Warn("mq9: a message is delivered again when its lease expires", "msg_id", message.MsgID, "error", err)
+		c.client.logger.Warn(
+			"mq9: a message is delivered again when its lease expires",
+			"msg_id",
+			message.MsgID,
+			"error",
+			err,
+		)
 	}
 }
 
@@ -610,8 +687,12 @@ func (c *Consumer) onReported(message *Message, isDropped bool) {
 	lease := c.inflight.onReturned(message.MsgID, time.Now())
 	if isDropped {
 		c.window.onDropped()
-		if lease != nil && lease.fence != message.Fence { // the next attempt has arrived meanwhile, and no worker has got it
-			c.unhandled["release"] = append(c.unhandled["release"], returned{lease.fence, message.MsgID})
+		if lease != nil &&
+			lease.fence != message.Fence { // the next attempt has arrived meanwhile, and no worker has got it
+			c.unhandled["release"] = append(
+				c.unhandled["release"],
+				returned{lease.fence, message.MsgID},
+			)
 			defer c.returnUnhandled(0)
 		}
 	} else {
@@ -628,7 +709,13 @@ func (c *Consumer) onLost(msgID int64, reason error) {
 	c.window.onDropped()
 	c.lock().Unlock()
 	if isInProgress {
-		c.client.logger.Warn("mq9: the program should stop its work on a message", "msg_id", msgID, "error", reason)
+		c.client.logger.Warn(
+			"mq9: the program should stop its work on a message",
+			"msg_id",
+			msgID,
+			"error",
+			reason,
+		)
 	}
 	if c.workers != nil {
 		c.workers.stopFunction(msgID, reason)
@@ -640,7 +727,13 @@ func (c *Consumer) ack(ctx context.Context, message *Message) (bool, error) {
 	if c.ended.happened() {
 		c.lock().Unlock()
 		options := AckOptions{Outcome: "done", Fence: message.Fence}
-		err := c.client.Ack(ctx, c.mailAddress, c.options.GroupName, []int64{message.MsgID}, options)
+		err := c.client.Ack(
+			ctx,
+			c.mailAddress,
+			c.options.GroupName,
+			[]int64{message.MsgID},
+			options,
+		)
 		if errors.Is(err, ErrDeliveryLost) {
 			return false, nil
 		}
@@ -667,7 +760,11 @@ func (c *Consumer) ack(ctx context.Context, message *Message) (bool, error) {
 }
 
 func (c *Consumer) nack(ctx context.Context, message *Message, options NackOptions) error {
-	return c.giveBack(ctx, message, AckOptions{Outcome: "retry", Delay: options.Delay, Reason: options.Reason})
+	return c.giveBack(
+		ctx,
+		message,
+		AckOptions{Outcome: "retry", Delay: options.Delay, Reason: options.Reason},
+	)
 }
 
 // giveBack returns a message to the group.
@@ -685,7 +782,13 @@ func (c *Consumer) giveBack(ctx context.Context, message *Message, options AckOp
 			return nil
 		}
 		options.Fence = message.Fence // an earlier call may have failed
-		err := c.client.Ack(ctx, c.mailAddress, c.options.GroupName, []int64{message.MsgID}, options)
+		err := c.client.Ack(
+			ctx,
+			c.mailAddress,
+			c.options.GroupName,
+			[]int64{message.MsgID},
+			options,
+		)
 		if errors.Is(err, ErrRequest) {
 			return nil // the group has the message already
 		}

@@ -24,7 +24,11 @@ func (c *commands) DelayedCancel(ctx context.Context, mailAddress, delayID strin
 
 // DelayedMove changes when a delayed message becomes due, and returns the new time. The error is ErrNotFound if the message is
 // unknown, or due already.
-func (c *commands) DelayedMove(ctx context.Context, mailAddress, delayID string, due DueOptions) (time.Time, error) {
+func (c *commands) DelayedMove(
+	ctx context.Context,
+	mailAddress, delayID string,
+	due DueOptions,
+) (time.Time, error) {
 	if err := checkDelayed(mailAddress, delayID, "DelayedMove"); err != nil {
 		return time.Time{}, err
 	}
@@ -37,14 +41,29 @@ func (t *Task) Move(ctx context.Context, due DueOptions) (time.Time, error) {
 	return t.client.move(ctx, due, "TASK.MOVE", t.address, t.task)
 }
 
-func (c *commands) move(ctx context.Context, due DueOptions, command, mailAddress, id string) (time.Time, error) {
+func (c *commands) move(
+	ctx context.Context,
+	due DueOptions,
+	command, mailAddress, id string,
+) (time.Time, error) {
 	if (due.Delay == 0) == due.At.IsZero() {
-		return time.Time{}, invalidRequest("set exactly one of Delay and At; the Delay mq9.Now means at once")
+		return time.Time{}, invalidRequest(
+			"set exactly one of Delay and At; the Delay mq9.Now means at once",
+		)
 	}
 	var reply struct {
 		DueMs int64 `json:"due_ms"`
 	}
-	err := c.call(ctx, 0, "", fields{"delay": inSeconds(due.Delay), "at": unixSeconds(due.At)}, &reply, command, mailAddress, id)
+	err := c.call(
+		ctx,
+		0,
+		"",
+		fields{"delay": inSeconds(due.Delay), "at": unixSeconds(due.At)},
+		&reply,
+		command,
+		mailAddress,
+		id,
+	)
 	return momentMs(reply.DueMs), err
 }
 

@@ -40,7 +40,9 @@ func newDialer(urls []string, options ConnectOptions, onError func(error)) (*dia
 		return nil, err
 	}
 	timeout := orDefault(options.ConnectTimeout, 5*time.Second)
-	report := nats.ErrorHandler(func(_ *nats.Conn, _ *nats.Subscription, err error) { onError(err) })
+	report := nats.ErrorHandler(
+		func(_ *nats.Conn, _ *nats.Subscription, err error) { onError(err) },
+	)
 	return &dialer{
 		paths:      known,
 		settings:   append(settings, nats.Timeout(timeout), report),
@@ -56,12 +58,21 @@ func newDialer(urls []string, options ConnectOptions, onError func(error)) (*dia
 func (d *dialer) connect(ctx context.Context, servers ...server) (*link, error) {
 	ctx, cancel := context.WithTimeout(ctx, d.timeout)
 	defer cancel()
-	search := &race{dialer: d, rounds: 1, greetingTimeout: d.timeout, redial: d.timeout / 100 * greetingPercent}
+	search := &race{
+		dialer:          d,
+		rounds:          1,
+		greetingTimeout: d.timeout,
+		redial:          d.timeout / 100 * greetingPercent,
+	}
 	return search.run(ctx, servers)
 }
 
 func (d *dialer) reconnect(ctx context.Context) (*link, error) {
-	search := &race{dialer: d, rounds: d.attempts, greetingTimeout: d.timeout / 100 * greetingPercent}
+	search := &race{
+		dialer:          d,
+		rounds:          d.attempts,
+		greetingTimeout: d.timeout / 100 * greetingPercent,
+	}
 	return search.run(ctx, d.paths.inOrder())
 }
 

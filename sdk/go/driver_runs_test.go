@@ -24,7 +24,12 @@ type actor struct {
 func scripted(worker string) WorkFunc {
 	return func(ctx context.Context, task *RunningTask) (any, error) {
 		value, message := plain(task.Message.Value()), toJSON(reflect.ValueOf(task.Message))
-		record := map[string]any{"value": value, "snapshot": task.Snapshot, "task": task.ID, "message": message}
+		record := map[string]any{
+			"value":    value,
+			"snapshot": task.Snapshot,
+			"task":     task.ID,
+			"message":  message,
+		}
 		return announce(worker, "run", worker, record).act(ctx)
 	}
 }
@@ -40,7 +45,14 @@ func newActor(id, worker string) *actor {
 // announce tells the suite that code has begun which it controls.
 func announce(worker, event, on string, record map[string]any) *actor {
 	a := newActor(fmt.Sprintf("%s.%d", worker, actorCount.Add(1)), worker)
-	emit(map[string]any{"event": event, "on": on, "id": a.id, "ok": map[string]any{"$record": record}})
+	emit(
+		map[string]any{
+			"event": event,
+			"on":    on,
+			"id":    a.id,
+			"ok":    map[string]any{"$record": record},
+		},
+	)
 	return a
 }
 
@@ -92,19 +104,30 @@ func (a *actor) call(ctx context.Context, each request) (err error) {
 		result, err = raceSignals(ctx, each.Args)
 	case "step":
 		if each.Options["type"] == "integer" {
-			result, err = Step(ctx, each.Args[0].(string), func(ctx context.Context, task *RunningTask) (int, error) {
-				value, err := a.try(each, "try", a.id)(ctx, task)
-				return throughJSON[int](value), err
-			})
+			result, err = Step(
+				ctx,
+				each.Args[0].(string),
+				func(ctx context.Context, task *RunningTask) (int, error) {
+					value, err := a.try(each, "try", a.id)(ctx, task)
+					return throughJSON[int](value), err
+				},
+			)
 			break
 		}
-		result, err = StepWith(ctx, each.Args[0].(string), a.try(each, "try", a.id), optionsOf[StepOptions](each))
+		result, err = StepWith(
+			ctx,
+			each.Args[0].(string),
+			a.try(each, "try", a.id),
+			optionsOf[StepOptions](each),
+		)
 	case "on_abort":
 		undo := func(ctx context.Context, task *RunningTask) error {
 			_, err := a.try(each, "cleanup", a.worker)(ctx, task)
 			return err
 		}
-		err = CurrentTask(ctx).OnAbort(ctx, each.Args[0].(string), undo, optionsOf[StepOptions](each))
+		err = CurrentTask(
+			ctx,
+		).OnAbort(ctx, each.Args[0].(string), undo, optionsOf[StepOptions](each))
 	default:
 		return answer(ctx, each, CurrentTask(ctx))
 	}
@@ -116,7 +139,12 @@ func (a *actor) call(ctx context.Context, each request) (err error) {
 
 func (a *actor) try(each request, event, on string) StepFunc[any] {
 	return func(ctx context.Context, _ *RunningTask) (any, error) {
-		return announce(a.worker, event, on, map[string]any{"name": each.Args[0], "key": StepKey(ctx)}).act(ctx)
+		return announce(
+			a.worker,
+			event,
+			on,
+			map[string]any{"name": each.Args[0], "key": StepKey(ctx)},
+		).act(ctx)
 	}
 }
 
@@ -139,7 +167,12 @@ type runningCheck struct {
 
 func beginCheck(client *Client, each request) runningCheck {
 	result := sync.OnceValues(func() ([]*ReplayDifference, error) {
-		return client.CheckReplay(context.Background(), each.Args[0].(string), scripted(each.ID), CheckOptions{})
+		return client.CheckReplay(
+			context.Background(),
+			each.Args[0].(string),
+			scripted(each.ID),
+			CheckOptions{},
+		)
 	})
 	go result()
 	return runningCheck{result}
@@ -203,9 +236,22 @@ func callTask(ctx context.Context, each request, task *RunningTask) (result any,
 			err = task.AskWith(ctx, each.Args[0], &result, optionsOf[AskOptions](each))
 		}
 	case call == "submit" && isNamed:
-		return task.SubmitNamed(ctx, name, first, revived(each.Args[1]), optionsOf[SendOptions](each))
+		return task.SubmitNamed(
+			ctx,
+			name,
+			first,
+			revived(each.Args[1]),
+			optionsOf[SendOptions](each),
+		)
 	case call == "call" && isNamed:
-		err = task.CallNamed(ctx, name, first, revived(each.Args[1]), &result, optionsOf[SendOptions](each))
+		err = task.CallNamed(
+			ctx,
+			name,
+			first,
+			revived(each.Args[1]),
+			&result,
+			optionsOf[SendOptions](each),
+		)
 	case call == "call":
 		err = task.Call(ctx, first, revived(each.Args[1]), &result, optionsOf[SendOptions](each))
 	case call == "wait":

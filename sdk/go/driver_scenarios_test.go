@@ -44,7 +44,11 @@ func (s *scenario) play() (runs [][][]string) {
 		if run.Retried {
 			s.retriedAt = int64(len(s.Rows))
 		}
-		s.machine = newMachine(newJournal(throughJSON[[]*row](s.Rows), s.floor, s.retriedAt), run.Strict, run.Version)
+		s.machine = newMachine(
+			newJournal(throughJSON[[]*row](s.Rows), s.floor, s.retriedAt),
+			run.Strict,
+			run.Version,
+		)
 		s.calls, s.labels = map[string]*runCall{}, map[*runCall]string{}
 		var script [][]string
 		for _, each := range run.Script {
@@ -128,7 +132,13 @@ func (s *scenario) apply(o operation) (seen []string) {
 
 func (s *scenario) next() []string {
 	if call := s.machine.toDeliver(); call != nil {
-		return []string{fmt.Sprintf("deliver %s=%v", s.labels[call], throughJSON[any](call.record.lastRow().Value))}
+		return []string{
+			fmt.Sprintf(
+				"deliver %s=%v",
+				s.labels[call],
+				throughJSON[any](call.record.lastRow().Value),
+			),
+		}
 	}
 	if calls := s.machine.toExecute(); len(calls) > 0 || s.machine.patienceMs() == 0 {
 		return s.labeled("execute", calls)

@@ -101,10 +101,18 @@ func describe(err error) map[string]any {
 	failure, failed := (*Error)(nil), (*TaskFailed)(nil)
 	switch {
 	case errors.As(err, &failed):
-		return map[string]any{"kind": "TaskFailed", "code": "TASK_FAILED", "text": failed.Error(), "retryable": false}
+		return map[string]any{
+			"kind":      "TaskFailed",
+			"code":      "TASK_FAILED",
+			"text":      failed.Error(),
+			"retryable": false,
+		}
 	case errors.As(err, &failure):
 		return map[string]any{
-			"kind": failure.Kind.name, "code": failure.Code, "text": failure.Text, "retryable": failure.Retryable(),
+			"kind":       failure.Kind.name,
+			"code":       failure.Code,
+			"text":       failure.Text,
+			"retryable":  failure.Retryable(),
 			"candidates": toJSON(reflect.ValueOf(failure.Candidates())),
 		}
 	}
@@ -120,7 +128,22 @@ func answer(ctx context.Context, each request, target any) error {
 	mu.Lock()
 	objects[each.ID] = value
 	mu.Unlock()
-	isData := slices.Contains([]string{"Result", "Results", "Command", "Ask", "Value", "Call", "Input", "WaitFor", "Wait", "Relay"}, goName(each.Call)) || target == nil && each.Call != "connect"
+	isData := slices.Contains(
+		[]string{
+			"Result",
+			"Results",
+			"Command",
+			"Ask",
+			"Value",
+			"Call",
+			"Input",
+			"WaitFor",
+			"Wait",
+			"Relay",
+		},
+		goName(each.Call),
+	) ||
+		target == nil && each.Call != "connect"
 	if !isData {
 		value = toJSON(reflect.ValueOf(value))
 	}
@@ -163,13 +186,19 @@ func execute(ctx context.Context, each request, target any) (any, error) {
 		return ownerToken(each.Args[0].(string), each.Args[1].(string)), nil
 	case "value":
 		if message, isMessage := target.(*Message); isMessage {
-			if _, err := message.content(); err != nil && message.IsReference() { // Value has no error, but Decode has this one
+			if _, err := message.content(); err != nil &&
+				message.IsReference() { // Value has no error, but Decode has this one
 				return nil, err
 			}
 			return plain(message.Value()), nil
 		}
 		payload := toArgument(each.Args[0], reflect.TypeFor[any]()).Interface().([]byte)
-		return plain(decodePayload(payload, toArgument(each.Args[1], reflect.TypeFor[map[string]string]()).Interface().(map[string]string))), nil
+		return plain(
+			decodePayload(
+				payload,
+				toArgument(each.Args[1], reflect.TypeFor[map[string]string]()).Interface().(map[string]string),
+			),
+		), nil
 	case "next":
 		return next(each.On, target)
 	case "leave":
@@ -264,7 +293,11 @@ func execute(ctx context.Context, each request, target any) (any, error) {
 		for _, token := range each.Args[1:] {
 			tokens = append(tokens, token.(string))
 		}
-		return target.(*Client).Command(ctx, each.Args[0].(string), each.Options["fields"].(map[string]any), tokens...)
+		return target.(*Client).Command(
+			ctx,
+			each.Args[0].(string),
+			each.Options["fields"].(map[string]any),
+			tokens...)
 	}
 	if task, isRunning := target.(*RunningTask); isRunning {
 		return callTask(ctx, each, task)
@@ -416,7 +449,10 @@ func revived(value any) any {
 		if description, isCapability := value["$capability"].(string); isCapability {
 			filter := maps.Clone(value)
 			delete(filter, "$capability")
-			return CapabilityWithOptions(description, optionsOf[CapabilityOptions](request{Options: filter}))
+			return CapabilityWithOptions(
+				description,
+				optionsOf[CapabilityOptions](request{Options: filter}),
+			)
 		}
 		if stored, isStored := value["$stored"].(map[string]any); isStored {
 			file, _ := files.Load(stored["handle"])
@@ -487,7 +523,10 @@ func setOptions(target reflect.Value, options map[string]any) {
 			name, value = "manual_ack", !value.(bool)
 		}
 		field := target.FieldByNameFunc(func(each string) bool {
-			return strings.EqualFold(each, strings.ReplaceAll(strings.TrimSuffix(name, "_s"), "_", ""))
+			return strings.EqualFold(
+				each,
+				strings.ReplaceAll(strings.TrimSuffix(name, "_s"), "_", ""),
+			)
 		})
 		if !field.IsValid() {
 			panic(fmt.Sprintf("%v has no option %s", target.Type(), name))
@@ -542,13 +581,25 @@ func toJSON(value reflect.Value) any {
 	case time.Time:
 		return item.UnixMilli()
 	case Part:
-		record := map[string]any{"kind": item.Kind, "value": plain(item.Value), "omitted": item.Omitted, "text": item.Text()}
+		record := map[string]any{
+			"kind":    item.Kind,
+			"value":   plain(item.Value),
+			"omitted": item.Omitted,
+			"text":    item.Text(),
+		}
 		if record["cursor"] = item.Cursor; item.Question != nil {
 			record["value"] = toJSON(reflect.ValueOf(item.Question))
 		}
 		return map[string]any{"$record": record}
 	case ContextMessage:
-		return wireEarlier{item.ID, item.Time.UnixMilli(), item.To, item.Text, item.Cut, item.Summary}
+		return wireEarlier{
+			item.ID,
+			item.Time.UnixMilli(),
+			item.To,
+			item.Text,
+			item.Cut,
+			item.Summary,
+		}
 	case json.RawMessage, map[string]any, map[string]string, []map[string]any:
 		return item
 	}
@@ -568,10 +619,12 @@ func toJSON(value reflect.Value) any {
 	for index := range value.NumField() {
 		field := value.Type().Field(index)
 		name := strings.ToLower(wordEnd.ReplaceAllString(field.Name, "${1}_$2"))
-		if !field.IsExported() || (name == "key" || name == "next") && value.Field(index).Interface() == "" {
+		if !field.IsExported() ||
+			(name == "key" || name == "next") && value.Field(index).Interface() == "" {
 			continue
 		}
-		if name == "question" && field.Type.Kind() == reflect.Interface && value.Field(index).IsNil() {
+		if name == "question" && field.Type.Kind() == reflect.Interface &&
+			value.Field(index).IsNil() {
 			continue
 		}
 		switch item := value.Field(index).Interface().(type) {
@@ -617,7 +670,9 @@ func plain(value any) any {
 	case File:
 		handle := randomHex(8)
 		files.Store(handle, value)
-		return map[string]any{"$stored": map[string]any{"name": value.Name, "size": value.Size(), "handle": handle}}
+		return map[string]any{
+			"$stored": map[string]any{"name": value.Name, "size": value.Size(), "handle": handle},
+		}
 	case map[string]any:
 		for key, item := range value {
 			value[key] = plain(item)
@@ -656,7 +711,11 @@ func replay(arguments []any) any {
 			if len(ids) == 1 {
 				fence += ","
 			}
-			lease := &lease{fence: "f(" + fence + ")", end: now.Add(30 * time.Second), unfinished: map[int64]struct{}{}}
+			lease := &lease{
+				fence:      "f(" + fence + ")",
+				end:        now.Add(30 * time.Second),
+				unfinished: map[int64]struct{}{},
+			}
 			var added []*Message
 			for _, id := range ids {
 				messages[id] = &Message{MsgID: id}
@@ -698,7 +757,10 @@ func replay(arguments []any) any {
 			answer = pairs(inflight.stopWaiting(now))
 		case "cleared":
 			cleared := inflight.clearUnfinished()
-			slices.SortFunc(cleared, func(one, other returned) int { return int(one.msgID - other.msgID) })
+			slices.SortFunc(
+				cleared,
+				func(one, other returned) int { return int(one.msgID - other.msgID) },
+			)
 			answer = pairs(cleared)
 		}
 		answers = append(answers, []any{answer, inflight.window(), inflight.fetchSize()})

@@ -39,7 +39,10 @@ type keyPairs struct {
 // parsePairs sets the pairs of a key. It fails if a point is not on the curve, or if the secret numbers belong to other points.
 func (k *sealKey) parsePairs(secret []byte) (err error) {
 	kem := hpke.DHKEM(ecdh.P256())
-	if k.verifying, err = ecdsa.ParseUncompressedPublicKey(elliptic.P256(), k.signingPoint()); err != nil {
+	if k.verifying, err = ecdsa.ParseUncompressedPublicKey(
+		elliptic.P256(),
+		k.signingPoint(),
+	); err != nil {
 		return err
 	}
 	if k.encrypting, err = kem.NewPublicKey(k.encryptionPoint()); err != nil || len(secret) == 0 {
@@ -51,7 +54,8 @@ func (k *sealKey) parsePairs(secret []byte) (err error) {
 	if k.decrypting, err = kem.NewPrivateKey(secret[32:]); err != nil {
 		return err
 	}
-	if !k.verifying.Equal(k.signing.Public()) || !bytes.Equal(k.decrypting.PublicKey().Bytes(), k.encryptionPoint()) {
+	if !k.verifying.Equal(k.signing.Public()) ||
+		!bytes.Equal(k.decrypting.PublicKey().Bytes(), k.encryptionPoint()) {
 		return errors.New("the secret numbers do not belong to the points")
 	}
 	return nil
@@ -60,19 +64,45 @@ func (k *sealKey) parsePairs(secret []byte) (err error) {
 // sealEnvelope signs the head and the body, and encrypts them.
 func sealEnvelope(sender, recipient *sealKey, head, body []byte) ([]byte, error) {
 	length := binary.BigEndian.AppendUint16(nil, uint16(len(head)))
-	content := slices.Concat(make([]byte, signatureBytes), []byte(sender.points), length, head, body)
-	r, s, err := ecdsa.Sign(rand.Reader, sender.signing, signedHash(recipient, content[signatureBytes:]))
+	content := slices.Concat(
+		make([]byte, signatureBytes),
+		[]byte(sender.points),
+		length,
+		head,
+		body,
+	)
+	r, s, err := ecdsa.Sign(
+		rand.Reader,
+		sender.signing,
+		signedHash(recipient, content[signatureBytes:]),
+	)
 	if err != nil {
 		return nil, err
 	}
 	r.FillBytes(content[:32])
 	s.FillBytes(content[32:signatureBytes])
-	return hpke.Seal(recipient.encrypting, hpke.HKDFSHA256(), hpke.AES128GCM(), []byte(envelopeInfo), content)
+	return hpke.Seal(
+		recipient.encrypting,
+		hpke.HKDFSHA256(),
+		hpke.AES128GCM(),
+		[]byte(envelopeInfo),
+		content,
+	)
 }
 
 // openEnvelope returns the name of the sender, the head and the body. known contains the agents by their points.
-func openEnvelope(own *sealKey, known map[string]*sealKey, envelope []byte) (name string, head, body []byte, err error) {
-	content, err := hpke.Open(own.decrypting, hpke.HKDFSHA256(), hpke.AES128GCM(), []byte(envelopeInfo), envelope)
+func openEnvelope(
+	own *sealKey,
+	known map[string]*sealKey,
+	envelope []byte,
+) (name string, head, body []byte, err error) {
+	content, err := hpke.Open(
+		own.decrypting,
+		hpke.HKDFSHA256(),
+		hpke.AES128GCM(),
+		[]byte(envelopeInfo),
+		envelope,
+	)
 	if err != nil || len(content) < signatureBytes+headStart {
 		return "", nil, nil, notSealed("it is altered")
 	}

@@ -20,16 +20,27 @@ func (o *ConnectOptions) addEnvironment(servers string) (err error) {
 		return nil
 	}
 	o.Tenant = cmp.Or(o.Tenant, os.Getenv("MQ9_TENANT"))
-	hasCertificate := o.TLS != nil && (len(o.TLS.Certificates) > 0 || o.TLS.GetClientCertificate != nil)
+	hasCertificate := o.TLS != nil &&
+		(len(o.TLS.Certificates) > 0 || o.TLS.GetClientCertificate != nil)
 	certificate := ""
-	if cmp.Or(o.Token, o.User, o.Password, o.Credentials) == "" && !hasCertificate && !strings.Contains(servers, "@") {
-		o.Token, o.User, o.Password = os.Getenv("MQ9_TOKEN"), os.Getenv("MQ9_USER"), os.Getenv("MQ9_PASSWORD")
+	if cmp.Or(o.Token, o.User, o.Password, o.Credentials) == "" && !hasCertificate &&
+		!strings.Contains(servers, "@") {
+		o.Token, o.User, o.Password = os.Getenv(
+			"MQ9_TOKEN",
+		), os.Getenv(
+			"MQ9_USER",
+		), os.Getenv(
+			"MQ9_PASSWORD",
+		)
 		o.Credentials, certificate = os.Getenv("MQ9_CREDS"), os.Getenv("MQ9_TLS_CERT")
 		if o.Credentials == "" && containsServers(cmp.Or(os.Getenv("NATS_URL"), servers), servers) {
 			o.Credentials = os.Getenv("NATS_CREDS")
 		}
 	}
-	if authority := os.Getenv("MQ9_TLS_CA"); o.TLS == nil && (authority != "" || certificate != "") {
+	if authority := os.Getenv(
+		"MQ9_TLS_CA",
+	); o.TLS == nil &&
+		(authority != "" || certificate != "") {
 		o.TLS, err = readTLS(authority, certificate, cmp.Or(os.Getenv("MQ9_TLS_KEY"), certificate))
 	}
 	return err
@@ -57,7 +68,10 @@ func readTLS(authority, certificate, key string) (*tls.Config, error) {
 }
 
 func containsServers(meant, servers string) bool {
-	return !slices.ContainsFunc(endpoints(servers), func(each string) bool { return !slices.Contains(endpoints(meant), each) })
+	return !slices.ContainsFunc(
+		endpoints(servers),
+		func(each string) bool { return !slices.Contains(endpoints(meant), each) },
+	)
 }
 
 // endpoints returns the scheme, host and port of each server.
@@ -69,7 +83,10 @@ func endpoints(servers string) []string {
 		if host == "localhost" {
 			host = "127.0.0.1"
 		}
-		urls[index] = parsed.Scheme + " " + host + " " + cmp.Or(parsed.Port(), defaultPorts[parsed.Scheme])
+		urls[index] = parsed.Scheme + " " + host + " " + cmp.Or(
+			parsed.Port(),
+			defaultPorts[parsed.Scheme],
+		)
 	}
 	return urls
 }

@@ -147,18 +147,42 @@ func (e *RetryAt) Error() string {
 
 // All other codes are of the kind ErrRequest.
 var kinds = map[string]*Kind{
-	"MAILBOX_NOT_FOUND": ErrNotFound, "MESSAGE_NOT_FOUND": ErrNotFound, "AGENT_NOT_FOUND": ErrNotFound,
-	"GROUP_NOT_FOUND": ErrNotFound, "TASK_NOT_FOUND": ErrNotFound, "NO_AGENT": ErrNotFound, "MAILBOX_EXISTS": ErrAlreadyExists, "FORBIDDEN": ErrForbidden,
-	"DELIVERY_LOST": ErrDeliveryLost, "TASK_ENDED": ErrTaskEnded, "TASK_CHANGED": ErrTaskChanged, "MAILBOX_FULL": ErrCapacity,
-	"LIMIT_EXCEEDED": ErrCapacity, "STORAGE_FULL": ErrCapacity, "UNAVAILABLE": ErrUnavailable, "TIMEOUT": ErrTimeout,
-	"STORAGE_FAILED": ErrStorage, "DATA_DAMAGED": ErrStorage, "INTERNAL": ErrInternal, "POLICY_VIOLATION": ErrForbidden,
-	"SCHEDULE_NOT_FOUND": ErrNotFound, "WEBHOOK_NOT_FOUND": ErrNotFound, "OBJECT_NOT_FOUND": ErrNotFound, "TASK_EVICTED": ErrNotFound,
+	"MAILBOX_NOT_FOUND":  ErrNotFound,
+	"MESSAGE_NOT_FOUND":  ErrNotFound,
+	"AGENT_NOT_FOUND":    ErrNotFound,
+	"GROUP_NOT_FOUND":    ErrNotFound,
+	"TASK_NOT_FOUND":     ErrNotFound,
+	"NO_AGENT":           ErrNotFound,
+	"MAILBOX_EXISTS":     ErrAlreadyExists,
+	"FORBIDDEN":          ErrForbidden,
+	"DELIVERY_LOST":      ErrDeliveryLost,
+	"TASK_ENDED":         ErrTaskEnded,
+	"TASK_CHANGED":       ErrTaskChanged,
+	"MAILBOX_FULL":       ErrCapacity,
+	"LIMIT_EXCEEDED":     ErrCapacity,
+	"STORAGE_FULL":       ErrCapacity,
+	"UNAVAILABLE":        ErrUnavailable,
+	"TIMEOUT":            ErrTimeout,
+	"STORAGE_FAILED":     ErrStorage,
+	"DATA_DAMAGED":       ErrStorage,
+	"INTERNAL":           ErrInternal,
+	"POLICY_VIOLATION":   ErrForbidden,
+	"SCHEDULE_NOT_FOUND": ErrNotFound,
+	"WEBHOOK_NOT_FOUND":  ErrNotFound,
+	"OBJECT_NOT_FOUND":   ErrNotFound,
+	"TASK_EVICTED":       ErrNotFound,
 }
 
 // The v1 dialect has numbers instead of codes; a CREATE with Public gets such a reply.
 var codesByStatus = map[float64]string{
-	400: "INVALID_REQUEST", 403: "FORBIDDEN", 404: "MAILBOX_NOT_FOUND", 409: "MAILBOX_EXISTS", 413: "PAYLOAD_TOO_LARGE",
-	429: "LIMIT_EXCEEDED", 503: "UNAVAILABLE", 507: "STORAGE_FULL",
+	400: "INVALID_REQUEST",
+	403: "FORBIDDEN",
+	404: "MAILBOX_NOT_FOUND",
+	409: "MAILBOX_EXISTS",
+	413: "PAYLOAD_TOO_LARGE",
+	429: "LIMIT_EXCEEDED",
+	503: "UNAVAILABLE",
+	507: "STORAGE_FULL",
 }
 
 // errorFromReply returns the error of an error reply. An unknown code, for example of a newer broker, is an ErrRequest.
@@ -178,21 +202,37 @@ func errorFromReply(code any, text string) *Error {
 }
 
 func invalidRequest(format string, values ...any) *Error {
-	return &Error{Kind: ErrRequest, Code: "INVALID_REQUEST", Text: "invalid request: " + fmt.Sprintf(format, values...)}
+	return &Error{
+		Kind: ErrRequest,
+		Code: "INVALID_REQUEST",
+		Text: "invalid request: " + fmt.Sprintf(format, values...),
+	}
 }
 
 func tooLarge(format string, values ...any) *Error {
-	return &Error{Kind: ErrRequest, Code: "PAYLOAD_TOO_LARGE", Text: "payload too large: " + fmt.Sprintf(format, values...)}
+	return &Error{
+		Kind: ErrRequest,
+		Code: "PAYLOAD_TOO_LARGE",
+		Text: "payload too large: " + fmt.Sprintf(format, values...),
+	}
 }
 
 // noKey: the client has no key, or does not know the agent.
 func noKey(format string, values ...any) *Error {
-	return &Error{Kind: ErrRequest, Code: "NO_KEY", Text: "no key: " + fmt.Sprintf(format, values...)}
+	return &Error{
+		Kind: ErrRequest,
+		Code: "NO_KEY",
+		Text: "no key: " + fmt.Sprintf(format, values...),
+	}
 }
 
 // notSealed: a sealed message or a value of a sealed task cannot be accepted.
 func notSealed(format string, values ...any) *Error {
-	return &Error{Kind: ErrRequest, Code: "NOT_SEALED", Text: "not accepted as sealed: " + fmt.Sprintf(format, values...)}
+	return &Error{
+		Kind: ErrRequest,
+		Code: "NOT_SEALED",
+		Text: "not accepted as sealed: " + fmt.Sprintf(format, values...),
+	}
 }
 
 // withCode returns the *Error in err if it has this code, or nil.
@@ -204,10 +244,18 @@ func withCode(err error, code string) *Error {
 }
 
 func unavailable(kind *Kind, format string, values ...any) *Error {
-	return &Error{Kind: kind, Code: "UNAVAILABLE", Text: "unavailable: " + fmt.Sprintf(format, values...)}
+	return &Error{
+		Kind: kind,
+		Code: "UNAVAILABLE",
+		Text: "unavailable: " + fmt.Sprintf(format, values...),
+	}
 }
 
 // needsUpgrade: an older broker has ignored a part of a request.
 func needsUpgrade(effect string) *Error {
-	return &Error{Kind: ErrRequest, Code: "UNKNOWN_COMMAND", Text: "the broker " + effect + ": it must be upgraded"}
+	return &Error{
+		Kind: ErrRequest,
+		Code: "UNKNOWN_COMMAND",
+		Text: "the broker " + effect + ": it must be upgraded",
+	}
 }

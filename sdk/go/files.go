@@ -113,7 +113,12 @@ func (c *commands) postAny(
 			return reply, err
 		}
 	}
-	if _, err := sendItem(mailAddress, "", options, c.keys); err != nil { // wrong options must not cost an upload
+	if _, err := sendItem(
+		mailAddress,
+		"",
+		options,
+		c.keys,
+	); err != nil { // wrong options must not cost an upload
 		return nil, err
 	}
 	if c.isClosing.Load() {
@@ -123,16 +128,22 @@ func (c *commands) postAny(
 	defer c.sendingFiles.RUnlock()
 	holder := sync.OnceValues(func() (string, error) { return c.pin(ctx, mailAddress, &options) })
 	isSealed := options.SealFor != ""
-	stored, err := c.storePayload(ctx, payload, isTask, isSealed, func(content io.Reader) (*reference, error) {
-		address, err := holder()
-		if err != nil {
-			return nil, err
-		}
-		put := func(ctx context.Context, data []byte, headers map[string]string) error {
-			return c.putPart(ctx, address, data, headers)
-		}
-		return c.upload(ctx, address, content, isSealed, put)
-	})
+	stored, err := c.storePayload(
+		ctx,
+		payload,
+		isTask,
+		isSealed,
+		func(content io.Reader) (*reference, error) {
+			address, err := holder()
+			if err != nil {
+				return nil, err
+			}
+			put := func(ctx context.Context, data []byte, headers map[string]string) error {
+				return c.putPart(ctx, address, data, headers)
+			}
+			return c.upload(ctx, address, content, isSealed, put)
+		},
+	)
 	if err != nil {
 		return nil, err
 	}
@@ -141,7 +152,12 @@ func (c *commands) postAny(
 }
 
 // storePayload uploads a File that does not fit into a message, or the files in a value. Only a task can keep a received file.
-func (c *commands) storePayload(ctx context.Context, payload any, isTask, isSealed bool, upload uploadFunc) (storedValue, error) {
+func (c *commands) storePayload(
+	ctx context.Context,
+	payload any,
+	isTask, isSealed bool,
+	upload uploadFunc,
+) (storedValue, error) {
 	file, isFile := asFile(payload)
 	if !isFile || isTask && file.object != nil {
 		parcel, err := newParcel(payload, "payload")
@@ -182,7 +198,11 @@ func (t *RunningTask) storeResult(ctx context.Context, result, sends any) error 
 		return err
 	}
 	if len(data) <= t.client.payloadMax() {
-		err := t.updateWith(ctx, fields{"state": "completed", "result": data, "sends": sends}, headers)
+		err := t.updateWith(
+			ctx,
+			fields{"state": "completed", "result": data, "sends": sends},
+			headers,
+		)
 		if withCode(err, "PAYLOAD_TOO_LARGE") == nil {
 			return err
 		}
@@ -192,7 +212,10 @@ func (t *RunningTask) storeResult(ctx context.Context, result, sends any) error 
 }
 
 // encodeResult also uploads the files in the result, and returns their header.
-func (t *RunningTask) encodeResult(ctx context.Context, result any) (json.RawMessage, map[string]string, error) {
+func (t *RunningTask) encodeResult(
+	ctx context.Context,
+	result any,
+) (json.RawMessage, map[string]string, error) {
 	data, err := encodeJSON(result, "result")
 	if !errors.Is(err, errFileInValue) {
 		return data, map[string]string{}, err
@@ -209,13 +232,23 @@ func (t *RunningTask) encodeResult(ctx context.Context, result any) (json.RawMes
 	return data, stored.headers, err
 }
 
-func (t *RunningTask) storeObject(ctx context.Context, content io.Reader, kind string, sends any, headers map[string]string) error {
+func (t *RunningTask) storeObject(
+	ctx context.Context,
+	content io.Reader,
+	kind string,
+	sends any,
+	headers map[string]string,
+) error {
 	object, err := t.upload(ctx, content, kind, t.seal != nil)
 	if err != nil {
 		return err
 	}
 	maps.Copy(headers, object.headers())
-	return t.updateWith(ctx, fields{"state": "completed", "result": object.value(), "sends": sends}, headers)
+	return t.updateWith(
+		ctx,
+		fields{"state": "completed", "result": object.value(), "sends": sends},
+		headers,
+	)
 }
 
 // uploader stores objects in a mailbox, and repeats its requests as long as the run has its lease.
@@ -226,14 +259,22 @@ func (t *RunningTask) uploader(ctx context.Context, address string, isSealed boo
 			return nil
 		}
 		headers["mq9-for-task"] = t.name() // the part may use the overdraft of a limit
-		return t.repeat(ctx, func(*lease) error { return client.putPart(ctx, address, data, headers) })
+		return t.repeat(
+			ctx,
+			func(*lease) error { return client.putPart(ctx, address, data, headers) },
+		)
 	}
 	return func(content io.Reader) (*reference, error) {
 		return client.upload(ctx, address, content, isSealed, put)
 	}
 }
 
-func (t *RunningTask) upload(ctx context.Context, content io.Reader, kind string, isSealed bool) (*reference, error) {
+func (t *RunningTask) upload(
+	ctx context.Context,
+	content io.Reader,
+	kind string,
+	isSealed bool,
+) (*reference, error) {
 	object, err := t.uploader(ctx, t.mailAddress, isSealed)(content)
 	if err == nil {
 		object.Type = kind
@@ -329,7 +370,10 @@ func (m *Message) content() ([]byte, error) {
 	case m.load != nil:
 		return m.load()
 	}
-	return nil, tooLarge("the content has %d bytes, and is not in the message: read it with Open or Save", m.Size())
+	return nil, tooLarge(
+		"the content has %d bytes, and is not in the message: read it with Open or Save",
+		m.Size(),
+	)
 }
 
 // loadOnUse lets Text, Value and Decode load the content of a message by reference. A function that uses Open loads nothing.
@@ -340,7 +384,11 @@ func (t *RunningTask) loadOnUse(message *Message) {
 		return
 	}
 	message.load = sync.OnceValues(func() ([]byte, error) {
-		data, err := load(message.Size(), "Open or Save", func() (io.ReadCloser, error) { return message.Open(t.ctx) })
+		data, err := load(
+			message.Size(),
+			"Open or Save",
+			func() (io.ReadCloser, error) { return message.Open(t.ctx) },
+		)
 		if err != nil {
 			t.loadFailure.Store(&err)
 		}
@@ -405,7 +453,11 @@ func (t *Task) loadResult(ctx context.Context) (func(into any) error, error) {
 	}
 	content := sync.OnceValues(func() (data []byte, err error) {
 		err = t.child.asWork(func() (err error) {
-			data, err = load(object.Size, "OpenResult or SaveResult", func() (io.ReadCloser, error) { return t.client.openObject(ctx, object) })
+			data, err = load(
+				object.Size,
+				"OpenResult or SaveResult",
+				func() (io.ReadCloser, error) { return t.client.openObject(ctx, object) },
+			)
 			return err
 		})
 		return data, err
@@ -455,7 +507,12 @@ func decodeContent(data []byte, kind string, into any) error {
 // load returns all bytes. methods are what the error for too many of them recommends.
 func load(size int64, methods string, open func() (io.ReadCloser, error)) ([]byte, error) {
 	if size > loadBytesMax {
-		return nil, tooLarge("the content has %d bytes, and the client loads up to %d; read it with %s", size, loadBytesMax, methods)
+		return nil, tooLarge(
+			"the content has %d bytes, and the client loads up to %d; read it with %s",
+			size,
+			loadBytesMax,
+			methods,
+		)
 	}
 	content, err := open()
 	if err != nil {
@@ -473,7 +530,11 @@ func load(size int64, methods string, open func() (io.ReadCloser, error)) ([]byt
 func save(content io.ReadCloser, path string) error {
 	defer content.Close()
 	temporary := filepath.Join(filepath.Dir(path), ".mq9-"+randomHex(8)+".tmp")
-	file, err := os.OpenFile(temporary, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o666) // os.CreateTemp would ignore the umask
+	file, err := os.OpenFile(
+		temporary,
+		os.O_WRONLY|os.O_CREATE|os.O_EXCL,
+		0o666,
+	) // os.CreateTemp would ignore the umask
 	if err != nil {
 		return &os.PathError{Op: "save", Path: path, Err: errors.Unwrap(err)}
 	}

@@ -13,10 +13,23 @@ import (
 const dumpShare = 50 // a dump stops the program, so dumps get one part in so many of the time
 
 // A goroutine that waits for a channel in one of these packages waits for IO.
-var ioFrames = []string{"\nnet.", "\nnet/http.", "\ndatabase/sql.", "\nos/exec.", "\ngoogle.golang.org/grpc", "(*connection).request("}
+var ioFrames = []string{
+	"\nnet.",
+	"\nnet/http.",
+	"\ndatabase/sql.",
+	"\nos/exec.",
+	"\ngoogle.golang.org/grpc",
+	"(*connection).request(",
+}
 
 // These parts of the client start goroutines from that of a function.
-var ownCreators = []string{"(*subtask).", "(*partSender).", "(*workers).", "(*Consumer).", "(*connection)."}
+var ownCreators = []string{
+	"(*subtask).",
+	"(*partSender).",
+	"(*workers).",
+	"(*Consumer).",
+	"(*connection).",
+}
 
 type activity int
 
@@ -75,7 +88,10 @@ func parseGoroutine(stack string) (g goroutine) {
 	g.parent, _, _ = strings.Cut(creator, "\n")
 	_, state, _ := strings.Cut(stack, "[")
 	isIn := func(states ...string) bool {
-		return slices.ContainsFunc(states, func(each string) bool { return strings.HasPrefix(state, each) })
+		return slices.ContainsFunc(
+			states,
+			func(each string) bool { return strings.HasPrefix(state, each) },
+		)
 	}
 	switch {
 	case slices.ContainsFunc(ioFrames, func(frame string) bool { return strings.Contains(stack, frame) }):
@@ -97,5 +113,8 @@ func parseGoroutine(stack string) (g goroutine) {
 func isOfLibrary(stack string) bool {
 	_, creator, _ := strings.Cut(stack, "\ncreated by ")
 	creator, _, _ = strings.Cut(creator, "\n")
-	return slices.ContainsFunc(slices.Concat(ownCreators, ioFrames), func(name string) bool { return strings.Contains("\n"+creator, name) })
+	return slices.ContainsFunc(
+		slices.Concat(ownCreators, ioFrames),
+		func(name string) bool { return strings.Contains("\n"+creator, name) },
+	)
 }

@@ -18,7 +18,10 @@ import (
 
 // open returns a client, and the address of a mailbox whose failed messages come back at once.
 func open(t *testing.T) (context.Context, *Client, string) {
-	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second) // only a call that hangs reaches it
+	ctx, cancel := context.WithTimeout(
+		context.Background(),
+		20*time.Second,
+	) // only a call that hangs reaches it
 	t.Cleanup(cancel)
 	client, err := Connect("", ConnectOptions{})
 	if err != nil {
@@ -74,7 +77,12 @@ func TestFilesInStructs(t *testing.T) {
 		return value, err
 	}, ConsumeOptions{})
 	file := File{Reader: strings.NewReader("scan"), Name: "a.txt"}
-	task, err := client.Submit(ctx, box, &ticket{page: page{&file}, More: map[string][]File{"same": {file}}}, SendOptions{})
+	task, err := client.Submit(
+		ctx,
+		box,
+		&ticket{page: page{&file}, More: map[string][]File{"same": {file}}},
+		SendOptions{},
+	)
 	var input, result ticket
 	if err == nil {
 		err = errors.Join(task.Result(ctx, &result), task.Input(ctx, &input))
@@ -83,7 +91,10 @@ func TestFilesInStructs(t *testing.T) {
 		t.Fatalf("result %v, error %v", result, err)
 	}
 	for _, each := range []File{*result.Scan, result.More["same"][0]} {
-		if data, err := each.Bytes(ctx); string(data) != "scan" || each.Name != "a.txt" || each.object.ID != input.Scan.object.ID {
+		if data, err := each.Bytes(
+			ctx,
+		); string(data) != "scan" || each.Name != "a.txt" ||
+			each.object.ID != input.Scan.object.ID {
 			t.Errorf("file %v with %q, error %v", each, data, err)
 		}
 	}
@@ -133,7 +144,12 @@ func TestFunctionIgnoresItsTimeLimit(t *testing.T) {
 		}
 		return "done", nil
 	}, ConsumeOptions{})
-	if _, err := client.Submit(ctx, box, "hang", SendOptions{AttemptTimeout: time.Second, MaxDeliver: 1}); err != nil {
+	if _, err := client.Submit(
+		ctx,
+		box,
+		"hang",
+		SendOptions{AttemptTimeout: time.Second, MaxDeliver: 1},
+	); err != nil {
 		t.Fatal(err)
 	}
 	task, err := client.Submit(ctx, box, "next", SendOptions{})
@@ -149,7 +165,15 @@ func TestGroupWithTypedSlices(t *testing.T) {
 		jobs = append(jobs, job{number + 1})
 	}
 	for _, single := range []any{nil, "text", []byte("bytes"), jobs[0]} {
-		if _, err := client.SubmitMany(ctx, box, single, SendOptions{}); !errors.Is(err, ErrRequest) {
+		if _, err := client.SubmitMany(
+			ctx,
+			box,
+			single,
+			SendOptions{},
+		); !errors.Is(
+			err,
+			ErrRequest,
+		) {
 			t.Fatalf("payloads %v: error %v", single, err)
 		}
 	}
@@ -175,15 +199,34 @@ func TestFileFromAReader(t *testing.T) {
 	ctx, client, box := open(t)
 	text := strings.Repeat("x", 2*objectPartBytesMax)
 	cutOff := io.MultiReader(strings.NewReader(text), iotest.ErrReader(io.ErrUnexpectedEOF))
-	if _, err := client.Send(ctx, box, File{Reader: cutOff}, SendOptions{}); !errors.Is(err, io.ErrUnexpectedEOF) {
+	if _, err := client.Send(
+		ctx,
+		box,
+		File{Reader: cutOff},
+		SendOptions{},
+	); !errors.Is(
+		err,
+		io.ErrUnexpectedEOF,
+	) {
 		t.Fatal(err)
 	}
 	for _, wrong := range []any{File{}, strings.NewReader(text), []File{{Path: "report.pdf"}}, text + text} {
-		if _, err := client.Send(ctx, box, wrong, SendOptions{}); !errors.Is(err, ErrRequest) || !strings.Contains(err.Error(), "File") {
+		if _, err := client.Send(
+			ctx,
+			box,
+			wrong,
+			SendOptions{},
+		); !errors.Is(err, ErrRequest) ||
+			!strings.Contains(err.Error(), "File") {
 			t.Fatalf("payload %T: error %v", wrong, err)
 		}
 	}
-	if _, err := client.Send(ctx, box, &File{Reader: iotest.DataErrReader(strings.NewReader(text))}, SendOptions{}); err != nil {
+	if _, err := client.Send(
+		ctx,
+		box,
+		&File{Reader: iotest.DataErrReader(strings.NewReader(text))},
+		SendOptions{},
+	); err != nil {
 		t.Fatal(err)
 	}
 	messages, err := client.Query(ctx, box, QueryOptions{})
@@ -208,7 +251,12 @@ func TestFileAfterAQuestion(t *testing.T) {
 		err := task.Ask(ctx, "From where?", &position)
 		return task.Message.Text()[position:], err
 	}, ConsumeOptions{})
-	task, err := client.Submit(ctx, box, File{Reader: strings.NewReader(strings.Repeat("x", 600_000) + "done")}, SendOptions{})
+	task, err := client.Submit(
+		ctx,
+		box,
+		File{Reader: strings.NewReader(strings.Repeat("x", 600_000) + "done")},
+		SendOptions{},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -229,14 +277,25 @@ func TestInputThatCannotBeLoaded(t *testing.T) {
 	client.Work(box, func(_ context.Context, task *RunningTask) (any, error) {
 		return len(task.Message.Text()), nil
 	}, ConsumeOptions{})
-	object, err := client.upload(ctx, box, strings.NewReader("text"), false, func(ctx context.Context, data []byte, headers map[string]string) error {
-		return client.putPart(ctx, box, data, headers)
-	})
+	object, err := client.upload(
+		ctx,
+		box,
+		strings.NewReader("text"),
+		false,
+		func(ctx context.Context, data []byte, headers map[string]string) error {
+			return client.putPart(ctx, box, data, headers)
+		},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
 	object.SHA256 = strings.Repeat("0", 64)
-	task, err := client.Submit(ctx, box, object.value(), SendOptions{Headers: object.headers(), MaxDeliver: 1})
+	task, err := client.Submit(
+		ctx,
+		box,
+		object.value(),
+		SendOptions{Headers: object.headers(), MaxDeliver: 1},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -251,7 +310,8 @@ func TestWebhookHidesItsSecret(t *testing.T) {
 	webhook := &Webhook{URL: "https://agent.example/", Secret: "whsec_c2VjcmV0"}
 	fmt.Fprintf(&text, "%v %+v", webhook, *webhook)
 	slog.New(slog.NewJSONHandler(&text, nil)).Info("set", "webhook", webhook)
-	if strings.Contains(text.String(), webhook.Secret) || strings.Count(text.String(), webhook.URL) != 3 {
+	if strings.Contains(text.String(), webhook.Secret) ||
+		strings.Count(text.String(), webhook.URL) != 3 {
 		t.Fatal(text.String())
 	}
 }

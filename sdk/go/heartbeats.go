@@ -154,7 +154,13 @@ func (h *heartbeats) renew() {
 	var failure *Error
 	isOlderBroker := errors.As(err, &failure) && failure.Code == "UNKNOWN_COMMAND"
 	if err != nil && !isOlderBroker {
-		h.client.logger.Warn("mq9: cannot send a heartbeat; retrying", "agents", len(leased), "error", err)
+		h.client.logger.Warn(
+			"mq9: cannot send a heartbeat; retrying",
+			"agents",
+			len(leased),
+			"error",
+			err,
+		)
 		return
 	}
 	leased = slices.DeleteFunc(leased, func(agent *Agent) bool { return agent.closing.happened() })
@@ -173,7 +179,8 @@ func (h *heartbeats) startReports() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for agent := range h.agents {
-		isReported := !agent.isReportDue.Load() && agent.isUnavailable.Load() == h.unserved[agent.address()]
+		isReported := !agent.isReportDue.Load() &&
+			agent.isUnavailable.Load() == h.unserved[agent.address()]
 		isCovered := isReported && agent.leaseID == h.leaseID
 		if !isCovered && !agent.isReporting.Swap(true) {
 			go h.report(agent)
@@ -189,6 +196,12 @@ func (h *heartbeats) report(agent *Agent) {
 		return
 	}
 	if err := agent.Report(context.Background(), nil); err != nil && !agent.closing.happened() {
-		h.client.logger.Warn("mq9: cannot send a heartbeat; retrying", "agent", agent.Name, "error", err)
+		h.client.logger.Warn(
+			"mq9: cannot send a heartbeat; retrying",
+			"agent",
+			agent.Name,
+			"error",
+			err,
+		)
 	}
 }

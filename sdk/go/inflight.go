@@ -58,9 +58,20 @@ type inflightMessages struct {
 // newInflightMessages: limit is the largest window, and workers handle messages at the same time.
 func newInflightMessages(limit, workers int) *inflightMessages {
 	return &inflightMessages{
-		limit: max(limit, workers), workers: workers, leases: map[int64]*lease{}, started: map[int64]time.Time{},
-		handled: map[int64]*Message{}, reported: map[int64]*Message{}, kept: map[int64]bool{}, finished: map[int64]time.Time{},
-		acknowledged: map[int64]bool{}, firstFences: map[int64]string{}, slowest: soon.Seconds(),
+		limit: max(
+			limit,
+			workers,
+		),
+		workers:      workers,
+		leases:       map[int64]*lease{},
+		started:      map[int64]time.Time{},
+		handled:      map[int64]*Message{},
+		reported:     map[int64]*Message{},
+		kept:         map[int64]bool{},
+		finished:     map[int64]time.Time{},
+		acknowledged: map[int64]bool{},
+		firstFences:  map[int64]string{},
+		slowest:      soon.Seconds(),
 	}
 }
 
@@ -132,7 +143,8 @@ func (f *inflightMessages) add(messages []*Message, lease *lease, now time.Time)
 		if mustNotWait(message) {
 			f.isUnbuffered, f.limit = true, f.workers
 		}
-		if f.acknowledged[id] && lease.outcome == "" { // a window gets no message whose ACK has arrived
+		if f.acknowledged[id] &&
+			lease.outcome == "" { // a window gets no message whose ACK has arrived
 			continue
 		}
 		f.repeatReported(id)
@@ -171,7 +183,8 @@ func (f *inflightMessages) isNextAttempt(message *Message, now time.Time) bool {
 // isReplaced reports whether the lease of this message belongs to a later attempt, which the end of this one must not change.
 func (f *inflightMessages) isReplaced(message *Message) bool {
 	lease, fence := f.leases[message.MsgID], message.Fence
-	return lease != nil && fence != "" && fence != lease.fence && fence != f.firstFences[message.MsgID]
+	return lease != nil && fence != "" && fence != lease.fence &&
+		fence != f.firstFences[message.MsgID]
 }
 
 // next returns the next buffered message whose lease is valid. It is now in progress.
@@ -225,7 +238,9 @@ func (f *inflightMessages) onHandled(message *Message, now time.Time) bool {
 // connection.
 func (f *inflightMessages) outcomeOf(id int64, generation int, now time.Time) string {
 	lease := f.leases[id]
-	if _, isInProgress := f.started[id]; !isInProgress || lease == nil || lease.generation != generation || !lease.end.After(now) {
+	if _, isInProgress := f.started[id]; !isInProgress || lease == nil ||
+		lease.generation != generation ||
+		!lease.end.After(now) {
 		return ""
 	}
 	return lease.outcome
@@ -335,7 +350,10 @@ func (f *inflightMessages) remove(id int64) {
 // onLost: another worker has the message, or will get it. It returns whether the message is in progress here.
 func (f *inflightMessages) onLost(id int64) bool {
 	_, isInProgress := f.started[id]
-	f.buffer = slices.DeleteFunc(f.buffer, func(message *Message) bool { return message.MsgID == id })
+	f.buffer = slices.DeleteFunc(
+		f.buffer,
+		func(message *Message) bool { return message.MsgID == id },
+	)
 	f.remove(id)
 	return isInProgress
 }

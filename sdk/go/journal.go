@@ -99,14 +99,24 @@ type unorderedCall struct {
 }
 
 var callOfRow = map[string]string{
-	kindFailure: kindStep, kindWait: kindSignal, kindStep: kindStep, kindSleep: kindSleep, kindSignal: kindSignal,
-	kindAnswer: kindAnswer, kindSubtask: kindSubtask, kindResult: kindResult, kindCleanup: kindCleanup,
+	kindFailure: kindStep,
+	kindWait:    kindSignal,
+	kindStep:    kindStep,
+	kindSleep:   kindSleep,
+	kindSignal:  kindSignal,
+	kindAnswer:  kindAnswer,
+	kindSubtask: kindSubtask,
+	kindResult:  kindResult,
+	kindCleanup: kindCleanup,
 }
 
 // newJournal: the snapshot replaces the rows up to the number floor. retriedAt is the last row before the latest retry.
 func newJournal(rows []*row, floor, retriedAt int64) *journal {
 	j := &journal{
-		patches: map[string]int64{}, retriedAt: retriedAt, byID: map[int64]*callRecord{}, openByKey: map[unorderedCall]*callRecord{},
+		patches:   map[string]int64{},
+		retriedAt: retriedAt,
+		byID:      map[int64]*callRecord{},
+		openByKey: map[unorderedCall]*callRecord{},
 	}
 	for _, each := range rows {
 		isSaved := each.Number <= floor
@@ -120,7 +130,8 @@ func newJournal(rows []*row, floor, retriedAt int64) *journal {
 			j.lastSaved = j.last
 		}
 	}
-	if len(rows) > 0 && rows[len(rows)-1].Number != retriedAt { // a run after the retry has written them
+	if len(rows) > 0 &&
+		rows[len(rows)-1].Number != retriedAt { // a run after the retry has written them
 		j.unwritten = nil
 	}
 	return j
@@ -138,7 +149,8 @@ func (j *journal) add(event *orderEvent, in *row, isSaved bool) {
 	switch record := j.byID[event.ID]; {
 	case event.Is == eventCall:
 		record = j.record(event.ID)
-		record.began, record.isSaved, record.isRequired = *event, isSaved, !event.Optional && !isSaved
+		record.began, record.isSaved, record.isRequired = *event, isSaved, !event.Optional &&
+			!isSaved
 		j.last = max(j.last, event.ID)
 		j.isTimed = j.isTimed || event.LateMs != 0 && !event.Main
 	case event.Is == eventPatch:
@@ -188,7 +200,12 @@ func (j *journal) addUnordered(in *row, isSaved bool) {
 	if record == nil {
 		record = j.record(in.Number)
 		traits := callTraits{Kind: identity.kind, callID: in.callID}
-		record.began = orderEvent{Is: eventCall, ID: in.Number, callTraits: traits, After: in.Number - 1}
+		record.began = orderEvent{
+			Is:         eventCall,
+			ID:         in.Number,
+			callTraits: traits,
+			After:      in.Number - 1,
+		}
 		record.isByName, record.isSaved, j.openByKey[identity] = true, isSaved, record
 	}
 	record.rows, j.last = append(record.rows, in), max(j.last, in.Number)
@@ -201,7 +218,13 @@ func (j *journal) addUnordered(in *row, isSaved bool) {
 		isOutcome = in.Number > j.retriedAt
 	}
 	if isOutcome {
-		record.ended = &orderEvent{Is: eventEnd, ID: record.began.ID, At: in.Number, Error: isError, Final: isError}
+		record.ended = &orderEvent{
+			Is:    eventEnd,
+			ID:    record.began.ID,
+			At:    in.Number,
+			Error: isError,
+			Final: isError,
+		}
 		delete(j.openByKey, identity)
 	}
 }

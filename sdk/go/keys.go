@@ -68,7 +68,12 @@ func readKeyring(options ConnectOptions, logger *slog.Logger) (*keyring, error) 
 	if err != nil {
 		return nil, err
 	}
-	keys := &keyring{own: own, tenant: options.Tenant, byName: map[string]*sealKey{}, byPoints: map[string]*sealKey{}}
+	keys := &keyring{
+		own:      own,
+		tenant:   options.Tenant,
+		byName:   map[string]*sealKey{},
+		byPoints: map[string]*sealKey{},
+	}
 	for _, key := range slices.Concat(own, agents) {
 		if other := keys.byPoints[key.points]; other != nil && other.name != key.name {
 			return nil, invalidRequest("one key has two names: %q and %q", other.name, key.name)
@@ -84,7 +89,9 @@ func readKeyring(options ConnectOptions, logger *slog.Logger) (*keyring, error) 
 // requireOwn returns NO_KEY if the client has no key of its own.
 func (k *keyring) requireOwn() error {
 	if len(k.own) == 0 {
-		return noKey("the client has none: set ConnectOptions.Key or MQ9_KEY to a file from `mq9 key new`")
+		return noKey(
+			"the client has none: set ConnectOptions.Key or MQ9_KEY to a file from `mq9 key new`",
+		)
 	}
 	return nil
 }
@@ -101,7 +108,10 @@ func (k *keyring) recipient(name string) (*sealKey, error) {
 	if mayBeKey.MatchString(name) {
 		agent = "this name, which looks like a key"
 	}
-	return nil, noKey("the list of agents (ConnectOptions.Agents or MQ9_AGENTS) has no line for %s", agent)
+	return nil, noKey(
+		"the list of agents (ConnectOptions.Agents or MQ9_AGENTS) has no line for %s",
+		agent,
+	)
 }
 
 // nameOf returns the agent that has this key.
@@ -114,7 +124,10 @@ func (k *keyring) nameOf(keyID string) (string, error) {
 			return key.name, nil
 		}
 	}
-	return "", noKey("the list of agents (ConnectOptions.Agents or MQ9_AGENTS) has no line with the key %s", keyID)
+	return "", noKey(
+		"the list of agents (ConnectOptions.Agents or MQ9_AGENTS) has no line with the key %s",
+		keyID,
+	)
 }
 
 // readKeys returns the lines of a file, or of source itself if it contains a key.
@@ -123,26 +136,40 @@ func readKeys(source string, form keyForm, logger *slog.Logger) ([]*sealKey, err
 		return nil, nil
 	}
 	if !canSeal {
-		return nil, noKey("encryption needs Go 1.26 or newer, and this program was built with %s", runtime.Version())
+		return nil, noKey(
+			"encryption needs Go 1.26 or newer, and this program was built with %s",
+			runtime.Version(),
+		)
 	}
 	place, text := form.option, source
 	if !containsKey.MatchString(source) {
 		var err error
 		if text, err = readText(source); err != nil {
 			if mayBeKey.MatchString(source) {
-				err = invalidRequest("%s is neither a readable text file nor `NAME %s...` with a complete key", place, form.prefix)
+				err = invalidRequest(
+					"%s is neither a readable text file nor `NAME %s...` with a complete key",
+					place,
+					form.prefix,
+				)
 			}
 			return nil, err
 		}
 		info, err := os.Stat(source)
-		if err == nil && strings.Contains(text, privateLine.prefix) && runtime.GOOS != "windows" && info.Mode()&0o044 != 0 {
-			logger.Warn("mq9: other users can read the key file: run `chmod 600` on it", "file", source)
+		if err == nil && strings.Contains(text, privateLine.prefix) && runtime.GOOS != "windows" &&
+			info.Mode()&0o044 != 0 {
+			logger.Warn(
+				"mq9: other users can read the key file: run `chmod 600` on it",
+				"file",
+				source,
+			)
 		}
 		place = source
 	}
 	var keys []*sealKey
 	for index, line := range strings.Split(lineEnds.Replace(text), "\n") {
-		line = strings.TrimSpace(strings.TrimPrefix(line, "\ufeff")) // somebody may have appended one file to another
+		line = strings.TrimSpace(
+			strings.TrimPrefix(line, "\ufeff"),
+		) // somebody may have appended one file to another
 		if line == "" || strings.HasPrefix(line, "#") {
 			continue
 		}
@@ -166,13 +193,19 @@ func parseKey(line string, form keyForm, place string) (*sealKey, error) {
 	name := strings.TrimSpace(line[:start])
 	encoded, hasPrefix := strings.CutPrefix(line[start:], form.prefix)
 	raw, err := base64.RawURLEncoding.DecodeString(encoded)
-	isName := name != "" && !containsKey.MatchString(name) && !strings.ContainsFunc(name, func(char rune) bool { return char < ' ' })
+	isName := name != "" && !containsKey.MatchString(name) &&
+		!strings.ContainsFunc(name, func(char rune) bool { return char < ' ' })
 	if !isName || !hasPrefix || err != nil || len(raw) != form.size {
 		hint := ""
 		if form == publicLine && strings.Contains(line, privateLine.prefix) {
 			hint = "; it has a private key, which belongs only in " + privateLine.option
 		}
-		return nil, invalidRequest("%s is not `NAME %s...` with a complete key%s", place, form.prefix, hint)
+		return nil, invalidRequest(
+			"%s is not `NAME %s...` with a complete key%s",
+			place,
+			form.prefix,
+			hint,
+		)
 	}
 	key := &sealKey{name: name, points: string(raw[:publicBytes])}
 	if key.parsePairs(raw[publicBytes:]) != nil {

@@ -33,14 +33,23 @@ type lease struct {
 // newLease returns a lease that has just begun. Older brokers do not say how long it is. Then the keeper renews it at once, with
 // a length that both know.
 func newLease(
-	mailAddress, groupName, fence string, length time.Duration, generation int, onLost func(msgID int64, reason error),
+	mailAddress, groupName, fence string,
+	length time.Duration,
+	generation int,
+	onLost func(msgID int64, reason error),
 ) *lease {
 	if length <= 0 {
 		length, generation = defaultLease, 0
 	}
 	return &lease{
-		mailAddress: mailAddress, groupName: groupName, length: length, fence: fence, onLost: onLost, end: time.Now().Add(length),
-		generation: generation, unfinished: map[int64]struct{}{},
+		mailAddress: mailAddress,
+		groupName:   groupName,
+		length:      length,
+		fence:       fence,
+		onLost:      onLost,
+		end:         time.Now().Add(length),
+		generation:  generation,
+		unfinished:  map[int64]struct{}{},
 	}
 }
 
@@ -138,7 +147,8 @@ func (k *leaseKeeper) renew(lease *lease) {
 		if err == nil {
 			lease.end, lease.generation = start.Add(lease.length), generation
 		}
-		isLost := errors.Is(err, ErrDeliveryLost) || errors.Is(err, ErrNotFound) || errors.Is(err, ErrTaskEnded)
+		isLost := errors.Is(err, ErrDeliveryLost) || errors.Is(err, ErrNotFound) ||
+			errors.Is(err, ErrTaskEnded)
 		_, isUnfinished := lease.unfinished[msgID]
 		if isLost {
 			delete(lease.unfinished, msgID)

@@ -29,11 +29,19 @@ func logIn(s *socket, settings []nats.Option) (*link, error) {
 	document, _ := json.Marshal(s.fields) // it comes from JSON
 	lent := &lentSocket{Conn: s.tcp, socket: s, greeting: fmt.Appendf(nil, "INFO %s\r\n", document)}
 	lost := newEvent()
-	settings = append(slices.Clone(settings),
-		nats.SetCustomDialer(lent), nats.SkipHostLookup(), nats.NoReconnect(), nats.IgnoreAuthErrorAbort(),
+	settings = append(
+		slices.Clone(settings),
+		nats.SetCustomDialer(
+			lent,
+		),
+		nats.SkipHostLookup(),
+		nats.NoReconnect(),
+		nats.IgnoreAuthErrorAbort(),
 		nats.ClosedHandler(func(*nats.Conn) { lost.set() }),
 		func(options *nats.Options) error {
-			options.Servers = []string{(&url.URL{Scheme: "nats", User: s.server.given.User, Host: "mq9.invalid"}).String()}
+			options.Servers = []string{
+				(&url.URL{Scheme: "nats", User: s.server.given.User, Host: "mq9.invalid"}).String(),
+			}
 			return nil
 		},
 	)
@@ -48,7 +56,8 @@ func logIn(s *socket, settings []nats.Option) (*link, error) {
 // failure returns the error for the requests that were waiting when the link was lost.
 func (l *link) failure() error {
 	reason := l.LastError()
-	if reason == nil || errors.Is(reason, errSocketEnded) || errors.Is(reason, nats.ErrStaleConnection) {
+	if reason == nil || errors.Is(reason, errSocketEnded) ||
+		errors.Is(reason, nats.ErrStaleConnection) {
 		return unavailable(errResponseLost, "the connection broke")
 	}
 	return unavailable(errLinkRejected, "the connection broke: %v", reason)

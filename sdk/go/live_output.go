@@ -123,12 +123,32 @@ func (t *Task) StreamWith(ctx context.Context, options StreamOptions) iter.Seq2[
 var errLoopLeft = errors.New("the program has left the loop")
 
 // yieldParts returns when the task has ended. It keeps the cursor in the options.
-func (t *Task) yieldParts(ctx context.Context, options *StreamOptions, yield func(*Part, error) bool) error {
+func (t *Task) yieldParts(
+	ctx context.Context,
+	options *StreamOptions,
+	yield func(*Part, error) bool,
+) error {
 	for address, isLast := t.address, false; !isLast; {
 		reply, err := follow(ctx, t.client, address, func() (*wireStream, error) {
-			reply, body := &wireStream{}, fields{"after": optional(options.After), "max_wait_ms": taskWait.Milliseconds()}
-			body["questions"], body["cursors"] = optional(options.Questions), optional(!options.Questions)
-			return reply, t.client.call(ctx, taskWait, "", body, reply, "TASK.STREAM", address, t.task)
+			reply, body := &wireStream{}, fields{
+				"after":       optional(options.After),
+				"max_wait_ms": taskWait.Milliseconds(),
+			}
+			body["questions"], body["cursors"] = optional(
+				options.Questions,
+			), optional(
+				!options.Questions,
+			)
+			return reply, t.client.call(
+				ctx,
+				taskWait,
+				"",
+				body,
+				reply,
+				"TASK.STREAM",
+				address,
+				t.task,
+			)
 		})
 		if err != nil {
 			return err
@@ -297,11 +317,21 @@ func (s *partSender) send(body fields) {
 	task := s.task
 	for lease := task.lease(); lease != nil && !task.isStopped(); lease = task.lease() {
 		body["fence"] = lease.fence
-		err := task.client.call(task.ctx, 0, "", body, &struct{}{}, "TASK.EMIT", lease.mailAddress, task.name())
+		err := task.client.call(
+			task.ctx,
+			0,
+			"",
+			body,
+			&struct{}{},
+			"TASK.EMIT",
+			lease.mailAddress,
+			task.name(),
+		)
 		if err == nil {
 			return
 		}
-		if task.isStopped() || errors.Is(err, errClosed) || errors.Is(err, ErrDeliveryLost) || errors.Is(err, ErrTaskEnded) {
+		if task.isStopped() || errors.Is(err, errClosed) || errors.Is(err, ErrDeliveryLost) ||
+			errors.Is(err, ErrTaskEnded) {
 			break
 		}
 		if !errors.Is(err, ErrUnavailable) { // the next parts may be accepted
@@ -323,6 +353,10 @@ func (s *partSender) send(body fields) {
 
 func (s *partSender) warn(reason any) {
 	s.warning.Do(func() {
-		s.task.client.logger.Warn("mq9: parts of the live output of a task are dropped", "reason", reason)
+		s.task.client.logger.Warn(
+			"mq9: parts of the live output of a task are dropped",
+			"reason",
+			reason,
+		)
 	})
 }

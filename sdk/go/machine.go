@@ -47,8 +47,13 @@ type seenError struct {
 
 func newMachine(journal *journal, isStrict bool, version string) *machine {
 	m := &machine{
-		journal: journal, isStrict: isStrict, version: version, events: journal.unwritten, last: journal.last,
-		blind: map[recordKey]*runCall{}, patches: map[string]bool{},
+		journal:  journal,
+		isStrict: isStrict,
+		version:  version,
+		events:   journal.unwritten,
+		last:     journal.last,
+		blind:    map[recordKey]*runCall{},
+		patches:  map[string]bool{},
 	}
 	m.matcher = newMatcher(journal, m.pause)
 	if version != journal.version {
@@ -58,7 +63,10 @@ func newMachine(journal *journal, isStrict bool, version string) *machine {
 		m.lastAfter = max(m.lastAfter, record.began.After)
 	}
 	m.expected = filter(journal.records, func(record *callRecord) bool { return record.isRequired })
-	slices.SortStableFunc(m.expected, func(one, other *callRecord) int { return cmp.Compare(one.began.After, other.began.After) })
+	slices.SortStableFunc(
+		m.expected,
+		func(one, other *callRecord) int { return cmp.Compare(one.began.After, other.began.After) },
+	)
 	return m
 }
 
@@ -94,7 +102,8 @@ func (m *machine) call(call *runCall) {
 }
 
 func (m *machine) onTwins(first, second *runCall) {
-	if record := first.record; record != nil && record.began.ID <= m.journal.last && !record.isByName {
+	if record := first.record; record != nil && record.began.ID <= m.journal.last &&
+		!record.isByName {
 		m.pause(mismatch{code: mismatchAmbiguous, expected: record, actual: second})
 	} else {
 		m.warn(mismatch{code: mismatchAmbiguous, actual: second})
@@ -116,7 +125,14 @@ func (m *machine) drop(call *runCall, lateMs int64) {
 	if record.isRequired && record.ended != nil && record.ended.At <= m.lastAfter {
 		m.pause(mismatch{code: mismatchCanceled, expected: record, actual: call})
 	}
-	record.dropped = m.note(orderEvent{Is: eventDrop, ID: record.began.ID, After: m.position, callTraits: callTraits{LateMs: lateMs}})
+	record.dropped = m.note(
+		orderEvent{
+			Is:         eventDrop,
+			ID:         record.began.ID,
+			After:      m.position,
+			callTraits: callTraits{LateMs: lateMs},
+		},
+	)
 }
 
 // patched returns false if the task has passed this point without the marker.
@@ -165,7 +181,15 @@ func (m *machine) wrote(call *runCall, added *row) {
 // end: a call has its outcome. This one and all later ones wait for stored.
 func (m *machine) end(call *runCall, isError, isFinal bool) {
 	m.last++
-	call.record.ended = m.note(orderEvent{Is: eventEnd, ID: call.record.began.ID, At: m.last, Error: isError, Final: isFinal})
+	call.record.ended = m.note(
+		orderEvent{
+			Is:    eventEnd,
+			ID:    call.record.began.ID,
+			At:    m.last,
+			Error: isError,
+			Final: isFinal,
+		},
+	)
 	if call.isUnstored = true; call.record.dropped == nil {
 		m.outcomes = append(m.outcomes, call)
 	}
@@ -219,7 +243,8 @@ func (m *machine) claimInSequence() {
 
 // patienceMs returns the silence after which the client calls stall, if there is nothing to execute or deliver. 0 means never.
 func (m *machine) patienceMs() int64 {
-	isStuck := len(m.held)+len(m.unstarted)+len(m.undropped) > 0 || len(m.outcomes) > 0 && m.missing() != nil
+	isStuck := len(m.held)+len(m.unstarted)+len(m.undropped) > 0 ||
+		len(m.outcomes) > 0 && m.missing() != nil
 	switch {
 	case !isStuck:
 		return 0
@@ -252,7 +277,14 @@ func (m *machine) stall(hidden *bool) {
 	m.hasStalled = true
 	for name, after := range m.journal.patches {
 		if _, isDecided := m.patches[name]; !isDecided && after == m.position {
-			m.pause(mismatch{code: mismatchPatch, expected: m.missing(), actual: firstOf(m.held), detail: name})
+			m.pause(
+				mismatch{
+					code:     mismatchPatch,
+					expected: m.missing(),
+					actual:   firstOf(m.held),
+					detail:   name,
+				},
+			)
 		}
 	}
 	position := m.nextOutcome()
@@ -293,7 +325,11 @@ func (m *machine) isBlocked(position int64) bool {
 		return false
 	}
 	lacksCall := m.missing() != nil && m.missing().began.After < position
-	return lacksCall || slices.ContainsFunc(m.undropped, func(call *runCall) bool { return call.record.dropped.After < position })
+	return lacksCall ||
+		slices.ContainsFunc(
+			m.undropped,
+			func(call *runCall) bool { return call.record.dropped.After < position },
+		)
 }
 
 func (m *machine) claimSimilar(hidden *bool) bool {
@@ -351,7 +387,9 @@ func (m *machine) claim(call *runCall, record *callRecord) {
 func (m *machine) begin(call *runCall) {
 	m.matcher.makeUnique(call)
 	m.last++
-	began := m.note(orderEvent{Is: eventCall, ID: m.last, callTraits: call.callTraits, After: m.position})
+	began := m.note(
+		orderEvent{Is: eventCall, ID: m.last, callTraits: call.callTraits, After: m.position},
+	)
 	call.record = &callRecord{began: *began, isClaimed: true}
 	m.held, m.unstarted = without(m.held, call), append(m.unstarted, call)
 }
@@ -371,7 +409,10 @@ func (m *machine) mark() {
 // saved continues like a run that starts from the snapshot, directly after the row of mark is made.
 func (m *machine) saved() {
 	// After an added step, a function that ignores its snapshot has not passed all recorded calls yet.
-	ahead := filter(m.journal.records, func(record *callRecord) bool { return !record.isClaimed && !m.matcher.hasReadSnapshot })
+	ahead := filter(
+		m.journal.records,
+		func(record *callRecord) bool { return !record.isClaimed && !m.matcher.hasReadSnapshot },
+	)
 	for _, record := range ahead {
 		record.isSaved, record.isRequired = true, false
 	}
@@ -400,7 +441,10 @@ func (m *machine) complete() {
 			m.pause(mismatch{code: mismatchAmbiguous, expected: record})
 		}
 	}
-	if missing := orDefault(m.missing(), firstOf(filter(m.journal.records, isLostReaction))); missing != nil {
+	if missing := orDefault(
+		m.missing(),
+		firstOf(filter(m.journal.records, isLostReaction)),
+	); missing != nil {
 		m.warn(mismatch{code: mismatchMissing, expected: missing})
 	}
 }
@@ -426,13 +470,22 @@ func (m *machine) fail(causes []*runCall) (again []*runCall) {
 		}
 	}
 	for _, seen := range m.errors { // an error cancels the other branches of its group. If it runs again, so do they
-		if dropped := seen.call.record.dropped; dropped != nil && dropped.After >= first && !slices.Contains(again, seen.call) {
+		if dropped := seen.call.record.dropped; dropped != nil && dropped.After >= first &&
+			!slices.Contains(again, seen.call) {
 			again = append(again, seen.call)
 		}
 	}
-	again = append(again, filter(m.open, func(call *runCall) bool { return call.record.hasError() })...)
+	again = append(
+		again,
+		filter(m.open, func(call *runCall) bool { return call.record.hasError() })...)
 	for _, call := range again {
-		m.note(orderEvent{Is: eventVoid, ID: call.record.began.ID, Final: call.record.hasError() && call.record.ended.Final})
+		m.note(
+			orderEvent{
+				Is:    eventVoid,
+				ID:    call.record.began.ID,
+				Final: call.record.hasError() && call.record.ended.Final,
+			},
+		)
 	}
 	return again
 }

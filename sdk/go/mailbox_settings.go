@@ -26,12 +26,25 @@ type MailboxSettings struct {
 func Ptr[T any](value T) *T { return &value }
 
 // MailboxUpdate changes settings of a mailbox, and returns what MailboxInfo returns.
-func (c *commands) MailboxUpdate(ctx context.Context, mailAddress string, settings MailboxSettings) (*MailboxInfo, error) {
+func (c *commands) MailboxUpdate(
+	ctx context.Context,
+	mailAddress string,
+	settings MailboxSettings,
+) (*MailboxInfo, error) {
 	body := fields{
-		"max_deliver": setting(settings.MaxDeliver), "dead_letter": setting(settings.DeadLetter),
-		"ack_wait": durationSetting(settings.AckWait), "attempt_timeout": durationSetting(settings.AttemptTimeout),
-		"key_limit": setting(settings.KeyLimit), "hold_key": setting(settings.HoldKey), "rate_limit": setting(settings.RateLimit),
-		"overtake_limit": setting(settings.OvertakeLimit), "retention": setting(settings.Retention),
+		"max_deliver": setting(settings.MaxDeliver),
+		"dead_letter": setting(settings.DeadLetter),
+		"ack_wait": durationSetting(
+			settings.AckWait,
+		),
+		"attempt_timeout": durationSetting(settings.AttemptTimeout),
+		"key_limit": setting(
+			settings.KeyLimit,
+		),
+		"hold_key":       setting(settings.HoldKey),
+		"rate_limit":     setting(settings.RateLimit),
+		"overtake_limit": setting(settings.OvertakeLimit),
+		"retention":      setting(settings.Retention),
 	}
 	if settings.TaskKeep != nil { // in an UPDATE, 0 changes nothing, and -1 restores the default
 		body["task_keep"] = orDefault(wholeSeconds(*settings.TaskKeep), -1)

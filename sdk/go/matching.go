@@ -83,8 +83,13 @@ type matcher struct {
 
 func newMatcher(journal *journal, pause func(mismatch)) *matcher {
 	m := &matcher{
-		journal: journal, pause: pause, counts: map[recordKey]int{}, used: map[recordKey]bool{}, sizes: map[recordKey]int{},
-		guessed: map[recordKey]*callRecord{}, startsFromTop: mayStartFromTop(journal.records),
+		journal:       journal,
+		pause:         pause,
+		counts:        map[recordKey]int{},
+		used:          map[recordKey]bool{},
+		sizes:         map[recordKey]int{},
+		guessed:       map[recordKey]*callRecord{},
+		startsFromTop: mayStartFromTop(journal.records),
 	}
 	m.index()
 	for _, record := range journal.records {
@@ -161,7 +166,12 @@ func (m *matcher) keysOf(record *callRecord) []recordKey {
 		return []recordKey{began.byKey()}
 	}
 	identity := m.identityOf(record)
-	return []recordKey{identity, identity.withHint(began.Hint), began.byInput(input), began.byName()}
+	return []recordKey{
+		identity,
+		identity.withHint(began.Hint),
+		began.byInput(input),
+		began.byName(),
+	}
 }
 
 func (m *matcher) index() {
@@ -200,9 +210,15 @@ func (m *matcher) first(keys ...recordKey) *callRecord {
 func (m *matcher) exact(call *runCall) (record *callRecord) {
 	identity := m.identity(call)
 	if m.startsFromTop || !m.hasReadSnapshot {
-		record = m.first(call.by("saved cause", call.Input, call.Cause), call.by("saved", call.Input, 0))
+		record = m.first(
+			call.by("saved cause", call.Input, call.Cause),
+			call.by("saved", call.Input, 0),
+		)
 	}
-	record = orDefault(record, m.first(call.byKey(), call.by("key", call.Input+".0", 0), identity.withHint(call.Hint)))
+	record = orDefault(
+		record,
+		m.first(call.byKey(), call.by("key", call.Input+".0", 0), identity.withHint(call.Hint)),
+	)
 	if record == nil && (call.Main || !m.journal.isTimed) {
 		record = m.first(identity)
 	}
@@ -215,13 +231,17 @@ func (m *matcher) exact(call *runCall) (record *callRecord) {
 
 // hasRivals reports whether similar could find a record.
 func (m *matcher) hasRivals(call *runCall) bool {
-	return m.first(call.byPlace(), call.byInput(call.Input)) != nil || call.mayChange() && m.first(call.byName()) != nil
+	return m.first(call.byPlace(), call.byInput(call.Input)) != nil ||
+		call.mayChange() && m.first(call.byName()) != nil
 }
 
 // sameInput returns a record that differs only in its cause or its hint. hidden: see machine.stall.
 func (m *matcher) sameInput(call *runCall, hidden *bool) *callRecord {
 	equal := m.all(call.byInput(call.Input))
-	records := filter(equal, func(record *callRecord) bool { return record.began.Hint == call.Hint })
+	records := filter(
+		equal,
+		func(record *callRecord) bool { return record.began.Hint == call.Hint },
+	)
 	switch {
 	case len(equal) == 0, isTrue(hidden) && m.journal.isTimed && (call.Blind || len(records) == 0):
 		return nil
@@ -259,13 +279,24 @@ func (m *matcher) inSequence(call *runCall) *callRecord {
 }
 
 // similar returns the only record that a call with a changed input can be. It pauses if there are several.
-func (m *matcher) similar(call *runCall, held []*runCall, position int64, hidden *bool) *callRecord {
+func (m *matcher) similar(
+	call *runCall,
+	held []*runCall,
+	position int64,
+	hidden *bool,
+) *callRecord {
 	if record := m.first(call.byPlace()); record != nil || !call.mayChange() {
 		return record
 	}
 	cause := m.cause(call.Cause)
-	due := filter(m.all(call.byName()), func(each *callRecord) bool { return each.began.After <= position && each.input() != call.Input })
-	records := filter(due, func(each *callRecord) bool { return m.cause(each.began.Cause) == cause })
+	due := filter(
+		m.all(call.byName()),
+		func(each *callRecord) bool { return each.began.After <= position && each.input() != call.Input },
+	)
+	records := filter(
+		due,
+		func(each *callRecord) bool { return m.cause(each.began.Cause) == cause },
+	)
 	peers := filter(held, func(each *runCall) bool {
 		return each.byName() == call.byName() && (len(records) == 0 || m.cause(each.Cause) == cause)
 	})
@@ -318,7 +349,8 @@ func mayStartFromTop(records []*callRecord) (hasNewer bool) {
 	topics := map[[2]string]bool{} // whether they are saved
 	for _, record := range records {
 		topic := [2]string{record.began.Name}
-		if record.began.Kind == kindAnswer && record.began.Place == 0 { // all questions without a name have the same one
+		if record.began.Kind == kindAnswer &&
+			record.began.Place == 0 { // all questions without a name have the same one
 			topic[1] = record.input()
 		}
 		if isSaved, isKnown := topics[topic]; isKnown && isSaved != record.isSaved {

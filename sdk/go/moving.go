@@ -33,7 +33,9 @@ func (c *connection) followSuggestions(current *link) *link {
 
 func (c *connection) dialSuggested(current *link, address string) *link {
 	c.learnAddresses(current)
-	target, isAnnounced := c.dialer.paths.find(address) // other clients can publish to the inbox too
+	target, isAnnounced := c.dialer.paths.find(
+		address,
+	) // other clients can publish to the inbox too
 	if !isAnnounced || time.Now().Before(c.nextMove) {
 		return nil
 	}

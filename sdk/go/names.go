@@ -47,8 +47,15 @@ func canBeName(text string) bool {
 func (n *names) isUnknown(text string) bool { return canBeName(text) && n.get(text) == "" }
 
 // atAddress makes a request with the address. If it finds no mailbox and the text leads to another one, it is repeated once.
-func (c *commands) atAddress(ctx context.Context, text string, request func(address string) error) (err error) {
-	isUsual := strings.TrimLeft(text, "abcdefghijklmnopqrstuvwxyz0123456789.") == "" // such an address costs no request
+func (c *commands) atAddress(
+	ctx context.Context,
+	text string,
+	request func(address string) error,
+) (err error) {
+	isUsual := strings.TrimLeft(
+		text,
+		"abcdefghijklmnopqrstuvwxyz0123456789.",
+	) == "" // such an address costs no request
 	isNew := !isUsual && c.names.isUnknown(text)
 	address := c.names.known(text)
 	if isNew {
@@ -57,7 +64,8 @@ func (c *commands) atAddress(ctx context.Context, text string, request func(addr
 		}
 	}
 	err = request(address)
-	if err == nil || !canBeName(text) || withCode(err, "MAILBOX_NOT_FOUND") == nil && withCode(err, "FORBIDDEN") == nil {
+	if err == nil || !canBeName(text) ||
+		withCode(err, "MAILBOX_NOT_FOUND") == nil && withCode(err, "FORBIDDEN") == nil {
 		return err
 	}
 	if c.names.set(text, ""); isNew {
@@ -70,14 +78,26 @@ func (c *commands) atAddress(ctx context.Context, text string, request func(addr
 }
 
 // atAddresses does the same for a mailbox and a session, which can be empty.
-func (c *commands) atAddresses(ctx context.Context, text, session string, request func(address, session string) error) error {
+func (c *commands) atAddresses(
+	ctx context.Context,
+	text, session string,
+	request func(address, session string) error,
+) error {
 	return c.atAddress(ctx, text, func(address string) error {
-		return c.atAddress(ctx, session, func(session string) error { return request(address, session) })
+		return c.atAddress(
+			ctx,
+			session,
+			func(session string) error { return request(address, session) },
+		)
 	})
 }
 
 // atMailbox does the same for a request of the owner, which may need the agent key.
-func (c *commands) atMailbox(ctx context.Context, text string, request func(address string) error) error {
+func (c *commands) atMailbox(
+	ctx context.Context,
+	text string,
+	request func(address string) error,
+) error {
 	return c.atAddress(ctx, text, func(address string) error {
 		err := request(address)
 		if err != nil && withCode(err, "MAILBOX_NOT_FOUND") != nil && c.openWithKey(ctx, address) {

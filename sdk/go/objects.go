@@ -68,7 +68,8 @@ func parseReference(data []byte) (*reference, error) {
 }
 
 func (r *reference) isValid() bool {
-	return objectID.MatchString(r.ID) && r.Size >= 0 && r.Parts >= 1 && (r.Key == nil || len(r.Key) == objectKeyBytes)
+	return objectID.MatchString(r.ID) && r.Size >= 0 && r.Parts >= 1 &&
+		(r.Key == nil || len(r.Key) == objectKeyBytes)
 }
 
 // cipher returns nil for plain content.
@@ -89,7 +90,11 @@ func nonceOf(number int) []byte {
 }
 
 func damaged(format string, values ...any) *Error {
-	return &Error{Kind: ErrStorage, Code: "DATA_DAMAGED", Text: "the content is damaged: " + fmt.Sprintf(format, values...)}
+	return &Error{
+		Kind: ErrStorage,
+		Code: "DATA_DAMAGED",
+		Text: "the content is damaged: " + fmt.Sprintf(format, values...),
+	}
 }
 
 // inTurn makes a request for a part when few others are in flight. The Timeout of the client begins then.
@@ -111,7 +116,12 @@ type putFunc func(ctx context.Context, data []byte, headers map[string]string) e
 func (c *commands) inlineBytesMax() int { return max(1, c.payloadMax()/2) }
 
 // putPart sends an OBJECT.PUT.
-func (c *commands) putPart(ctx context.Context, address string, data []byte, headers map[string]string) error {
+func (c *commands) putPart(
+	ctx context.Context,
+	address string,
+	data []byte,
+	headers map[string]string,
+) error {
 	err := c.atAddress(ctx, address, func(address string) error {
 		target, err := subject("OBJECT.PUT", c.own.complete(address))
 		if err != nil {
@@ -126,13 +136,21 @@ func (c *commands) putPart(ctx context.Context, address string, data []byte, hea
 		})
 	})
 	if withCode(err, "UNKNOWN_COMMAND") != nil {
-		return tooLarge("the content exceeds max_payload, and this broker cannot store it in parts: upgrade the broker")
+		return tooLarge(
+			"the content exceeds max_payload, and this broker cannot store it in parts: upgrade the broker",
+		)
 	}
 	return err
 }
 
 // upload stores the content as a new object of the mailbox. It disappears after an hour if no message or result refers to it.
-func (c *commands) upload(ctx context.Context, address string, content io.Reader, isSealed bool, put putFunc) (*reference, error) {
+func (c *commands) upload(
+	ctx context.Context,
+	address string,
+	content io.Reader,
+	isSealed bool,
+	put putFunc,
+) (*reference, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel() // after an error, this ends the other requests
 	object := &reference{ID: randomHex(16)}
@@ -166,7 +184,10 @@ func (c *commands) upload(ctx context.Context, address string, content io.Reader
 		} else if err := <-replies; err != nil {
 			return nil, err
 		}
-		headers := map[string]string{objectHeader: object.ID, "mq9-part": strconv.Itoa(object.Parts)}
+		headers := map[string]string{
+			objectHeader: object.ID,
+			"mq9-part":   strconv.Itoa(object.Parts),
+		}
 		go func() { replies <- put(ctx, part, headers) }()
 		object.Parts++
 	}
@@ -175,7 +196,11 @@ func (c *commands) upload(ctx context.Context, address string, content io.Reader
 			return nil, err
 		}
 	}
-	object.Mailbox, object.SHA256 = publicAddress(c.names.known(address)), hex.EncodeToString(digest.Sum(nil))
+	object.Mailbox, object.SHA256 = publicAddress(
+		c.names.known(address),
+	), hex.EncodeToString(
+		digest.Sum(nil),
+	)
 	return object, nil
 }
 
@@ -222,7 +247,14 @@ func (c *commands) openObject(ctx context.Context, object *reference) (io.ReadCl
 		return nil, err
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
-	return &objectReader{client: c, ctx: ctx, cancel: cancel, object: object, opener: opener, digest: sha256.New()}, nil
+	return &objectReader{
+		client: c,
+		ctx:    ctx,
+		cancel: cancel,
+		object: object,
+		opener: opener,
+		digest: sha256.New(),
+	}, nil
 }
 
 func (r *objectReader) Read(into []byte) (int, error) {
@@ -258,7 +290,12 @@ func (r *objectReader) nextPart() ([]byte, error) {
 		return nil, part.err
 	}
 	if r.opener != nil {
-		if part.Data, part.err = r.opener.Open(part.Data[:0], nonceOf(r.number), part.Data, nil); part.err != nil {
+		if part.Data, part.err = r.opener.Open(
+			part.Data[:0],
+			nonceOf(r.number),
+			part.Data,
+			nil,
+		); part.err != nil {
 			return nil, damaged("part %d is altered", r.number)
 		}
 	}
@@ -276,7 +313,15 @@ func (r *objectReader) request(number int) chan storedPart {
 	go func() {
 		var part storedPart
 		part.err = r.client.inTurn(r.ctx, func() error {
-			return r.client.callOnce(r.ctx, 0, nil, fields{"id": r.object.ID, "part": number}, &part, "OBJECT.GET", r.object.Mailbox)
+			return r.client.callOnce(
+				r.ctx,
+				0,
+				nil,
+				fields{"id": r.object.ID, "part": number},
+				&part,
+				"OBJECT.GET",
+				r.object.Mailbox,
+			)
 		})
 		reply <- part
 	}()

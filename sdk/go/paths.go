@@ -64,7 +64,8 @@ func (s server) hasAddressOf(other server) bool { return s.address() == other.ad
 
 // accepts reports whether the server with this greeting may get credentials.
 func (s server) accepts(info greeting) bool {
-	isMember := info.Cluster != "" || len(info.ConnectURLs) > 0 // before release 0.6, brokers have no id
+	isMember := info.Cluster != "" ||
+		len(info.ConnectURLs) > 0 // before release 0.6, brokers have no id
 	return !s.isAnnounced || isMember && info.Cluster == s.cluster
 }
 
@@ -127,8 +128,16 @@ func newPaths(urls []string, options ConnectOptions) (*paths, error) {
 	p := &paths{mode: mode}
 	for _, each := range urls {
 		given, _ := url.Parse(each) // serverList has checked it
-		host, port := strings.ToLower(given.Hostname()), cmp.Or(given.Port(), defaultPorts[given.Scheme])
-		p.configured = append(p.configured, server{given: given, tlsName: host, needsTLS: needsTLS}.at(host, port))
+		host, port := strings.ToLower(
+			given.Hostname(),
+		), cmp.Or(
+			given.Port(),
+			defaultPorts[given.Scheme],
+		)
+		p.configured = append(
+			p.configured,
+			server{given: given, tlsName: host, needsTLS: needsTLS}.at(host, port),
+		)
 	}
 	return p, nil
 }
@@ -154,7 +163,9 @@ func (p *paths) onAnnounced(s *socket, addresses []string) {
 	}
 	p.announced = nil
 	for _, address := range addresses {
-		if other, err := p.entrance.announcedAt(strings.TrimPrefix(address, "nats://")); err == nil {
+		if other, err := p.entrance.announcedAt(
+			strings.TrimPrefix(address, "nats://"),
+		); err == nil {
 			p.announced = append(p.announced, other)
 			p.entrance.compare(other)
 		}
@@ -185,10 +196,18 @@ func (p *paths) inOrder() []server {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	isConfigured := func(each server) bool { return slices.ContainsFunc(p.configured, each.hasAddressOf) }
-	groups := [][]server{shuffled(p.configured), slices.DeleteFunc(shuffled(p.announced), isConfigured)}
+	groups := [][]server{
+		shuffled(p.configured),
+		slices.DeleteFunc(shuffled(p.announced), isConfigured),
+	}
 	if p.current != nil {
 		for _, group := range groups {
-			if index, last := slices.IndexFunc(group, p.current.server.hasAddressOf), len(group)-1; index >= 0 {
+			if index, last := slices.IndexFunc(
+				group,
+				p.current.server.hasAddressOf,
+			), len(
+				group,
+			)-1; index >= 0 {
 				group[index], group[last] = group[last], group[index]
 			}
 		}
@@ -199,6 +218,9 @@ func (p *paths) inOrder() []server {
 // shuffled returns addresses in a random order, so that many clients use them evenly.
 func shuffled[T any](items []T) []T {
 	items = slices.Clone(items)
-	rand.Shuffle(len(items), func(one, other int) { items[one], items[other] = items[other], items[one] })
+	rand.Shuffle(
+		len(items),
+		func(one, other int) { items[one], items[other] = items[other], items[one] },
+	)
 	return items
 }

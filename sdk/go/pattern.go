@@ -22,7 +22,10 @@ type pattern struct {
 }
 
 func isPattern(text string) bool {
-	return slices.ContainsFunc(strings.Split(text, "."), func(token string) bool { return token == "*" || token == ">" })
+	return slices.ContainsFunc(
+		strings.Split(text, "."),
+		func(token string) bool { return token == "*" || token == ">" },
+	)
 }
 
 func (p *pattern) run() {
@@ -48,7 +51,11 @@ func (p *pattern) follow() error {
 		return err
 	}
 	if len(p.members) == 0 {
-		c.client.logger.Warn("mq9: no mailbox that the client may list matches yet", "pattern", c.mailAddress)
+		c.client.logger.Warn(
+			"mq9: no mailbox that the client may list matches yet",
+			"pattern",
+			c.mailAddress,
+		)
 	}
 	for !c.options.UntilEmpty || len(p.members) > 0 {
 		c.isStopping.waitFor(pause)
@@ -62,7 +69,13 @@ func (p *pattern) follow() error {
 			if c.isStopping.happened() || c.client.connection.ended.happened() {
 				return err
 			}
-			c.client.logger.Warn("mq9: cannot list the mailboxes; retrying", "pattern", c.mailAddress, "error", err)
+			c.client.logger.Warn(
+				"mq9: cannot list the mailboxes; retrying",
+				"pattern",
+				c.mailAddress,
+				"error",
+				err,
+			)
 		}
 	}
 	return nil
@@ -75,7 +88,14 @@ func (p *pattern) match() (time.Duration, error) {
 		Addresses []string `json:"addresses"`
 		AgainMs   int64    `json:"again_ms"`
 	}
-	if err := c.client.call(c.fetching, 0, "", fields{"pattern": c.mailAddress}, &reply, "MAILBOX.MATCH"); err != nil {
+	if err := c.client.call(
+		c.fetching,
+		0,
+		"",
+		fields{"pattern": c.mailAddress},
+		&reply,
+		"MAILBOX.MATCH",
+	); err != nil {
 		return matchRetry, err
 	}
 	for address, member := range p.members {
@@ -107,7 +127,8 @@ func (p *pattern) removeEnded() error {
 			continue
 		}
 		delete(p.members, address)
-		if err := member.Wait(); err != nil && !errors.Is(err, ErrNotFound) && !errors.Is(err, ErrForbidden) {
+		if err := member.Wait(); err != nil && !errors.Is(err, ErrNotFound) &&
+			!errors.Is(err, ErrForbidden) {
 			return err
 		}
 	}

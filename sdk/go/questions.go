@@ -37,7 +37,12 @@ func (o AskOptions) field(isSealed bool) (any, error) {
 	case isSealed:
 		o.Choices, o.Type = nil, ""
 	}
-	data, err := fields{"choices": optionalList(o.Choices), "type": optional(o.Type), "timeout_ms": inMs(o.Timeout), "default": o.Default}.body()
+	data, err := fields{
+		"choices":    optionalList(o.Choices),
+		"type":       optional(o.Type),
+		"timeout_ms": inMs(o.Timeout),
+		"default":    o.Default,
+	}.body()
 	if err != nil || string(data) == "{}" {
 		return nil, err
 	}
@@ -103,14 +108,23 @@ func (t *Task) openQuestion(data json.RawMessage) (*Question, error) {
 		Question, Choices, Default json.RawMessage
 		DeadlineMs                 int64 `json:"deadline_ms"`
 	}
-	if err := decodeInto(data, &item); err != nil || item.ID == "" || t.seal != nil && ownGeneration(item.ID) == 0 {
+	if err := decodeInto(
+		data,
+		&item,
+	); err != nil || item.ID == "" ||
+		t.seal != nil && ownGeneration(item.ID) == 0 {
 		return nil, err
 	}
 	value, err := t.eventValue(wireEvent{Event: item.Question})
 	if err != nil {
 		return nil, err
 	}
-	question := &Question{ID: item.ID, Value: value, Agent: item.Agent, Deadline: momentMs(item.DeadlineMs)}
+	question := &Question{
+		ID:       item.ID,
+		Value:    value,
+		Agent:    item.Agent,
+		Deadline: momentMs(item.DeadlineMs),
+	}
 	if t.seal == nil { // an absent field cannot be decoded, and stays nil
 		choices, _ := decodeJSON(item.Choices)
 		question.Choices, _ = choices.([]any)

@@ -25,7 +25,10 @@ func (t *RunningTask) traceback(err error) string {
 	}
 	var causes []string
 	for cause := err; cause != nil && len(causes) < causesMax; cause = errors.Unwrap(cause) {
-		causes = append(causes, fmt.Sprintf("%T: %+v", cause, cause)) // with the flag, errors that have a stack show it
+		causes = append(
+			causes,
+			fmt.Sprintf("%T: %+v", cause, cause),
+		) // with the flag, errors that have a stack show it
 	}
 	text := strings.Join(causes, "\nCaused by: ")
 	if failure := (*panicked)(nil); errors.As(err, &failure) {

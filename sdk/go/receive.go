@@ -35,7 +35,11 @@ func (i *inbox) receive(ctx context.Context, sealedOnly bool) (*Message, error) 
 	if i.waiter != nil {
 		i.mu.Unlock()
 		advice := "to process several messages at the same time, use Client.Work with Concurrency"
-		return nil, invalidRequest("another call receives from %s; %s", publicAddress(i.mailAddress), advice)
+		return nil, invalidRequest(
+			"another call receives from %s; %s",
+			publicAddress(i.mailAddress),
+			advice,
+		)
 	}
 	waiter := make(chan *Message, 1)
 	i.waiter, i.sealedOnly = waiter, sealedOnly
@@ -96,11 +100,18 @@ func (i *inbox) wait(ctx context.Context, previous *Message) error {
 		if err == nil {
 			continue
 		}
-		isTemporary := errors.Is(err, ErrUnavailable) || errors.Is(err, ErrCapacity) // the second one: too many workers wait
+		isTemporary := errors.Is(err, ErrUnavailable) ||
+			errors.Is(err, ErrCapacity) // the second one: too many workers wait
 		if !isTemporary || errors.Is(err, errClosed) {
 			return err
 		}
-		i.client.logger.Warn("mq9: cannot receive; retrying", "mailbox", publicAddress(i.mailAddress), "error", err)
+		i.client.logger.Warn(
+			"mq9: cannot receive; retrying",
+			"mailbox",
+			publicAddress(i.mailAddress),
+			"error",
+			err,
+		)
 		select {
 		case <-time.After(pauses.next()):
 		case <-ctx.Done():
@@ -114,7 +125,13 @@ func (i *inbox) fetch(ctx context.Context, ended *event) {
 	if deadline, ok := ctx.Deadline(); ok {
 		wait = max(time.Millisecond, min(wait, time.Until(deadline)))
 	}
-	options := FetchOptions{GroupName: i.groupName, NumMsgs: 1, MaxWait: wait, Hold: !i.hasFailed, Fence: true}
+	options := FetchOptions{
+		GroupName: i.groupName,
+		NumMsgs:   1,
+		MaxWait:   wait,
+		Hold:      !i.hasFailed,
+		Fence:     true,
+	}
 	limited, cancel := context.WithTimeout(context.WithoutCancel(ctx), i.client.timeout+wait)
 	defer cancel()
 	result, err := i.client.fetchLeased(limited, i.mailAddress, options)
@@ -141,11 +158,24 @@ func (i *inbox) handOver(message *Message, length time.Duration) *AckOptions {
 		return &AckOptions{Outcome: "release"}
 	}
 	if reason := refusal(message, i.sealedOnly); reason != "" {
-		i.client.logger.Error("mq9: a message becomes a dead letter", "msg_id", message.MsgID, "reason", reason)
+		i.client.logger.Error(
+			"mq9: a message becomes a dead letter",
+			"msg_id",
+			message.MsgID,
+			"reason",
+			reason,
+		)
 		return &AckOptions{Outcome: "dead", Reason: reason}
 	}
 	i.keeper.mu.Lock()
-	i.lease = newLease(i.mailAddress, i.groupName, message.Fence, length, i.client.connection.generation(), i.onLost)
+	i.lease = newLease(
+		i.mailAddress,
+		i.groupName,
+		message.Fence,
+		length,
+		i.client.connection.generation(),
+		i.onLost,
+	)
 	i.lease.unfinished[message.MsgID] = struct{}{}
 	i.keeper.keep(i.lease)
 	i.keeper.mu.Unlock()
@@ -155,7 +185,13 @@ func (i *inbox) handOver(message *Message, length time.Duration) *AckOptions {
 }
 
 func (i *inbox) onLost(msgID int64, reason error) {
-	i.client.logger.Warn("mq9: the program should stop its work on a message", "msg_id", msgID, "error", reason)
+	i.client.logger.Warn(
+		"mq9: the program should stop its work on a message",
+		"msg_id",
+		msgID,
+		"error",
+		reason,
+	)
 }
 
 func (i *inbox) ack(ctx context.Context, message *Message) (bool, error) {
@@ -170,7 +206,11 @@ func (i *inbox) ack(ctx context.Context, message *Message) (bool, error) {
 }
 
 func (i *inbox) nack(ctx context.Context, message *Message, options NackOptions) error {
-	return i.giveBack(ctx, message, AckOptions{Outcome: "retry", Delay: options.Delay, Reason: options.Reason})
+	return i.giveBack(
+		ctx,
+		message,
+		AckOptions{Outcome: "retry", Delay: options.Delay, Reason: options.Reason},
+	)
 }
 
 // giveBack tells the broker what happened to the message. Afterwards, this inbox has none.
@@ -198,7 +238,11 @@ func (i *inbox) close(ctx context.Context, isHandled bool) {
 	// If this fails, the group gets the messages when their leases expire.
 	if message != nil && isHandled {
 		if err := i.giveBack(ctx, message, AckOptions{Outcome: "done"}); err != nil {
-			i.client.logger.Warn("mq9: the last message is not acknowledged, and may come again", "error", err)
+			i.client.logger.Warn(
+				"mq9: the last message is not acknowledged, and may come again",
+				"error",
+				err,
+			)
 		}
 	} else if message != nil {
 		_ = i.giveBack(ctx, message, AckOptions{Outcome: "retry", Delay: Now})

@@ -47,19 +47,38 @@ type ReplayDifference struct {
 
 // Error returns the reason, with both calls.
 func (d *ReplayDifference) Error() string {
-	return fmt.Sprintf("%s (expected: %s; actual: %s)", d.Reason, orDefault(d.Expected, "no call"), orDefault(d.Actual, "no call"))
+	return fmt.Sprintf(
+		"%s (expected: %s; actual: %s)",
+		d.Reason,
+		orDefault(d.Expected, "no call"),
+		orDefault(d.Actual, "no call"),
+	)
 }
 
 func (r *taskRun) describe(m *mismatch) *ReplayDifference {
-	d := &ReplayDifference{Task: r.task.ID, Reason: mismatchTexts[m.code], Pauses: m == r.machine.paused}
+	d := &ReplayDifference{
+		Task:   r.task.ID,
+		Reason: mismatchTexts[m.code],
+		Pauses: m == r.machine.paused,
+	}
 	if m.detail != "" {
 		d.Reason += ": " + m.detail
 	}
 	if m.expected != nil {
-		d.Expected = fmt.Sprintf("%s %q with input %.8s", m.expected.began.Kind, m.expected.began.Name, m.expected.input())
+		d.Expected = fmt.Sprintf(
+			"%s %q with input %.8s",
+			m.expected.began.Kind,
+			m.expected.began.Name,
+			m.expected.input(),
+		)
 	}
 	if m.actual != nil {
-		d.Actual = fmt.Sprintf("%s %q with input %.8s", m.actual.Kind, m.actual.Name, m.actual.Input)
+		d.Actual = fmt.Sprintf(
+			"%s %q with input %.8s",
+			m.actual.Kind,
+			m.actual.Name,
+			m.actual.Input,
+		)
 	}
 	return d
 }
@@ -111,8 +130,17 @@ func (t *RunningTask) interrupt(ctx context.Context) (isInterrupted bool, err er
 		return isInterrupted, &RetryLater{Delay: Now, Reason: "the worker stops"}
 	}
 	t.client.logger.Error("mq9: a task pauses", "msg_id", t.current.MsgID, "difference", reason)
-	pause := fields{"reason": shortReason(reason.Reason), "expected": reason.Expected, "actual": reason.Actual}
-	if reply, err := t.sendUpdate(ctx, fields{"pause": pause}, map[string]string{}); err != nil || reply.Journal < journalFormat {
+	pause := fields{
+		"reason":   shortReason(reason.Reason),
+		"expected": reason.Expected,
+		"actual":   reason.Actual,
+	}
+	if reply, err := t.sendUpdate(
+		ctx,
+		fields{"pause": pause},
+		map[string]string{},
+	); err != nil ||
+		reply.Journal < journalFormat {
 		return true, &RetryLater{Delay: pauseDelay, Reason: reason.Error()}
 	}
 	t.stop(nil) // the same message can come again
@@ -127,7 +155,12 @@ type CheckOptions struct {
 
 // CheckReplay replays the open tasks of a mailbox with this function, and returns the differences. It executes no step, and changes
 // no task. Code outside steps does run.
-func (c *Client) CheckReplay(ctx context.Context, mailAddress string, function WorkFunc, options CheckOptions) ([]*ReplayDifference, error) {
+func (c *Client) CheckReplay(
+	ctx context.Context,
+	mailAddress string,
+	function WorkFunc,
+	options CheckOptions,
+) ([]*ReplayDifference, error) {
 	var differences []*ReplayDifference
 	for list := (TaskListOptions{State: []string{"open"}}); ; {
 		page, err := c.TaskList(ctx, mailAddress, list)
@@ -135,7 +168,12 @@ func (c *Client) CheckReplay(ctx context.Context, mailAddress string, function W
 			return nil, err
 		}
 		held := &lease{mailAddress: c.names.known(mailAddress)}
-		worker := taskWorker{client: &c.commands, mailAddress: held.mailAddress, isStrict: options.Strict, lease: func() *lease { return held }}
+		worker := taskWorker{
+			client:      &c.commands,
+			mailAddress: held.mailAddress,
+			isStrict:    options.Strict,
+			lease:       func() *lease { return held },
+		}
 		for _, status := range page.Tasks {
 			found, err := worker.check(ctx, status.ID, function)
 			if err != nil && withCode(err, "TASK_NOT_FOUND") == nil { // it can have ended meanwhile
@@ -149,7 +187,11 @@ func (c *Client) CheckReplay(ctx context.Context, mailAddress string, function W
 	}
 }
 
-func (w taskWorker) check(ctx context.Context, id string, function WorkFunc) (differences []*ReplayDifference, err error) {
+func (w taskWorker) check(
+	ctx context.Context,
+	id string,
+	function WorkFunc,
+) (differences []*ReplayDifference, err error) {
 	message, err := w.firstMessage(ctx, id)
 	if message == nil {
 		return nil, err
@@ -171,8 +213,11 @@ func (w taskWorker) check(ctx context.Context, id string, function WorkFunc) (di
 	run := newTaskRun(task, store, rows, task.stored.floor)
 	err = task.runDry(run, function)
 	run.locked(func() {
-		if missing := run.machine.missing(); missing != nil && err != nil && !errors.Is(err, ErrSuspended) {
-			run.machine.pause(mismatch{code: mismatchRaised, expected: missing, detail: publicText(task, err)})
+		if missing := run.machine.missing(); missing != nil && err != nil &&
+			!errors.Is(err, ErrSuspended) {
+			run.machine.pause(
+				mismatch{code: mismatchRaised, expected: missing, detail: publicText(task, err)},
+			)
 		}
 		for _, warning := range run.machine.warnings {
 			differences = append(differences, run.describe(&warning))
@@ -191,7 +236,16 @@ func (w taskWorker) firstMessage(ctx context.Context, id string) (*Message, erro
 		Input *wireMessage
 	}
 	parts, _ := splitID(id, "", w.client.keys) // TaskList has made it
-	if err := w.client.call(ctx, 0, "", fields{"limit": 0, "details": true}, &reply, "TASK.GET", w.mailAddress, parts.name); err != nil {
+	if err := w.client.call(
+		ctx,
+		0,
+		"",
+		fields{"limit": 0, "details": true},
+		&reply,
+		"TASK.GET",
+		w.mailAddress,
+		parts.name,
+	); err != nil {
 		return nil, err
 	}
 	if reply.Steps == 0 { // a function without steps would do its work

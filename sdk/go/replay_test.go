@@ -30,18 +30,29 @@ func modelStep(context.Context, *RunningTask) (string, error) { return modelText
 func replayed(t *testing.T, script Script, function WorkFunc) any {
 	t.Helper()
 	var observed []any
-	outcome, err := Simulate(context.Background(), func(ctx context.Context, task *RunningTask) (any, error) {
-		result, err := function(ctx, task)
-		if err != nil {
-			return nil, err
-		}
-		observed = append(observed, result)
-		return nil, errors.Join(task.Sleep(ctx, "replay", 30*day), task.Sleep(ctx, "replay", 30*day))
-	}, "go", script)
+	outcome, err := Simulate(
+		context.Background(),
+		func(ctx context.Context, task *RunningTask) (any, error) {
+			result, err := function(ctx, task)
+			if err != nil {
+				return nil, err
+			}
+			observed = append(observed, result)
+			return nil, errors.Join(
+				task.Sleep(ctx, "replay", 30*day),
+				task.Sleep(ctx, "replay", 30*day),
+			)
+		},
+		"go",
+		script,
+	)
 	if err != nil || outcome.State != "completed" || len(observed) < 3 {
 		t.Fatal(outcome, err, observed)
 	}
-	if slices.ContainsFunc(observed, func(each any) bool { return !reflect.DeepEqual(each, observed[0]) }) {
+	if slices.ContainsFunc(
+		observed,
+		func(each any) bool { return !reflect.DeepEqual(each, observed[0]) },
+	) {
 		t.Fatal("the runs differ:", observed)
 	}
 	return observed[0]
@@ -61,7 +72,11 @@ func TestSelectKeepsItsWinner(t *testing.T) {
 	order := replayed(t, Script{}, func(ctx context.Context, _ *RunningTask) (any, error) {
 		slow, fast, isChosen := make(chan error, 1), make(chan error, 1), make(chan struct{})
 		go func() {
-			_, err := Step(ctx, "slow", func(context.Context, *RunningTask) (int, error) { <-isChosen; return 9000, nil })
+			_, err := Step(
+				ctx,
+				"slow",
+				func(context.Context, *RunningTask) (int, error) { <-isChosen; return 9000, nil },
+			)
 			slow <- err
 		}()
 		go func() { _, err := Step(ctx, "fast", returning(5, nil)); fast <- err }()
@@ -81,12 +96,19 @@ func TestSelectKeepsItsWinner(t *testing.T) {
 
 func TestFirstKeepsItsWinnerAfterTheDeadline(t *testing.T) {
 	for expected, signals := range []map[string][]any{nil, {"paid": {true}}} {
-		winner := replayed(t, Script{Signals: signals, CrashAfterEachStep: true}, func(ctx context.Context, task *RunningTask) (any, error) {
-			index, _, err := First(ctx, "payment",
-				func(ctx context.Context) (bool, error) { return false, task.Sleep(ctx, "deadline", day) },
-				func(ctx context.Context) (bool, error) { return task.WaitFor(ctx, "paid", nil, WaitOptions{}) })
-			return index, err
-		})
+		winner := replayed(
+			t,
+			Script{Signals: signals, CrashAfterEachStep: true},
+			func(ctx context.Context, task *RunningTask) (any, error) {
+				index, _, err := First(
+					ctx,
+					"payment",
+					func(ctx context.Context) (bool, error) { return false, task.Sleep(ctx, "deadline", day) },
+					func(ctx context.Context) (bool, error) { return task.WaitFor(ctx, "paid", nil, WaitOptions{}) },
+				)
+				return index, err
+			},
+		)
 		if winner != expected {
 			t.Fatal(signals, winner)
 		}
@@ -97,17 +119,26 @@ func TestFirstKeepsItsWinnerAfterTheDeadline(t *testing.T) {
 func TestGoroutinesKeepTheirResults(t *testing.T) {
 	names := strings.Fields("ann bob cy dan eve")
 	for _, hasBranches := range []bool{false, true} {
-		letters := replayed(t, Script{CrashAfterEachStep: true}, func(ctx context.Context, _ *RunningTask) (any, error) {
-			return together(names, func(name string) (string, error) {
-				if hasBranches {
-					return Step(Branch(ctx, name), "write", returning(name, nil))
-				}
-				if _, err := StepWith(ctx, "load", modelStep, StepOptions{Input: name}); err != nil {
-					return "", err
-				}
-				return Step(ctx, "write", returning(name, nil))
-			})
-		})
+		letters := replayed(
+			t,
+			Script{CrashAfterEachStep: true},
+			func(ctx context.Context, _ *RunningTask) (any, error) {
+				return together(names, func(name string) (string, error) {
+					if hasBranches {
+						return Step(Branch(ctx, name), "write", returning(name, nil))
+					}
+					if _, err := StepWith(
+						ctx,
+						"load",
+						modelStep,
+						StepOptions{Input: name},
+					); err != nil {
+						return "", err
+					}
+					return Step(ctx, "write", returning(name, nil))
+				})
+			},
+		)
 		if !reflect.DeepEqual(letters, names) {
 			t.Fatal(letters)
 		}
@@ -117,13 +148,25 @@ func TestGoroutinesKeepTheirResults(t *testing.T) {
 func TestEqualCallsOfGoroutinesPause(t *testing.T) {
 	var running sync.WaitGroup
 	running.Add(2)
-	_, err := Simulate(context.Background(), func(ctx context.Context, task *RunningTask) (any, error) {
-		_, err := together([]string{"ann", "bob"}, func(name string) (string, error) {
-			return Step(ctx, "write", func(context.Context, *RunningTask) (string, error) { running.Done(); running.Wait(); return name, nil })
-		})
-		return nil, errors.Join(err, task.Sleep(ctx, "night", day))
-	}, "go", Script{})
-	if difference := (*ReplayDifference)(nil); !errors.As(err, &difference) || !strings.Contains(difference.Reason, "told apart") {
+	_, err := Simulate(
+		context.Background(),
+		func(ctx context.Context, task *RunningTask) (any, error) {
+			_, err := together([]string{"ann", "bob"}, func(name string) (string, error) {
+				return Step(
+					ctx,
+					"write",
+					func(context.Context, *RunningTask) (string, error) { running.Done(); running.Wait(); return name, nil },
+				)
+			})
+			return nil, errors.Join(err, task.Sleep(ctx, "night", day))
+		},
+		"go",
+		Script{},
+	)
+	if difference := (*ReplayDifference)(
+		nil,
+	); !errors.As(err, &difference) ||
+		!strings.Contains(difference.Reason, "told apart") {
 		t.Fatal(err)
 	}
 }
@@ -133,22 +176,39 @@ func TestSemaphoreAdmitsAnotherGoroutine(t *testing.T) {
 	t.Parallel()
 	names, runs := []string{"ann", "bob"}, 0
 	script := Script{Subtasks: map[string]any{"ann": "ann", "bob": "bob"}, CrashAfterEachStep: true}
-	outcome, err := Simulate(context.Background(), func(ctx context.Context, task *RunningTask) (any, error) {
-		permits, holder := make(chan struct{}, 1), names[min(runs, 1)]
-		permits <- struct{}{}
-		runs++
-		return together(names, func(name string) (text string, err error) {
-			if name != holder {
-				permits <- struct{}{}
-			}
-			defer func() { <-permits }()
-			if err := task.CallNamed(ctx, "read", name, "page", &text, SendOptions{}); err != nil {
-				return "", err
-			}
-			return StepWith(ctx, "store", returning(text, nil), StepOptions{Input: name})
-		})
-	}, "go", script)
-	if err != nil || fmt.Sprint(outcome.Result, len(outcome.Subtasks), outcome.Steps) != "[ann bob] 2 [store store]" {
+	outcome, err := Simulate(
+		context.Background(),
+		func(ctx context.Context, task *RunningTask) (any, error) {
+			permits, holder := make(chan struct{}, 1), names[min(runs, 1)]
+			permits <- struct{}{}
+			runs++
+			return together(names, func(name string) (text string, err error) {
+				if name != holder {
+					permits <- struct{}{}
+				}
+				defer func() { <-permits }()
+				if err := task.CallNamed(
+					ctx,
+					"read",
+					name,
+					"page",
+					&text,
+					SendOptions{},
+				); err != nil {
+					return "", err
+				}
+				return StepWith(ctx, "store", returning(text, nil), StepOptions{Input: name})
+			})
+		},
+		"go",
+		script,
+	)
+	if err != nil ||
+		fmt.Sprint(
+			outcome.Result,
+			len(outcome.Subtasks),
+			outcome.Steps,
+		) != "[ann bob] 2 [store store]" {
 		t.Fatal(outcome, err)
 	}
 }
@@ -181,7 +241,11 @@ func TestHandledErrorsReplay(t *testing.T) {
 	} {
 		tries := 0
 		seen := replayed(t, Script{}, func(ctx context.Context, _ *RunningTask) (any, error) {
-			_, err := Step(ctx, "draft", func(context.Context, *RunningTask) (int, error) { tries++; return 0, failure })
+			_, err := Step(
+				ctx,
+				"draft",
+				func(context.Context, *RunningTask) (int, error) { tries++; return 0, failure },
+			)
 			return isSame(err) && err.Error() == failure.Error(), nil
 		})
 		if seen != true || tries != 1 {
@@ -196,7 +260,11 @@ func TestDeadlineOfAContextReplays(t *testing.T) {
 		limited, cancel := context.WithTimeout(ctx, limit)
 		defer cancel()
 		limit = day // a replay is faster than the first run
-		_, first := Step(limited, "hang", func(ctx context.Context, _ *RunningTask) (int, error) { return 0, untilEnd(ctx) })
+		_, first := Step(
+			limited,
+			"hang",
+			func(ctx context.Context, _ *RunningTask) (int, error) { return 0, untilEnd(ctx) },
+		)
 		_, second := Step(limited, "next", modelStep)
 		return first == context.DeadlineExceeded && second == first, nil
 	})
@@ -208,37 +276,51 @@ func TestDeadlineOfAContextReplays(t *testing.T) {
 // As in an errgroup, one error cancels the other step. The next attempt runs both.
 func TestCanceledSiblingRunsAgain(t *testing.T) {
 	var runs atomic.Int64
-	outcome, err := Simulate(context.Background(), func(ctx context.Context, _ *RunningTask) (any, error) {
-		isFirst := runs.Add(1) == 1
-		ctx, cancel := context.WithCancelCause(ctx)
-		defer cancel(nil)
-		results, _ := together([]string{"fails", "waits"}, func(name string) (string, error) {
-			result, err := Step(ctx, name, func(ctx context.Context, _ *RunningTask) (string, error) {
-				if isFirst && name == "fails" {
-					return "", &RetryLater{}
-				} else if isFirst {
-					return "", untilEnd(ctx)
+	outcome, err := Simulate(
+		context.Background(),
+		func(ctx context.Context, _ *RunningTask) (any, error) {
+			isFirst := runs.Add(1) == 1
+			ctx, cancel := context.WithCancelCause(ctx)
+			defer cancel(nil)
+			results, _ := together([]string{"fails", "waits"}, func(name string) (string, error) {
+				result, err := Step(
+					ctx,
+					name,
+					func(ctx context.Context, _ *RunningTask) (string, error) {
+						if isFirst && name == "fails" {
+							return "", &RetryLater{}
+						} else if isFirst {
+							return "", untilEnd(ctx)
+						}
+						return name, nil
+					},
+				)
+				if err != nil {
+					cancel(err)
 				}
-				return name, nil
+				return result, err
 			})
-			if err != nil {
-				cancel(err)
-			}
-			return result, err
-		})
-		return results, context.Cause(ctx)
-	}, "go", Script{})
+			return results, context.Cause(ctx)
+		},
+		"go",
+		Script{},
+	)
 	if err != nil || fmt.Sprint(outcome.Result, outcome.Runs) != "[fails waits] 2" {
 		t.Fatal(outcome, err)
 	}
 }
 
 func TestStopButtonDoesNotCutOffTheFunction(t *testing.T) {
-	outcome, err := Simulate(context.Background(), func(ctx context.Context, task *RunningTask) (any, error) {
-		go task.WaitFor(ctx, "stop", nil, WaitOptions{})
-		time.Sleep(5 * settleTime) // the IO outside steps that this test is about
-		return Step(ctx, "think", modelStep)
-	}, "go", Script{})
+	outcome, err := Simulate(
+		context.Background(),
+		func(ctx context.Context, task *RunningTask) (any, error) {
+			go task.WaitFor(ctx, "stop", nil, WaitOptions{})
+			time.Sleep(5 * settleTime) // the IO outside steps that this test is about
+			return Step(ctx, "think", modelStep)
+		},
+		"go",
+		Script{},
+	)
 	if err != nil || outcome.Runs != 1 {
 		t.Fatal(outcome, err)
 	}
@@ -247,13 +329,18 @@ func TestStopButtonDoesNotCutOffTheFunction(t *testing.T) {
 func TestNewFieldRepeatsNoPayment(t *testing.T) {
 	t.Parallel()
 	invoices := []any{struct{ Euros int }{30}, struct{ Euros, Tip int }{30, 0}}
-	outcome, err := Simulate(context.Background(), func(ctx context.Context, task *RunningTask) (any, error) {
-		_, err := together([]string{"ann", "bob"}, func(name string) (string, error) {
-			return StepWith(ctx, "charge "+name, modelStep, StepOptions{Input: invoices[0]})
-		})
-		invoices = invoices[1:]
-		return nil, errors.Join(err, task.Sleep(ctx, "booking", day))
-	}, "go", Script{})
+	outcome, err := Simulate(
+		context.Background(),
+		func(ctx context.Context, task *RunningTask) (any, error) {
+			_, err := together([]string{"ann", "bob"}, func(name string) (string, error) {
+				return StepWith(ctx, "charge "+name, modelStep, StepOptions{Input: invoices[0]})
+			})
+			invoices = invoices[1:]
+			return nil, errors.Join(err, task.Sleep(ctx, "booking", day))
+		},
+		"go",
+		Script{},
+	)
 	if err != nil || len(outcome.Steps) != 2 || len(outcome.Warnings) != 2 {
 		t.Fatal(outcome, err)
 	}
@@ -261,15 +348,24 @@ func TestNewFieldRepeatsNoPayment(t *testing.T) {
 
 func TestLoopOverAMap(t *testing.T) {
 	names := map[string]string{"ann": "ann", "bob": "bob", "cy": "cy", "dan": "dan", "eve": "eve"}
-	results := replayed(t, Script{CrashAfterEachStep: true}, func(ctx context.Context, _ *RunningTask) (_ any, err error) {
-		results := map[string]string{}
-		for name := range names {
-			if results[name], err = StepWith(ctx, "charge", returning(name, nil), StepOptions{Input: name}); err != nil {
-				return nil, err
+	results := replayed(
+		t,
+		Script{CrashAfterEachStep: true},
+		func(ctx context.Context, _ *RunningTask) (_ any, err error) {
+			results := map[string]string{}
+			for name := range names {
+				if results[name], err = StepWith(
+					ctx,
+					"charge",
+					returning(name, nil),
+					StepOptions{Input: name},
+				); err != nil {
+					return nil, err
+				}
 			}
-		}
-		return results, nil
-	})
+			return results, nil
+		},
+	)
 	if !reflect.DeepEqual(results, names) {
 		t.Fatal(results)
 	}
@@ -278,38 +374,53 @@ func TestLoopOverAMap(t *testing.T) {
 func TestNextJobDoesNotHandleAnError(t *testing.T) {
 	t.Parallel()
 	tries := 0
-	outcome, err := Simulate(context.Background(), func(ctx context.Context, _ *RunningTask) (any, error) {
-		return together([]string{"a", "b"}, func(worker string) (_ string, failures error) {
-			for _, job := range []string{worker + "1", worker + "2"} {
-				_, err := StepWith(ctx, "load", func(context.Context, *RunningTask) (string, error) {
-					if job == "a1" {
-						if tries++; tries == 1 {
-							return "", &RetryLater{}
-						}
-					}
-					return job, nil
-				}, StepOptions{Input: job})
-				failures = errors.Join(failures, err)
-			}
-			return worker, failures
-		})
-	}, "go", Script{})
+	outcome, err := Simulate(
+		context.Background(),
+		func(ctx context.Context, _ *RunningTask) (any, error) {
+			return together([]string{"a", "b"}, func(worker string) (_ string, failures error) {
+				for _, job := range []string{worker + "1", worker + "2"} {
+					_, err := StepWith(
+						ctx,
+						"load",
+						func(context.Context, *RunningTask) (string, error) {
+							if job == "a1" {
+								if tries++; tries == 1 {
+									return "", &RetryLater{}
+								}
+							}
+							return job, nil
+						},
+						StepOptions{Input: job},
+					)
+					failures = errors.Join(failures, err)
+				}
+				return worker, failures
+			})
+		},
+		"go",
+		Script{},
+	)
 	if err != nil || outcome.State != "completed" || len(outcome.Steps) != 4 {
 		t.Fatal(outcome, err)
 	}
 }
 
 func TestSuspensionBesideATimerWarns(t *testing.T) {
-	outcome, err := Simulate(context.Background(), func(ctx context.Context, task *RunningTask) (any, error) {
-		late := make(chan error, 1)
-		go func() { late <- task.Sleep(ctx, "deadline", day) }()
-		select {
-		case err := <-late:
-			return "late", err
-		case <-time.After(time.Hour):
-			return "in time", nil
-		}
-	}, "go", Script{})
+	outcome, err := Simulate(
+		context.Background(),
+		func(ctx context.Context, task *RunningTask) (any, error) {
+			late := make(chan error, 1)
+			go func() { late <- task.Sleep(ctx, "deadline", day) }()
+			select {
+			case err := <-late:
+				return "late", err
+			case <-time.After(time.Hour):
+				return "in time", nil
+			}
+		},
+		"go",
+		Script{},
+	)
 	if err != nil || !slices.Equal(outcome.Warnings, []string{cutOffWarning}) {
 		t.Fatal(outcome, err)
 	}

@@ -111,7 +111,14 @@ func newAttempts(ctx context.Context, timeout time.Duration) *attempts {
 		timeout = deadline.Sub(now)
 	}
 	ctx, cancel := context.WithDeadline(ctx, now.Add(timeout))
-	return &attempts{ctx: ctx, cancel: cancel, start: now, timeout: timeout, final: errClosed, token: randomHex(16)}
+	return &attempts{
+		ctx:     ctx,
+		cancel:  cancel,
+		start:   now,
+		timeout: timeout,
+		final:   errClosed,
+		token:   randomHex(16),
+	}
 }
 
 // run returns the result of the first successful attempt, or the first error that a retry cannot fix. At the deadline,
@@ -141,7 +148,8 @@ func run[T any](a *attempts, attempt func() (T, error)) (T, error) {
 		case <-a.ctx.Done():
 			return nothing, a.interruption()
 		}
-		if a.timeout-time.Since(a.start) < min(a.timeout/10, replyTimeMax) && !errors.Is(err, errResponseLost) {
+		if a.timeout-time.Since(a.start) < min(a.timeout/10, replyTimeMax) &&
+			!errors.Is(err, errResponseLost) {
 			<-a.ctx.Done() // the reply would be late, and ErrTimeout would hide why the attempts have failed
 			return nothing, a.interruption()
 		}
@@ -157,7 +165,10 @@ func (a *attempts) interruption() error {
 		return unavailable(ErrUnavailable, "%s", a.blockedBy)
 	}
 	if a.last == nil || errors.Is(a.last, errResponseLost) {
-		text := fmt.Sprintf("no reply within %.3g s", a.timeout.Round(10*time.Millisecond).Seconds())
+		text := fmt.Sprintf(
+			"no reply within %.3g s",
+			a.timeout.Round(10*time.Millisecond).Seconds(),
+		)
 		return &Error{Kind: ErrTimeout, Code: "TIMEOUT", Text: text, Cause: a.ctx.Err()}
 	}
 	return a.last

@@ -42,7 +42,11 @@ type CapabilityOptions struct {
 // CapabilityWithOptions is a Capability with options.
 func CapabilityWithOptions(description string, options CapabilityOptions) string {
 	if given := options.MinConfidence; given != nil && !(*given >= 0 && *given <= 1) {
-		return fmt.Sprintf("%s\n%v", Capability(description), *given) // the call that uses it returns the error
+		return fmt.Sprintf(
+			"%s\n%v",
+			Capability(description),
+			*given,
+		) // the call that uses it returns the error
 	}
 	line, _ := json.Marshal(options) // it cannot fail for these values
 	return strings.TrimSuffix(Capability(description)+"\n"+string(line), "\n{}")
@@ -56,7 +60,10 @@ type AgentFilter struct {
 
 // CapabilityWith is a Capability for which the broker selects only among the agents that pass the filter.
 func CapabilityWith(description string, filter AgentFilter) string {
-	return CapabilityWithOptions(description, CapabilityOptions{Owner: filter.Owner, Verified: filter.Verified})
+	return CapabilityWithOptions(
+		description,
+		CapabilityOptions{Owner: filter.Owner, Verified: filter.Verified},
+	)
 }
 
 // Routing is the agent that the broker has chosen for a capability, and why.
@@ -91,14 +98,22 @@ type RouteOptions struct {
 
 // AgentRoute is a dry run: it returns the agent that would get a request for this Capability or description now, and why. If there
 // is none, the error has the code NO_AGENT.
-func (c *commands) AgentRoute(ctx context.Context, description string, options RouteOptions) (*Routing, error) {
+func (c *commands) AgentRoute(
+	ctx context.Context,
+	description string,
+	options RouteOptions,
+) (*Routing, error) {
 	if !isCapability(description) {
 		description = Capability(description)
 	}
 	return c.route(ctx, description, options.Session, nil)
 }
 
-func (c *commands) route(ctx context.Context, to, session string, extra map[string]string) (*Routing, error) {
+func (c *commands) route(
+	ctx context.Context,
+	to, session string,
+	extra map[string]string,
+) (*Routing, error) {
 	var routing Routing
 	err := c.atAddress(ctx, session, func(session string) error {
 		item, err := sendItem(to, []byte{}, SendOptions{Session: session, Headers: extra}, c.keys)
@@ -122,7 +137,12 @@ func (c *commands) pin(ctx context.Context, to string, options *SendOptions) (st
 	headers := map[string]string{routeIDHeader: orDefault(options.MsgID, c.ids.next())}
 	maps.Copy(headers, options.Headers)
 	options.Headers = headers
-	routing, err := c.route(ctx, to, options.Session, map[string]string{routeIDHeader: headers[routeIDHeader]})
+	routing, err := c.route(
+		ctx,
+		to,
+		options.Session,
+		map[string]string{routeIDHeader: headers[routeIDHeader]},
+	)
 	if err != nil {
 		return "", err
 	}
@@ -154,7 +174,10 @@ func addCapability(headers map[string]string, to string, options SendOptions) er
 // checkMailbox returns an error for the result of Capability.
 func checkMailbox(mailAddress, call string) error {
 	if isCapability(mailAddress) {
-		return invalidRequest("%s needs an address, not a Capability: find one with AgentRoute", call)
+		return invalidRequest(
+			"%s needs an address, not a Capability: find one with AgentRoute",
+			call,
+		)
 	}
 	return nil
 }
@@ -180,7 +203,10 @@ func selectionOf(to string) string {
 		return ""
 	}
 	slices.Sort(options.Tags)
-	selection, _ := encodeJSON([]any{options.Tags, optional(options.Owner), optional(options.Verified)}, "") // they come from JSON
+	selection, _ := encodeJSON(
+		[]any{options.Tags, optional(options.Owner), optional(options.Verified)},
+		"",
+	) // they come from JSON
 	return string(selection)
 }
 

@@ -145,7 +145,9 @@ func (r *taskRun) onRefused(refused *queuedRow, err error) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	call := refused.ends
-	if call == nil || !call.isUnstored || refused.Kind == kindCalls || !errors.Is(err, ErrRequest) || r.task.isStopped() {
+	if call == nil || !call.isUnstored || refused.Kind == kindCalls ||
+		!errors.Is(err, ErrRequest) ||
+		r.task.isStopped() {
 		return err
 	}
 	replacement := callsRow()

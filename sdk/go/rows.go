@@ -102,7 +102,10 @@ func (v rowValue) decode(into any) error {
 }
 
 func failureValue(failure *TaskFailed) rowValue {
-	return rowValue{Reason: Ptr(shortReason(failure.Reason)), State: orDefault(failure.State, "failed")}
+	return rowValue{
+		Reason: Ptr(shortReason(failure.Reason)),
+		State:  orDefault(failure.State, "failed"),
+	}
 }
 
 // failure is the inverse of failureValue. It returns nil for other values.
@@ -115,7 +118,10 @@ func (v rowValue) failure() error {
 
 // unnamedQuestion returns the call for a question without a name. Equal questions get their answers in order, so it has no count.
 func unnamedQuestion(secret string, question json.RawMessage) callID {
-	return callID{Name: storedName(secret, "question"), Key: hashOf(secret, sortedJSON(question))[:16] + ".0"}
+	return callID{
+		Name: storedName(secret, "question"),
+		Key:  hashOf(secret, sortedJSON(question))[:16] + ".0",
+	}
 }
 
 // storedName returns the name of a step or a signal as the broker gets it. sealedID is that of the first message, or empty.
@@ -133,7 +139,12 @@ func hashOf(start string, data []byte) string {
 
 func checkName(name, call string) error {
 	if name == "" || len(name) > keyBytesMax || !utf8.ValidString(name) {
-		return invalidRequest("%s needs a name: a text of 1 to %d bytes, and not %.60q", call, keyBytesMax, name)
+		return invalidRequest(
+			"%s needs a name: a text of 1 to %d bytes, and not %.60q",
+			call,
+			keyBytesMax,
+			name,
+		)
 	}
 	return nil
 }

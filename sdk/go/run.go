@@ -48,15 +48,29 @@ type taskRun struct {
 }
 
 func newTaskRun(task *RunningTask, store *stepStore, rows []*row, floor int64) *taskRun {
-	r := &taskRun{task: task, store: store, secret: task.Message.SealedID, rows: rows, warned: map[string]bool{}}
+	r := &taskRun{
+		task:   task,
+		store:  store,
+		secret: task.Message.SealedID,
+		rows:   rows,
+		warned: map[string]bool{},
+	}
 	r.waits = &runWaits{
-		ctx: task.ctx, patience: r.patience, handOver: r.handOver, onSuspended: func() { task.endFunction(ErrSuspended) },
-		waits: map[*branchWait]struct{}{},
+		ctx:         task.ctx,
+		patience:    r.patience,
+		handOver:    r.handOver,
+		onSuspended: func() { task.endFunction(ErrSuspended) },
+		waits:       map[*branchWait]struct{}{},
 	}
 	r.machine = newMachine(newJournal(rows, floor, store.retriedAt), task.isStrict, task.version)
 	r.machine.matcher.hasReadSnapshot = true // it is a field, so nothing shows whether the function reads it
 	r.calls, r.sent = map[*runCall]*durableCall{}, sentMessages(rows, floor)
-	r.branches = runBranches{main: &branch{}, all: map[string]*branch{}, lastEqual: map[recordKey]int64{}, lastReceived: time.Now()}
+	r.branches = runBranches{
+		main:         &branch{},
+		all:          map[string]*branch{},
+		lastEqual:    map[recordKey]int64{},
+		lastReceived: time.Now(),
+	}
 	r.signals.taken, r.subtasks.refusals = map[int64]bool{}, map[recordKey]int{}
 	r.keyFloor.Store(floor)
 	for _, each := range rows {
@@ -90,7 +104,14 @@ func (r *taskRun) isRepeating() (isBehind bool) {
 
 // stableKey names a call for other systems: the same text in each run, and another one for each call.
 func (r *taskRun) stableKey(call callID) string {
-	text := fmt.Sprintf("%s\n%d\n%d\n%s\n%s", r.task.current.Task, r.store.round, r.keyFloor.Load(), call.Name, call.Key)
+	text := fmt.Sprintf(
+		"%s\n%d\n%d\n%s\n%s",
+		r.task.current.Task,
+		r.store.round,
+		r.keyFloor.Load(),
+		call.Name,
+		call.Key,
+	)
 	return hashOf(text, nil)[:32]
 }
 
@@ -148,9 +169,14 @@ func (r *taskRun) abort(err error) error {
 // --- Suspension -----------------------------------------------------------------------------------------------------
 
 // patience says how much longer a run stays in which only waits remain, and whether it must look again then.
-func (r *taskRun) patience(hasQuestion bool, silence time.Duration) (rest time.Duration, isBusy bool) {
+func (r *taskRun) patience(
+	hasQuestion bool,
+	silence time.Duration,
+) (rest time.Duration, isBusy bool) {
 	var isOver, isSequential bool
-	r.locked(func() { isOver, isSequential = r.isHalted() || r.isReleased, r.branches.isSequential() })
+	r.locked(
+		func() { isOver, isSequential = r.isHalted() || r.isReleased, r.branches.isSequential() },
+	)
 	if isOver {
 		return 0, false
 	}
@@ -159,10 +185,12 @@ func (r *taskRun) patience(hasQuestion bool, silence time.Duration) (rest time.D
 		outside = r.lookOutside()
 	}
 	r.locked(func() { r.mayCutOff = outside.most() >= receiving })
-	if outside.main == busy && !hasQuestion && !r.isDry || outside.most() == busy && silence < busyTimeMax {
+	if outside.main == busy && !hasQuestion && !r.isDry ||
+		outside.most() == busy && silence < busyTimeMax {
 		return min(silence, lingerTime), true
 	}
-	if outside.most() < receiving && (hasQuestion || r.isDry || r.task.isDraining() || r.task.hasBacklog()) {
+	if outside.most() < receiving &&
+		(hasQuestion || r.isDry || r.task.isDraining() || r.task.hasBacklog()) {
 		return 0, false
 	}
 	return r.task.linger - silence, false
@@ -175,7 +203,10 @@ func (r *taskRun) handOver(waits []*branchWait, isDurable bool) error {
 	if r.isDry || isPaused {
 		return nil // the worker reports a pause or a release when the function has returned
 	}
-	endsSoon := slices.ContainsFunc(waits, func(wait *branchWait) bool { return wait.question != nil || wait.child != "" })
+	endsSoon := slices.ContainsFunc(
+		waits,
+		func(wait *branchWait) bool { return wait.question != nil || wait.child != "" },
+	)
 	r.locked(func() {
 		if r.mayCutOff && !endsSoon && !isReleased {
 			r.keepWarning("suspended", cutOffWarning)
@@ -202,7 +233,10 @@ func (r *taskRun) handOver(waits []*branchWait, isDurable bool) error {
 				asking.question.call = asking.question.asker.began.ID
 			}
 			body["state"], body["event"], body["ask"] = "input-required", asking.question.text, asking.question.ask
-			body["snapshot"] = task.stored.next(task.stored.value, snapshotChange{first: task.Message, asked: asking.question})
+			body["snapshot"] = task.stored.next(
+				task.stored.value,
+				snapshotChange{first: task.Message, asked: asking.question},
+			)
 			if isDurable && task.seal == nil {
 				body["question_key"] = fmt.Sprint(r.store.round, ".", asking.question.call)
 			}
@@ -222,7 +256,9 @@ func (r *taskRun) finish(err error, timeout time.Duration) error {
 	r.change(func() {}) // ends the calls that wait for their turn
 	r.waits.waitForWork(timeout)
 	var isHalted bool
-	r.locked(func() { err, isHalted = orDefault(r.aborted, err), r.aborted != nil || r.machine.paused != nil })
+	r.locked(
+		func() { err, isHalted = orDefault(r.aborted, err), r.aborted != nil || r.machine.paused != nil },
+	)
 	switch {
 	case isHalted || !r.isDurable() || r.waits.endReason() != nil || r.task.client.standIn.crashes():
 		return err
@@ -242,7 +278,9 @@ func (r *taskRun) onFailed(err error) error {
 	r.locked(func() { failed, missing = slices.Clone(r.failed), r.machine.missing() })
 	if missing != nil {
 		if detail := r.faultOfCode(err); detail != "" {
-			r.change(func() { r.machine.pause(mismatch{code: mismatchRaised, expected: missing, detail: detail}) })
+			r.change(
+				func() { r.machine.pause(mismatch{code: mismatchRaised, expected: missing, detail: detail}) },
+			)
 		}
 		return err
 	}
@@ -253,7 +291,10 @@ func (r *taskRun) onFailed(err error) error {
 			separateJobs(r.machine.calls)
 		}
 		again = r.machine.fail(causes)
-		needsRow = slices.ContainsFunc(again, func(call *runCall) bool { return call.record.lastRow().Number != 0 || call.isUnstored })
+		needsRow = slices.ContainsFunc(
+			again,
+			func(call *runCall) bool { return call.record.lastRow().Number != 0 || call.isUnstored },
+		)
 	})
 	if needsRow {
 		_ = r.flushEvents() // otherwise the next attempt gets the errors again, and comes here
@@ -274,12 +315,17 @@ func (r *taskRun) onFailed(err error) error {
 func (r *taskRun) faultOfCode(err error) string {
 	var misfit error
 	var isOtherVersion bool
-	r.locked(func() { misfit, isOtherVersion = r.misfit, r.machine.journal.version != r.task.version })
+	r.locked(
+		func() { misfit, isOtherVersion = r.misfit, r.machine.journal.version != r.task.version },
+	)
 	isFinal := errors.As(r.task.withFinalFailure(err), new(*TaskFailed))
 	switch text := publicText(r.task, err); {
 	case errors.As(err, new(*replayedError)):
 		return text + " (a comparison with == and a type assertion need RegisterErrors)"
-	case errors.Is(err, errPanic), errors.As(err, new(*panicked)), errors.Is(err, misfit), isFinal && isOtherVersion:
+	case errors.Is(err, errPanic),
+		errors.As(err, new(*panicked)),
+		errors.Is(err, misfit),
+		isFinal && isOtherVersion:
 		return text
 	}
 	return ""
@@ -288,7 +334,8 @@ func (r *taskRun) faultOfCode(err error) string {
 // causesOf returns the calls whose errors have led to that of the function, and those that these have canceled.
 func causesOf(err error, failed []*durableCall) (causes []*runCall) {
 	for _, call := range failed {
-		isCause := errors.Is(err, call.err) || strings.Contains(errorText(err), errorText(call.err)) // also after %v
+		isCause := errors.Is(err, call.err) ||
+			strings.Contains(errorText(err), errorText(call.err)) // also after %v
 		if isCause || len(causes) > 0 && errors.Is(call.err, context.Canceled) {
 			causes = append(causes, &call.runCall)
 		}

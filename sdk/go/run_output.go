@@ -63,7 +63,11 @@ func (t *RunningTask) emit(value any, sources ...*partSource) error {
 	}
 	sent := part
 	if t.seal != nil {
-		sealed, err := t.client.keys.sealValue(t.seal.agent, newHead("part", t.seal.address, envelopeID(""), t.seal.id), part)
+		sealed, err := t.client.keys.sealValue(
+			t.seal.agent,
+			newHead("part", t.seal.address, envelopeID(""), t.seal.id),
+			part,
+		)
 		if err != nil {
 			return err
 		}

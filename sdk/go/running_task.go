@@ -28,7 +28,12 @@ import (
 const finishTime = time.Minute // after an error in one branch, the steps of the others have this time to end and to be stored
 
 // finalCodes are those of invalid calls: the next attempt would get them too.
-var finalCodes = []string{"INVALID_REQUEST", "INVALID_HEADER", "INVALID_ADDRESS", "PAYLOAD_TOO_LARGE"}
+var finalCodes = []string{
+	"INVALID_REQUEST",
+	"INVALID_HEADER",
+	"INVALID_ADDRESS",
+	"PAYLOAD_TOO_LARGE",
+}
 
 // RunningTask is what a function can do while it processes a message: wait, ask, pass work on, save its state, report progress
 // and emit output. Any goroutine can use it. The function Step needs only the context.
@@ -91,7 +96,11 @@ type taskState struct {
 }
 
 func newRunningTask(worker taskWorker, message *Message) *RunningTask {
-	task := &RunningTask{ID: message.Task, Message: message, taskState: &taskState{taskWorker: worker, current: message}}
+	task := &RunningTask{
+		ID:        message.Task,
+		Message:   message,
+		taskState: &taskState{taskWorker: worker, current: message},
+	}
 	task.root, task.output.sender.task = task, task
 	task.ctx, task.cancel = context.WithCancelCause(context.Background())
 	if name, isCleanup := header(message.Headers, cleanupHeader); isCleanup && task.ID != "" {
@@ -116,7 +125,13 @@ func CurrentTask(ctx context.Context) *RunningTask {
 func (t *RunningTask) Save(ctx context.Context, snapshot any) error {
 	data, err := json.Marshal(snapshot) // only this program reads it, so it may contain bytes
 	if err != nil {
-		return t.noted(invalidRequest("JSON cannot represent %s: %v", failingPart(reflect.ValueOf(snapshot), "snapshot", 0), err))
+		return t.noted(
+			invalidRequest(
+				"JSON cannot represent %s: %v",
+				failingPart(reflect.ValueOf(snapshot), "snapshot", 0),
+				err,
+			),
+		)
 	}
 	if t.ID == "" {
 		t.Snapshot = nullable(data)
@@ -163,7 +178,10 @@ func (t *RunningTask) checkRunning(ctx context.Context, call string) error {
 	case t.isSuspended() || errors.Is(context.Cause(ctx), ErrSuspended):
 		return ErrSuspended
 	case t.hasEnded.Load():
-		return invalidRequest("%s was called after the function had ended; the function must wait for everything that it starts", call)
+		return invalidRequest(
+			"%s was called after the function had ended; the function must wait for everything that it starts",
+			call,
+		)
 	}
 	return t.ctx.Err()
 }
@@ -174,7 +192,10 @@ func (t *RunningTask) beginWait(ctx context.Context, call string) (*taskRun, err
 		return nil, taskFailed("%s needs a task, but the message was not sent with Submit", call)
 	}
 	if step, err := t.stepOf(ctx, call); step != nil || err != nil {
-		return nil, taskFailed("%s cannot be inside a step, because the step would begin again: call it between two steps", call)
+		return nil, taskFailed(
+			"%s cannot be inside a step, because the step would begin again: call it between two steps",
+			call,
+		)
 	}
 	return t.openRun(), t.checkRunning(ctx, call)
 }
@@ -194,7 +215,8 @@ func (t *RunningTask) beginNamedWait(ctx context.Context, call, name string) (*t
 // noted returns the error of a call of the running task, and remembers one that no attempt can repair.
 func (t *RunningTask) noted(err error) error {
 	failure := (*Error)(nil)
-	if err == nil || t.taskState == nil || !errors.As(err, &failure) { // the test of a program can make a task without a state
+	if err == nil || t.taskState == nil ||
+		!errors.As(err, &failure) { // the test of a program can make a task without a state
 		return err
 	}
 	isTreeFull := failure.Code == "LIMIT_EXCEEDED" && strings.Contains(failure.Text, "subtasks")
@@ -256,10 +278,15 @@ func (t *RunningTask) load(ctx context.Context) (err error) {
 	}
 	// The snapshot can have answers that are rows too: the previous run has stored them, and has not written it again.
 	stored.answered = slices.DeleteFunc(stored.answered, func(question *askedQuestion) bool {
-		return slices.ContainsFunc(rows, func(each *row) bool { return each.Kind == kindAnswer && each.Ref == question.row.Ref })
+		return slices.ContainsFunc(
+			rows,
+			func(each *row) bool { return each.Kind == kindAnswer && each.Ref == question.row.Ref },
+		)
 	})
 	run := newTaskRun(t, store, rows, stored.floor)
-	stored.usesSaved = mayStartFromTop(slices.Concat(run.machine.journal.records, stored.newAnswers()))
+	stored.usesSaved = mayStartFromTop(
+		slices.Concat(run.machine.journal.records, stored.newAnswers()),
+	)
 	run.machine.matcher.startsFromTop = stored.usesSaved
 	run.waits.isDurable.Store(len(rows) > 0)
 	t.run.Store(run)
@@ -277,7 +304,9 @@ func (t *RunningTask) execute(function WorkFunc) (result any, err error) {
 	err = errGoexit
 	defer func() { err = t.finish(err) }()
 	if t.cleanupOf != "" {
-		return t.callFunction(func(context.Context, *RunningTask) (any, error) { return nil, t.cleanUp(function) })
+		return t.callFunction(
+			func(context.Context, *RunningTask) (any, error) { return nil, t.cleanUp(function) },
+		)
 	}
 	return t.callFunction(function)
 }
@@ -290,10 +319,22 @@ func (t *RunningTask) callFunction(function WorkFunc) (result any, err error) {
 		}
 		if reason := recover(); reason != nil && t.seal != nil {
 			err = errPanic
-			t.client.logger.Error("mq9: the function has panicked", "reason", publicText(t, reason), "stack", places())
+			t.client.logger.Error(
+				"mq9: the function has panicked",
+				"reason",
+				publicText(t, reason),
+				"stack",
+				places(),
+			)
 		} else if reason != nil {
 			err = &panicked{fmt.Sprintf("panic: %v", reason), places()}
-			t.client.logger.Error("mq9: the function has panicked", "reason", reason, "stack", string(debug.Stack()))
+			t.client.logger.Error(
+				"mq9: the function has panicked",
+				"reason",
+				reason,
+				"stack",
+				string(debug.Stack()),
+			)
 		}
 	}()
 	if t.ID != "" {
@@ -345,7 +386,8 @@ func (t *RunningTask) complete(ctx context.Context, result any) (bool, error) {
 	} else {
 		err = t.storeResult(ctx, result, sends)
 	}
-	isLost := errors.Is(err, ErrDeliveryLost) || errors.Is(err, ErrTaskEnded) || errors.Is(err, errClosed)
+	isLost := errors.Is(err, ErrDeliveryLost) || errors.Is(err, ErrTaskEnded) ||
+		errors.Is(err, errClosed)
 	if err == nil || isLost || ctx.Err() != nil {
 		return true, err
 	}
@@ -356,7 +398,10 @@ func (t *RunningTask) complete(ctx context.Context, result any) (bool, error) {
 	if withCode(err, "PAYLOAD_TOO_LARGE") != nil && sends != nil {
 		text += "; the setting max_payload of the broker is the limit for the messages of Send"
 	}
-	return true, &TaskFailed{Reason: "the function has ended, but its result cannot be stored: " + text, State: "failed"}
+	return true, &TaskFailed{
+		Reason: "the function has ended, but its result cannot be stored: " + text,
+		State:  "failed",
+	}
 }
 
 // fail reports that another attempt would fail too.
@@ -369,7 +414,12 @@ func (t *RunningTask) fail(ctx context.Context, failure *TaskFailed, traceback s
 		if t.ID == "" {
 			return t.acknowledge(ctx, AckOptions{Outcome: "dead", Reason: reason})
 		}
-		body := fields{"state": state, "reason": optional(shortReason(reason)), "result": result, "traceback": optional(traceback)}
+		body := fields{
+			"state":     state,
+			"reason":    optional(shortReason(reason)),
+			"result":    result,
+			"traceback": optional(traceback),
+		}
 		return t.update(ctx, body)
 	}
 	reason, result := failure.Reason, any(nil)
@@ -386,7 +436,12 @@ func (t *RunningTask) fail(ctx context.Context, failure *TaskFailed, traceback s
 
 // waitForEnd stops the function when somebody cancels the task, or its deadline passes.
 func (t *RunningTask) waitForEnd() {
-	body := fields{"after": generationMax, "limit": 0, "max_wait_ms": taskWait.Milliseconds(), "objects": true}
+	body := fields{
+		"after":       generationMax,
+		"limit":       0,
+		"max_wait_ms": taskWait.Milliseconds(),
+		"objects":     true,
+	}
 	for t.ID != "" && t.command(t.ctx, taskWait, nil, body, &struct{}{}, "TASK.GET") == nil {
 	}
 }

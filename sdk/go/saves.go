@@ -42,7 +42,12 @@ func (r *taskRun) save(ctx context.Context, value json.RawMessage) error {
 	var replaced []*row
 	r.locked(func() {
 		if mark != nil && len(r.rows) > 0 {
-			change.floor, replaced = orDefault(mark.Number, r.rows[len(r.rows)-1].Number), r.replacedBy(mark)
+			change.floor, replaced = orDefault(
+				mark.Number,
+				r.rows[len(r.rows)-1].Number,
+			), r.replacedBy(
+				mark,
+			)
 			r.keyFloor.Store(change.floor)
 		}
 		body["snapshot"] = task.stored.next(value, change)
@@ -73,7 +78,8 @@ func (r *taskRun) beginSave() (mark *row, isRepeated bool) {
 	if r.isDry || r.isHalted() || m.isBehind() {
 		clear(m.matcher.counts)
 		clear(m.blind)
-		if latest := m.journal.byID[m.position]; latest != nil && latest.isByName { // format 1 has no marks
+		if latest := m.journal.byID[m.position]; latest != nil &&
+			latest.isByName { // format 1 has no marks
 			r.keyFloor.Store(max(r.keyFloor.Load(), m.position))
 		}
 		return nil, true
@@ -107,7 +113,8 @@ func (r *taskRun) replacedBy(mark *row) []*row {
 	}
 	isNeeded := func(event *orderEvent) bool { return isOpen[event.ID] && !event.Optional }
 	return filter(r.rows[keptCount(r.rows):], func(each *row) bool {
-		return each.Number < mark.Number && !slices.ContainsFunc(each.Order, isNeeded) && (each.Order != nil || !isOpen[each.Number])
+		return each.Number < mark.Number && !slices.ContainsFunc(each.Order, isNeeded) &&
+			(each.Order != nil || !isOpen[each.Number])
 	})
 }
 
@@ -143,7 +150,11 @@ func (r *taskRun) freed(ctx context.Context, rows []*row) (freed freedRows) {
 			freed.Signals = append(freed.Signals, each.Ref)
 		}
 		if each.Kind == kindResult {
-			if value, err := r.store.value(ctx, each); err == nil && value.Node != "" { // otherwise the child ends with its parent
+			if value, err := r.store.value(
+				ctx,
+				each,
+			); err == nil &&
+				value.Node != "" { // otherwise the child ends with its parent
 				freed.Children = append(freed.Children, value.Node)
 			}
 		}
@@ -152,5 +163,8 @@ func (r *taskRun) freed(ctx context.Context, rows []*row) (freed freedRows) {
 }
 
 func (f freedRows) contains(stored *row) bool {
-	return slices.ContainsFunc(f.Steps, func(span [2]int64) bool { return span[0] <= stored.Number && stored.Number <= span[1] })
+	return slices.ContainsFunc(
+		f.Steps,
+		func(span [2]int64) bool { return span[0] <= stored.Number && stored.Number <= span[1] },
+	)
 }

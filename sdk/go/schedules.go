@@ -89,9 +89,15 @@ func (c *commands) Schedule(
 		return nil, err
 	}
 	item, err := sendItem(mailAddress, payload, SendOptions{
-		Priority: options.Priority, Key: options.Key, TTL: options.TTL, Tags: options.Tags, Headers: options.Headers,
-		FairKey: options.FairKey, AttemptTimeout: options.AttemptTimeout, MaxDeliver: options.MaxDeliver,
-		RetryDelay: options.RetryDelay,
+		Priority:       options.Priority,
+		Key:            options.Key,
+		TTL:            options.TTL,
+		Tags:           options.Tags,
+		Headers:        options.Headers,
+		FairKey:        options.FairKey,
+		AttemptTimeout: options.AttemptTimeout,
+		MaxDeliver:     options.MaxDeliver,
+		RetryDelay:     options.RetryDelay,
 	}, c.keys)
 	if err != nil {
 		return nil, err
@@ -128,7 +134,15 @@ func (c *commands) ScheduleList(ctx context.Context, mailAddress string) ([]Sche
 			Schedules []wireSchedule `json:"schedules"`
 			Next      string         `json:"next"`
 		}
-		if err := c.call(ctx, 0, "", fields{"after": optional(after)}, &reply, "SCHEDULE.LIST", mailAddress); err != nil {
+		if err := c.call(
+			ctx,
+			0,
+			"",
+			fields{"after": optional(after)},
+			&reply,
+			"SCHEDULE.LIST",
+			mailAddress,
+		); err != nil {
 			return nil, err
 		}
 		for _, item := range reply.Schedules {
@@ -142,20 +156,45 @@ func (c *commands) ScheduleList(ctx context.Context, mailAddress string) ([]Sche
 
 // SchedulePause stops the runs of a schedule until ScheduleResume. An empty name means "default".
 func (c *commands) SchedulePause(ctx context.Context, mailAddress, name string) (*Schedule, error) {
-	return c.changeSchedule(ctx, fields{"name": orDefault(name, defaultSchedule), "paused": true}, "SCHEDULE.PAUSE", mailAddress)
+	return c.changeSchedule(
+		ctx,
+		fields{"name": orDefault(name, defaultSchedule), "paused": true},
+		"SCHEDULE.PAUSE",
+		mailAddress,
+	)
 }
 
 // ScheduleResume ends the pause of a schedule. An empty name means "default".
-func (c *commands) ScheduleResume(ctx context.Context, mailAddress, name string) (*Schedule, error) {
-	return c.changeSchedule(ctx, fields{"name": orDefault(name, defaultSchedule), "paused": false}, "SCHEDULE.PAUSE", mailAddress)
+func (c *commands) ScheduleResume(
+	ctx context.Context,
+	mailAddress, name string,
+) (*Schedule, error) {
+	return c.changeSchedule(
+		ctx,
+		fields{"name": orDefault(name, defaultSchedule), "paused": false},
+		"SCHEDULE.PAUSE",
+		mailAddress,
+	)
 }
 
 // ScheduleRemove removes a schedule. The messages of its earlier runs stay. An empty name means "default".
 func (c *commands) ScheduleRemove(ctx context.Context, mailAddress, name string) error {
-	return c.call(ctx, 0, "", fields{"name": orDefault(name, defaultSchedule)}, &struct{}{}, "SCHEDULE.REMOVE", mailAddress)
+	return c.call(
+		ctx,
+		0,
+		"",
+		fields{"name": orDefault(name, defaultSchedule)},
+		&struct{}{},
+		"SCHEDULE.REMOVE",
+		mailAddress,
+	)
 }
 
-func (c *commands) changeSchedule(ctx context.Context, body fields, command, mailAddress string) (*Schedule, error) {
+func (c *commands) changeSchedule(
+	ctx context.Context,
+	body fields,
+	command, mailAddress string,
+) (*Schedule, error) {
 	var reply struct {
 		Schedule wireSchedule `json:"schedule"`
 	}

@@ -27,7 +27,11 @@ const (
 
 var (
 	// With these headers, the broker would need to read the message, or could give it to another agent.
-	excludedBySeal = [][2]string{{contextHeader, "Context"}, {"mq9-alternatives", "mq9-alternatives"}, {"mq9-capability", "Capability"}}
+	excludedBySeal = [][2]string{
+		{contextHeader, "Context"},
+		{"mq9-alternatives", "mq9-alternatives"},
+		{"mq9-capability", "Capability"},
+	}
 	// An opened message does not have these headers of the broker.
 	notSigned = []string{sealedHeader, typeHeader, contextHeader}
 )
@@ -74,7 +78,13 @@ func signedAddress(address string) string {
 
 // newHead returns the head of an envelope that is made now.
 func newHead(kind, address, id, re string) sealedHead {
-	return sealedHead{ID: id, Time: time.Now().UnixMilli(), To: signedAddress(address), Kind: kind, Re: re}
+	return sealedHead{
+		ID:   id,
+		Time: time.Now().UnixMilli(),
+		To:   signedAddress(address),
+		Kind: kind,
+		Re:   re,
+	}
 }
 
 // parseHead reads a head as the other clients do. Into a struct, encoding/json would ignore the case of names, null and
@@ -89,7 +99,8 @@ func parseHead(data []byte) (head sealedHead, isValid bool) {
 		"object": &head.Object, "files": &head.Files,
 	} {
 		value, isPresent := object[name]
-		if !isPresent && slices.Contains([]string{"re", "type", "caller", "object", "files"}, name) {
+		if !isPresent &&
+			slices.Contains([]string{"re", "type", "caller", "object", "files"}, name) {
 			continue
 		}
 		if nullable(value) == nil || json.Unmarshal(value, into) != nil {
@@ -141,7 +152,9 @@ func (k *keyring) open(label string, envelope []byte) (opened, error) {
 	case !isKnown:
 		return opened{}, notSealed("this client does not know its version")
 	case len(k.own) == 0:
-		return opened{}, notSealed("it is encrypted, and this program has no key: set ConnectOptions.Key or MQ9_KEY")
+		return opened{}, notSealed(
+			"it is encrypted, and this program has no key: set ConnectOptions.Key or MQ9_KEY",
+		)
 	case index < 0:
 		return opened{}, notSealed("it is for a key that this program does not have")
 	}
@@ -159,7 +172,12 @@ func (k *keyring) open(label string, envelope []byte) (opened, error) {
 // --- Messages -------------------------------------------------------------------------------------------------------
 
 // sealMessage returns the payload for the broker, and changes the headers: the type of the value moves into the head.
-func (k *keyring) sealMessage(name string, head sealedHead, payload []byte, headers map[string]string) ([]byte, error) {
+func (k *keyring) sealMessage(
+	name string,
+	head sealedHead,
+	payload []byte,
+	headers map[string]string,
+) ([]byte, error) {
 	for _, excluded := range excludedBySeal {
 		if _, isPresent := header(headers, excluded[0]); isPresent {
 			return nil, invalidRequest("a sealed message (SealFor) cannot have %s", excluded[1])
@@ -230,9 +248,15 @@ func (m *Message) setOpened(content opened) {
 // --- Values of tasks ------------------------------------------------------------------------------------------------
 
 // sealValue returns a result, an event or a snapshot as the broker gets it.
-func (k *keyring) sealValue(name string, head sealedHead, value json.RawMessage) (map[string]string, error) {
+func (k *keyring) sealValue(
+	name string,
+	head sealedHead,
+	value json.RawMessage,
+) (map[string]string, error) {
 	label, envelope, err := k.seal(name, head, value)
-	return map[string]string{sealedField: label + " " + base64.StdEncoding.EncodeToString(envelope)}, err
+	return map[string]string{
+		sealedField: label + " " + base64.StdEncoding.EncodeToString(envelope),
+	}, err
 }
 
 // openValue opens a value, if the agent of the task has sealed it as this kind for this task. A task without an id is any

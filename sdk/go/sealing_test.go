@@ -29,10 +29,17 @@ func connectWithKey(t *testing.T, logger *slog.Logger) *Client {
 // Work, Text and Value return no error, so a client without a key reports it in other ways.
 func TestWithoutAKey(t *testing.T) {
 	ctx, client, box := open(t)
-	if _, err := connectWithKey(t, nil).Send(ctx, box, "confidential", SendOptions{SealFor: "tester"}); err != nil {
+	if _, err := connectWithKey(
+		t,
+		nil,
+	).Send(ctx, box, "confidential", SendOptions{SealFor: "tester"}); err != nil {
 		t.Fatal(err)
 	}
-	worker := client.Work(box, func(context.Context, *RunningTask) (any, error) { return nil, nil }, ConsumeOptions{SealedOnly: true})
+	worker := client.Work(
+		box,
+		func(context.Context, *RunningTask) (any, error) { return nil, nil },
+		ConsumeOptions{SealedOnly: true},
+	)
 	if err := worker.Wait(); withCode(err, "NO_KEY") == nil {
 		t.Errorf("the worker has ended with %v", err)
 	}
@@ -41,7 +48,8 @@ func TestWithoutAKey(t *testing.T) {
 		t.Fatal(err)
 	}
 	var text string
-	if message := messages[0]; message.Text() != "" || message.Value() != nil || withCode(message.Decode(&text), "NOT_SEALED") == nil {
+	if message := messages[0]; message.Text() != "" || message.Value() != nil ||
+		withCode(message.Decode(&text), "NOT_SEALED") == nil {
 		t.Error("the program gets the envelope as a value")
 	}
 }
@@ -63,7 +71,8 @@ func TestPanicForASealedMessage(t *testing.T) {
 	task, err := client.Submit(ctx, box, 0x75bcd15, SendOptions{SealFor: "tester"})
 	checkResult(ctx, t, task, err)
 	worker.Drain()
-	if text := log.String(); !strings.Contains(text, ".pay") || strings.Contains(text, "75bcd15") || strings.Contains(text, "123456789") {
+	if text := log.String(); !strings.Contains(text, ".pay") || strings.Contains(text, "75bcd15") ||
+		strings.Contains(text, "123456789") {
 		t.Error(text)
 	}
 }

@@ -30,7 +30,10 @@ func (t *RunningTask) Send(mailAddress string, payload any, options SendOptions)
 	client := t.client
 	for _, text := range []string{mailAddress, options.Session} {
 		if client.names.isUnknown(text) {
-			if err := t.repeat(t.ctx, func(*lease) error { _, err := client.lookUp(t.ctx, text); return err }); err != nil {
+			if err := t.repeat(
+				t.ctx,
+				func(*lease) error { _, err := client.lookUp(t.ctx, text); return err },
+			); err != nil {
 				return err
 			}
 		}
@@ -105,14 +108,20 @@ func (r *taskRun) unsent(sends []*pendingSend) []*pendingSend {
 	defer r.mu.Unlock()
 	for _, send := range sends {
 		if send.call == nil {
-			send.call = &runCall{Input: hashOf(r.secret+selectionOf(send.to), send.input())[:16], Placed: true}
+			send.call = &runCall{
+				Input:  hashOf(r.secret+selectionOf(send.to), send.input())[:16],
+				Placed: true,
+			}
 			send.call.Kind, send.call.Name = kindSend, storedName(r.secret, recipientName(send.to))
 			r.sent.count(send.call)
 		}
 	}
 	for _, key := range []func(*runCall) recordKey{(*runCall).byKey, (*runCall).byPlace} {
 		for _, send := range sends {
-			if send.call.record = orDefault(send.call.record, r.sent.first(key(send.call))); send.call.record != nil {
+			if send.call.record = orDefault(
+				send.call.record,
+				r.sent.first(key(send.call)),
+			); send.call.record != nil {
 				r.sent.remove(send.call.record)
 			}
 		}

@@ -59,7 +59,12 @@ type SimulatedMessage struct {
 //
 // It returns an ordinary error of the function, and an error for a question, a subtask or a wait that the script does not end. If a
 // replay would pause the task, the error is a *ReplayDifference.
-func Simulate(ctx context.Context, function WorkFunc, payload any, script Script) (*Outcome, error) {
+func Simulate(
+	ctx context.Context,
+	function WorkFunc,
+	payload any,
+	script Script,
+) (*Outcome, error) {
 	s := newSimulation(function, payload, script)
 	task := &standInTask{}
 	for _, name := range slices.Sorted(maps.Keys(script.Signals)) {
@@ -68,7 +73,10 @@ func Simulate(ctx context.Context, function WorkFunc, payload any, script Script
 			if err != nil {
 				return nil, err
 			}
-			task.signals = append(task.signals, taskSignal{signalBody{name, data}, int64(len(task.signals) + 1), s.broker.nowMs()})
+			task.signals = append(
+				task.signals,
+				taskSignal{signalBody{name, data}, int64(len(task.signals) + 1), s.broker.nowMs()},
+			)
 		}
 	}
 	end, err := s.runTask(ctx, "task", task)
@@ -78,7 +86,8 @@ func Simulate(ctx context.Context, function WorkFunc, payload any, script Script
 	outcome, cleanup := &s.outcome, &standInTask{}
 	outcome.State, outcome.Reason, outcome.Result = end.State, end.Reason, simulatedValues(end.Result)[0]
 	outcome.Output = simulatedValues(s.broker.parts...)
-	if end.State != "completed" && slices.ContainsFunc(task.rows, func(each row) bool { return each.Kind == kindCleanup }) {
+	if end.State != "completed" &&
+		slices.ContainsFunc(task.rows, func(each row) bool { return each.Kind == kindCleanup }) {
 		if _, err := s.runTask(ctx, "cleanup", cleanup); err != nil {
 			return nil, err
 		}
@@ -93,7 +102,10 @@ func Simulate(ctx context.Context, function WorkFunc, payload any, script Script
 	for _, item := range s.broker.sends {
 		outcome.Sent = append(outcome.Sent, simulatedMessage(item))
 	}
-	outcome.Progress, outcome.Elapsed = simulatedValues(s.broker.events...), time.Duration(s.broker.elapsedMs)*time.Millisecond
+	outcome.Progress, outcome.Elapsed = simulatedValues(
+		s.broker.events...), time.Duration(
+		s.broker.elapsedMs,
+	)*time.Millisecond
 	return outcome, nil
 }
 
@@ -116,22 +128,40 @@ type delivery struct {
 func newSimulation(function WorkFunc, payload any, script Script) *simulation {
 	s := &simulation{function: function, payload: payload, script: script}
 	s.broker = &standIn{
-		crashesAfterSteps: script.CrashAfterEachStep, runChild: s.runChild, tasks: map[string]*standInTask{},
-		children: map[string]fields{}, childIDs: map[[2]string]string{}, objectParts: map[string][]byte{},
+		crashesAfterSteps: script.CrashAfterEachStep,
+		runChild:          s.runChild,
+		tasks:             map[string]*standInTask{},
+		children:          map[string]fields{},
+		childIDs:          map[[2]string]string{},
+		objectParts:       map[string][]byte{},
 	}
 	s.client = &commands{
-		standIn: s.broker, timeout: time.Minute, ids: newIDSource(), logger: slog.Default(), own: &ownAgents{}, keys: &keyring{},
+		standIn:   s.broker,
+		timeout:   time.Minute,
+		ids:       newIDSource(),
+		logger:    slog.Default(),
+		own:       &ownAgents{},
+		keys:      &keyring{},
 		partTurns: make(chan struct{}, clientPartsInFlight),
 	}
 	return s
 }
 
 // runTask returns the TASK.UPDATE with which the task ends.
-func (s *simulation) runTask(ctx context.Context, name string, task *standInTask) (end standInRequest, err error) {
+func (s *simulation) runTask(
+	ctx context.Context,
+	name string,
+	task *standInTask,
+) (end standInRequest, err error) {
 	s.broker.tasks[name] = task
 	next := &delivery{value: s.payload}
 	for attempt := 1; attempt <= simulatedRunsMax; attempt++ {
-		message := &Message{MsgID: int64(attempt), Task: simulationAddress + "/" + name, Attempt: attempt, Headers: map[string]string{}}
+		message := &Message{
+			MsgID:   int64(attempt),
+			Task:    simulationAddress + "/" + name,
+			Attempt: attempt,
+			Headers: map[string]string{},
+		}
 		if next.header != "" {
 			message.Headers[next.header] = "true"
 		}
@@ -150,7 +180,10 @@ func (s *simulation) runTask(ctx context.Context, name string, task *standInTask
 			next, err = s.continuation(end.Wait)
 		}
 		if next == nil {
-			return standInRequest{State: "failed", Reason: "nobody has answered before the deadline"}, err
+			return standInRequest{
+				State:  "failed",
+				Reason: "nobody has answered before the deadline",
+			}, err
 		}
 	}
 	return end, fmt.Errorf("the task has not ended after %d runs", simulatedRunsMax)
@@ -162,7 +195,12 @@ func (s *simulation) runOnce(ctx context.Context, message *Message) error {
 	broker.lastUpdate, broker.parts, broker.isCrashDue = standInRequest{}, nil, false
 	broker.mu.Unlock()
 	s.outcome.Runs++
-	worker := taskWorker{client: s.client, mailAddress: simulationAddress, lease: func() *lease { return held }, giveUpPlace: func() {}}
+	worker := taskWorker{
+		client:      s.client,
+		mailAddress: simulationAddress,
+		lease:       func() *lease { return held },
+		giveUpPlace: func() {},
+	}
 	task := newRunningTask(worker, message)
 	defer task.stop(nil)
 	defer context.AfterFunc(ctx, func() { task.stop(ctx.Err()) })()
@@ -202,13 +240,21 @@ func (s *simulation) answer(asked standInRequest) (*delivery, error) {
 		}
 	}
 	if answer, isScripted := s.script.Answers[key]; isScripted {
-		if value, err := valueWith(answer, "answer"); err != nil || !(AskOptions{Choices: ask.Choices, Type: ask.Type}).accepts(value) {
-			return nil, fmt.Errorf("the answer in the script does not fit the question %s", asked.Event)
+		if value, err := valueWith(
+			answer,
+			"answer",
+		); err != nil ||
+			!(AskOptions{Choices: ask.Choices, Type: ask.Type}).accepts(value) {
+			return nil, fmt.Errorf(
+				"the answer in the script does not fit the question %s",
+				asked.Event,
+			)
 		}
 		return &delivery{value: answer}, nil
 	}
 	deadlineMs := s.broker.nowMs() + ask.TimeoutMs
-	if wait := asked.Wait; wait != nil && wait.UntilMs != 0 && (ask.TimeoutMs == 0 || wait.UntilMs < deadlineMs) {
+	if wait := asked.Wait; wait != nil && wait.UntilMs != 0 &&
+		(ask.TimeoutMs == 0 || wait.UntilMs < deadlineMs) {
 		return s.continuation(wait)
 	}
 	if ask.TimeoutMs == 0 {
@@ -238,7 +284,11 @@ func (s *simulation) runChild(item SendItem) fields {
 	s.outcome.Subtasks = append(s.outcome.Subtasks, simulatedMessage(item))
 	result, isScripted := s.script.Subtasks[item.recipient()]
 	if failed, isFailure := result.(*TaskFailed); isFailure {
-		return fields{"ended": true, "state": orDefault(failed.State, "failed"), "reason": failed.Reason}
+		return fields{
+			"ended":  true,
+			"state":  orDefault(failed.State, "failed"),
+			"reason": failed.Reason,
+		}
 	}
 	data, err := encodeJSON(result, "the result of a subtask")
 	if !isScripted {

@@ -21,7 +21,11 @@ type researcher struct{ modelCalls, outsideCalls atomic.Int64 }
 
 func (r *researcher) write(_ context.Context, task *RunningTask) (struct{ Text string }, error) {
 	r.modelCalls.Add(1)
-	return struct{ Text string }{strings.Repeat(modelText(), 10_000)}, task.Emit(".") // it becomes an object
+	return struct{ Text string }{
+			strings.Repeat(modelText(), 10_000),
+		}, task.Emit(
+			".",
+		) // it becomes an object
 }
 
 func (r *researcher) research(ctx context.Context, task *RunningTask) (any, error) {
@@ -62,10 +66,29 @@ func TestSimulatedResearch(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		got := []any{outcome.Result, outcome.Sent, outcome.Output, len(outcome.Subtasks), outcome.Elapsed.Round(day), r.modelCalls.Load()}
-		expected := []any{[]any{"good", 5.0, false}, []SimulatedMessage{{"outbox", true}}, []any{".", "."}, 1, 2 * day, int64(2)}
+		got := []any{
+			outcome.Result,
+			outcome.Sent,
+			outcome.Output,
+			len(outcome.Subtasks),
+			outcome.Elapsed.Round(day),
+			r.modelCalls.Load(),
+		}
+		expected := []any{
+			[]any{"good", 5.0, false},
+			[]SimulatedMessage{{"outbox", true}},
+			[]any{".", "."},
+			1,
+			2 * day,
+			int64(2),
+		}
 		if !reflect.DeepEqual(got, expected) || crashes != (r.outsideCalls.Load() > 4) {
-			t.Fatalf("with crashes %v: %v, and %d calls outside steps", crashes, got, r.outsideCalls.Load())
+			t.Fatalf(
+				"with crashes %v: %v, and %d calls outside steps",
+				crashes,
+				got,
+				r.outsideCalls.Load(),
+			)
 		}
 	}
 }
@@ -83,9 +106,13 @@ func TestSimulatedCleanUp(t *testing.T) {
 		}
 		return nil, task.Call(ctx, "Airline", "Paris", nil, SendOptions{})
 	}
-	script := Script{Subtasks: map[string]any{"Airline": &TaskFailed{Reason: "no seat"}}, CrashAfterEachStep: true}
+	script := Script{
+		Subtasks:           map[string]any{"Airline": &TaskFailed{Reason: "no seat"}},
+		CrashAfterEachStep: true,
+	}
 	outcome, err := Simulate(context.Background(), trip, "go", script)
-	if err != nil || !strings.Contains(outcome.Reason, "no seat") || len(booked) != 1 || !reflect.DeepEqual(booked, undone) {
+	if err != nil || !strings.Contains(outcome.Reason, "no seat") || len(booked) != 1 ||
+		!reflect.DeepEqual(booked, undone) {
 		t.Fatal(outcome, err, booked, undone)
 	}
 }
@@ -128,7 +155,11 @@ func TestSimulatedMistakes(t *testing.T) {
 // The test of a program can call its function with a task that it has made itself.
 func TestTaskWithoutWorker(t *testing.T) {
 	task, ctx := &RunningTask{}, context.Background()
-	if err := errors.Join(task.Save(ctx, 1), task.Progress(ctx, "half")); err != nil || string(task.Snapshot) != "1" {
+	if err := errors.Join(
+		task.Save(ctx, 1),
+		task.Progress(ctx, "half"),
+	); err != nil ||
+		string(task.Snapshot) != "1" {
 		t.Fatal(err, task.Snapshot)
 	}
 }

@@ -17,7 +17,12 @@ const (
 // succeeds.
 func (t *RunningTask) Sleep(ctx context.Context, name string, duration time.Duration) error {
 	duration = max(0, duration)
-	return t.sleep(ctx, name, time.Now().Add(duration), rowExtras{DelayMs: Ptr(wholeMs(duration).Milliseconds())})
+	return t.sleep(
+		ctx,
+		name,
+		time.Now().Add(duration),
+		rowExtras{DelayMs: Ptr(wholeMs(duration).Milliseconds())},
+	)
 }
 
 // SleepUntil is like Sleep, with a point in time.

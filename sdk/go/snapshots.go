@@ -66,7 +66,11 @@ func (q *askedQuestion) entry() []json.RawMessage {
 }
 
 func (q *askedQuestion) marks(position int, isSaving bool) questionMarks {
-	marks := questionMarks{Call: q.call, UntilMs: q.untilMs, IsSaved: q.isSaved || isSaving && q.isUsed}
+	marks := questionMarks{
+		Call:    q.call,
+		UntilMs: q.untilMs,
+		IsSaved: q.isSaved || isSaving && q.isUsed,
+	}
 	if q.row.Place != 0 {
 		marks.callID = q.row.callID
 	}
@@ -105,7 +109,11 @@ func (s *storedSnapshot) next(value json.RawMessage, change snapshotChange) any 
 	if change.asked != nil {
 		kept = append(kept, change.asked)
 	}
-	saved := taskRecord{Questions: [][]json.RawMessage{}, Snapshot: value, Steps: max(s.floor, change.floor)}
+	saved := taskRecord{
+		Questions: [][]json.RawMessage{},
+		Snapshot:  value,
+		Steps:     max(s.floor, change.floor),
+	}
 	if len(kept) == 0 && saved.Steps == 0 && change.first == nil {
 		return orNull(value)
 	}
@@ -113,7 +121,10 @@ func (s *storedSnapshot) next(value json.RawMessage, change snapshotChange) any 
 		saved.Questions = append(saved.Questions, question.entry())
 		saved.Marks = append(saved.Marks, question.marks(index+1, change.isSaving))
 	}
-	if !slices.ContainsFunc(saved.Marks, func(marks questionMarks) bool { return marks != questionMarks{} }) {
+	if !slices.ContainsFunc(
+		saved.Marks,
+		func(marks questionMarks) bool { return marks != questionMarks{} },
+	) {
 		saved.Marks = nil
 	}
 	if change.first != nil {
@@ -145,7 +156,15 @@ func (s *storedSnapshot) take(belongs func(*askedQuestion) bool) *askedQuestion 
 func (s *storedSnapshot) newAnswers() (records []*callRecord) {
 	for _, q := range s.answered {
 		if q.call == 0 {
-			records = append(records, &callRecord{began: orderEvent{callTraits: callTraits{Kind: kindAnswer, callID: q.row.callID}}, isSaved: q.isSaved})
+			records = append(
+				records,
+				&callRecord{
+					began: orderEvent{
+						callTraits: callTraits{Kind: kindAnswer, callID: q.row.callID},
+					},
+					isSaved: q.isSaved,
+				},
+			)
 		}
 	}
 	return records
@@ -235,7 +254,8 @@ func (t *RunningTask) openSnapshot(head *sealedHead, isContinued bool) error {
 	saved := recordIn(snapshot.body)
 	expectsAnswer := saved != nil && saved.Message != nil && !isContinued
 	isWaiting := expectsAnswer && saved.isAsking()
-	if snapshot.head.Caller != t.current.Sender || expectsAnswer != isAnswer || isWaiting && head.Re != snapshot.head.ID {
+	if snapshot.head.Caller != t.current.Sender || expectsAnswer != isAnswer ||
+		isWaiting && head.Re != snapshot.head.ID {
 		return notSealed("the message and the snapshot do not belong together")
 	}
 	t.Snapshot, t.seal.id = nullable(snapshot.body), snapshot.head.Re
@@ -248,7 +268,8 @@ func recordIn(snapshot json.RawMessage) *taskRecord {
 	if snapshot == nil || json.Unmarshal(snapshot, &saved) != nil || saved[recordField] == nil {
 		return nil
 	}
-	if questions := saved[recordField].Questions; questions == nil || slices.ContainsFunc(questions, isEmptyEntry) {
+	if questions := saved[recordField].Questions; questions == nil ||
+		slices.ContainsFunc(questions, isEmptyEntry) {
 		return nil
 	}
 	return saved[recordField]
@@ -271,14 +292,31 @@ func (r *taskRecord) questions(secret string) (all []*askedQuestion) {
 		if marks.Name == "" {
 			marks.callID = unnamedQuestion(secret, entry[0])
 		}
-		answer := &row{Kind: kindAnswer, callID: marks.callID, Ref: orDefault(marks.Ref, int64(index+1))}
+		answer := &row{
+			Kind:   kindAnswer,
+			callID: marks.callID,
+			Ref:    orDefault(marks.Ref, int64(index+1)),
+		}
 		if len(entry) > 1 {
 			answer.own = &rowValue{Result: entry[1]}
 		}
 		if len(entry) > 2 {
-			answer.own.IsBytes, answer.own.IsDefault = string(entry[2]) == isBase64, string(entry[2]) == isDefault
+			answer.own.IsBytes, answer.own.IsDefault = string(
+				entry[2],
+			) == isBase64, string(
+				entry[2],
+			) == isDefault
 		}
-		all = append(all, &askedQuestion{text: entry[0], row: answer, untilMs: marks.UntilMs, call: marks.Call, isSaved: marks.IsSaved})
+		all = append(
+			all,
+			&askedQuestion{
+				text:    entry[0],
+				row:     answer,
+				untilMs: marks.UntilMs,
+				call:    marks.Call,
+				isSaved: marks.IsSaved,
+			},
+		)
 	}
 	return all
 }

@@ -53,7 +53,11 @@ func openSocket(ctx context.Context, target server) (*socket, error) {
 		host := hosts[(first+uint32(index))%uint32(len(hosts))]
 		tcp := net.Dialer{Timeout: time.Until(deadline) / time.Duration(len(hosts)-index)}
 		s := &socket{server: target}
-		if s.tcp, err = tcp.DialContext(ctx, "tcp", net.JoinHostPort(host, target.port)); err == nil {
+		if s.tcp, err = tcp.DialContext(
+			ctx,
+			"tcp",
+			net.JoinHostPort(host, target.port),
+		); err == nil {
 			s.setLayer(s.tcp)
 			return s, nil
 		}
@@ -74,7 +78,8 @@ func (s *socket) remote() *net.TCPAddr { return s.tcp.RemoteAddr().(*net.TCPAddr
 
 // isUnrelayed reports whether the server sees the same two ends of the connection as the client.
 func (s *socket) isUnrelayed() bool {
-	isSameServer := s.remote().IP.Equal(net.ParseIP(s.info.ServerIP)) && s.remote().Port == s.info.Port
+	isSameServer := s.remote().IP.Equal(net.ParseIP(s.info.ServerIP)) &&
+		s.remote().Port == s.info.Port
 	return isSameServer && s.tcp.LocalAddr().(*net.TCPAddr).Port == s.info.ClientPort
 }
 
@@ -117,7 +122,8 @@ func (s *socket) readGreeting(ctx context.Context) error {
 		return err
 	}
 	document, isInfo := strings.CutPrefix(string(line), "INFO")
-	if !isInfo || json.Unmarshal([]byte(document), &s.info) != nil || json.Unmarshal([]byte(document), &s.fields) != nil {
+	if !isInfo || json.Unmarshal([]byte(document), &s.info) != nil ||
+		json.Unmarshal([]byte(document), &s.fields) != nil {
 		return fmt.Errorf("the server does not speak NATS: %.40q", line)
 	}
 	following, _ := s.reader.Peek(s.reader.Buffered()) // it cannot fail

@@ -69,7 +69,13 @@ func (s *standIn) crashes() bool {
 
 func (s *standIn) nowMs() int64 { return time.Now().UnixMilli() + s.elapsedMs }
 
-func (s *standIn) request(ctx context.Context, subject string, payload []byte, headers map[string]string, into any) error {
+func (s *standIn) request(
+	ctx context.Context,
+	subject string,
+	payload []byte,
+	headers map[string]string,
+	into any,
+) error {
 	tokens := strings.Split(strings.TrimPrefix(subject, prefix), ".")
 	command := tokens[0] + "." + tokens[1]
 	var body standInRequest
@@ -127,7 +133,8 @@ func (s *standIn) execute(command, name string, body standInRequest, hasObject b
 }
 
 func (s *standIn) update(task *standInTask, body standInRequest, hasObject bool) fields {
-	endsStep := len(body.Steps) > 0 && body.State == "" && body.Wait == nil // the other running steps are stored too
+	endsStep := len(body.Steps) > 0 && body.State == "" &&
+		body.Wait == nil // the other running steps are stored too
 	if s.isCrashDue && !endsStep {
 		return nil
 	}

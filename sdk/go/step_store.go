@@ -51,7 +51,11 @@ func newStepStore(task *RunningTask, name string) *stepStore {
 func (s *stepStore) nowMs() int64 { return s.startMs.Load() + time.Since(s.start).Milliseconds() }
 
 // onReply: a reply contains the time of the broker.
-func (s *stepStore) onReply(nowMs int64) { s.startMs.Store(nowMs - time.Since(s.start).Milliseconds()) }
+func (s *stepStore) onReply(
+	nowMs int64,
+) {
+	s.startMs.Store(nowMs - time.Since(s.start).Milliseconds())
+}
 
 // load returns all rows, in their order.
 func (s *stepStore) load(ctx context.Context) (rows []*row, err error) {
@@ -62,7 +66,13 @@ func (s *stepStore) load(ctx context.Context) (rows []*row, err error) {
 			RetriedAt            int64 `json:"retried_at"`
 			NowMs                int64 `json:"now_ms"`
 		}
-		if err := s.task.read(ctx, "TASK.STEPS", s.name, fields{"after": optional(after), "values": true}, &reply); err != nil {
+		if err := s.task.read(
+			ctx,
+			"TASK.STEPS",
+			s.name,
+			fields{"after": optional(after), "values": true},
+			&reply,
+		); err != nil {
 			return nil, err
 		}
 		rows = append(rows, reply.Steps...)
@@ -113,7 +123,8 @@ func (s *stepStore) value(ctx context.Context, stored *row) (value rowValue, err
 	if err != nil {
 		return value, err
 	}
-	isForRow := json.Unmarshal(content.body, &value) == nil && sameJSON(value.Row, stored.signedFields())
+	isForRow := json.Unmarshal(content.body, &value) == nil &&
+		sameJSON(value.Row, stored.signedFields())
 	if !isForRow || content.head.Caller != seal.agent {
 		return rowValue{}, notSealed("the value belongs to another step")
 	}
@@ -121,7 +132,11 @@ func (s *stepStore) value(ctx context.Context, stored *row) (value rowValue, err
 }
 
 // add stores as many of the rows as fit one request, in one commit with their messages. It returns their number, also after an error.
-func (s *stepStore) add(ctx context.Context, rows []*queuedRow, onStored func(stored *queuedRow, number, dueMs int64)) (int, error) {
+func (s *stepStore) add(
+	ctx context.Context,
+	rows []*queuedRow,
+	onStored func(stored *queuedRow, number, dueMs int64),
+) (int, error) {
 	isNewKind := rows[0].Kind == kindCalls || rows[0].Kind == kindWarning
 	if isNewKind && s.format.Load() == 1 {
 		onStored(rows[0], 0, 0)
@@ -134,7 +149,11 @@ func (s *stepStore) add(ctx context.Context, rows []*queuedRow, onStored func(st
 	if err != nil {
 		return len(items) + 1, err
 	}
-	reply, err := s.task.sendUpdate(ctx, fields{"steps": items, "sends": sendItems(items[0].sends)}, headers)
+	reply, err := s.task.sendUpdate(
+		ctx,
+		fields{"steps": items, "sends": sendItems(items[0].sends)},
+		headers,
+	)
 	switch {
 	case isNewKind && withCode(err, "INVALID_REQUEST") != nil && s.format.CompareAndSwap(0, 1):
 		return 0, nil
@@ -156,7 +175,10 @@ func (s *stepStore) add(ctx context.Context, rows []*queuedRow, onStored func(st
 }
 
 // items returns the rows for one request. Only its first row can have messages, and a row with an object is alone.
-func (s *stepStore) items(ctx context.Context, rows []*queuedRow) (items []rowItem, headers map[string]string, err error) {
+func (s *stepStore) items(
+	ctx context.Context,
+	rows []*queuedRow,
+) (items []rowItem, headers map[string]string, err error) {
 	room := min(inlineValueBytesMax, s.task.client.inlineBytesMax())
 	for _, each := range rows[:min(len(rows), requestRowsMax)] {
 		item, err := s.item(each.row)
@@ -168,7 +190,12 @@ func (s *stepStore) items(ctx context.Context, rows []*queuedRow) (items []rowIt
 			break
 		}
 		if room < 0 {
-			object, err := s.task.upload(ctx, bytes.NewReader(item.Value), "json", false) // it is sealed already
+			object, err := s.task.upload(
+				ctx,
+				bytes.NewReader(item.Value),
+				"json",
+				false,
+			) // it is sealed already
 			if err != nil {
 				return nil, nil, err
 			}
@@ -182,7 +209,13 @@ func (s *stepStore) items(ctx context.Context, rows []*queuedRow) (items []rowIt
 
 // item returns a row of this run as the broker gets it.
 func (s *stepStore) item(added *row) (item rowItem, err error) {
-	item.row = row{Kind: added.Kind, callID: added.callID, Ref: added.Ref, Error: added.Error, Order: added.Order}
+	item.row = row{
+		Kind:   added.Kind,
+		callID: added.callID,
+		Ref:    added.Ref,
+		Error:  added.Error,
+		Order:  added.Order,
+	}
 	if s.format.Load() == 1 {
 		item.Order = nil
 	}
@@ -204,6 +237,8 @@ func (s *stepStore) item(added *row) (item rowItem, err error) {
 }
 
 func (r *row) signedFields() json.RawMessage {
-	data, _ := json.Marshal([]any{r.Kind, r.Name, r.Key, r.Place, r.Ref}) // they are texts and numbers
+	data, _ := json.Marshal(
+		[]any{r.Kind, r.Name, r.Key, r.Place, r.Ref},
+	) // they are texts and numbers
 	return data
 }

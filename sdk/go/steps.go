@@ -50,7 +50,12 @@ func Step[T any](ctx context.Context, name string, function StepFunc[T]) (T, err
 }
 
 // StepWith is like Step, with options.
-func StepWith[T any](ctx context.Context, name string, function StepFunc[T], options StepOptions) (result T, err error) {
+func StepWith[T any](
+	ctx context.Context,
+	name string,
+	function StepFunc[T],
+	options StepOptions,
+) (result T, err error) {
 	task := CurrentTask(ctx)
 	if task == nil {
 		return result, invalidRequest("Step needs the context that the function of a worker gets")
@@ -65,7 +70,9 @@ func StepWith[T any](ctx context.Context, name string, function StepFunc[T], opt
 		return result, err
 	}
 	if err := value.decode(&result); err != nil {
-		return result, plan.call.doesNotFit(fmt.Errorf("the result of the step %s does not have its declared type: %w", name, err))
+		return result, plan.call.doesNotFit(
+			fmt.Errorf("the result of the step %s does not have its declared type: %w", name, err),
+		)
 	}
 	return result, nil
 }
@@ -106,7 +113,14 @@ func planStep(call, name string, options StepOptions) (plan *stepPlan, err error
 }
 
 // stepRetryDelay has the pauses of the attempts of an agent.
-var stepRetryDelay = []time.Duration{time.Second, 2 * time.Second, 5 * time.Second, 10 * time.Second, 30 * time.Second, time.Minute}
+var stepRetryDelay = []time.Duration{
+	time.Second,
+	2 * time.Second,
+	5 * time.Second,
+	10 * time.Second,
+	30 * time.Second,
+	time.Minute,
+}
 
 // delay returns the pause after so many failed tries.
 func (p *stepPlan) delay(failures int) time.Duration {
@@ -225,7 +239,10 @@ func (s *runningStep) tryUntilEnded() error {
 
 // try calls the function once, and stores its row. It returns the errors that are no failed try.
 func (s *runningStep) try(ctx context.Context, number int) error {
-	scope, started := &storedTry{key: s.run.stableKey(s.call.record.began.callID), sharesKey: s.sharesKey}, time.Now()
+	scope, started := &storedTry{
+		key:       s.run.stableKey(s.call.record.began.callID),
+		sharesKey: s.sharesKey,
+	}, time.Now()
 	endRunning := s.run.showRunning(s.call.Name)
 	value, err := s.callFunction(ctx, scope.withKey(scope.key))
 	endRunning()
@@ -249,7 +266,15 @@ func (s *runningStep) onFailure(failure error, number int, extras rowExtras) err
 	added.Error = shortReason(publicText(s.task, failure))
 	final := s.finalFailure(failure, number)
 	if final == nil && s.Attempts > 0 {
-		s.task.client.logger.Warn("mq9: a try of a step has failed", "step", added.Name, "try", number, "error", added.Error)
+		s.task.client.logger.Warn(
+			"mq9: a try of a step has failed",
+			"step",
+			added.Name,
+			"try",
+			number,
+			"error",
+			added.Error,
+		)
 		extras.DelayMs = Ptr(s.delay(number).Milliseconds())
 		return s.call.write(added, extras)
 	}
@@ -327,7 +352,13 @@ func (s *runningStep) callFunction(ctx context.Context, scope *stepScope) (rowVa
 func (t *RunningTask) inStep(scope *stepScope) *RunningTask {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return &RunningTask{ID: t.ID, Message: t.Message, Snapshot: t.root.Snapshot, taskState: t.taskState, step: scope}
+	return &RunningTask{
+		ID:        t.ID,
+		Message:   t.Message,
+		Snapshot:  t.root.Snapshot,
+		taskState: t.taskState,
+		step:      scope,
+	}
 }
 
 // stepOf returns the step in which the caller runs, or nil.
@@ -338,11 +369,20 @@ func (t *RunningTask) stepOf(ctx context.Context, call string) (*stepScope, erro
 	if t.step != nil {
 		return t.step, nil
 	}
-	if inner := CurrentTask(ctx); inner != nil && inner.taskState == t.taskState && inner.step != nil {
+	if inner := CurrentTask(
+		ctx,
+	); inner != nil && inner.taskState == t.taskState &&
+		inner.step != nil {
 		return inner.step, nil
 	}
-	if run := t.run.Load(); run != nil && run.runningTries.Load() > 0 && strings.Contains(places(), "(*runningStep).callFunction") {
-		return nil, t.noted(invalidRequest("inside a step, %s needs the context and the task that the function of the step gets", call))
+	if run := t.run.Load(); run != nil && run.runningTries.Load() > 0 &&
+		strings.Contains(places(), "(*runningStep).callFunction") {
+		return nil, t.noted(
+			invalidRequest(
+				"inside a step, %s needs the context and the task that the function of the step gets",
+				call,
+			),
+		)
 	}
 	return nil, nil
 }

@@ -26,8 +26,19 @@ var registry = struct {
 	sync.RWMutex
 	errors []error
 }{errors: []error{
-	context.Canceled, context.DeadlineExceeded, io.EOF, io.ErrUnexpectedEOF, os.ErrDeadlineExceeded, syscall.Errno(0),
-	fs.ErrNotExist, fs.ErrExist, fs.ErrPermission, &fs.PathError{}, &TaskFailed{}, &RetryLater{}, &RetryAt{},
+	context.Canceled,
+	context.DeadlineExceeded,
+	io.EOF,
+	io.ErrUnexpectedEOF,
+	os.ErrDeadlineExceeded,
+	syscall.Errno(0),
+	fs.ErrNotExist,
+	fs.ErrExist,
+	fs.ErrPermission,
+	&fs.PathError{},
+	&TaskFailed{},
+	&RetryLater{},
+	&RetryAt{},
 }}
 
 // RegisterErrors lets a replay restore these sentinel errors, and errors of their types: RegisterErrors(sql.ErrNoRows, &Declined{})
@@ -36,7 +47,9 @@ var registry = struct {
 func RegisterErrors(examples ...error) {
 	registry.Lock()
 	defer registry.Unlock()
-	registry.errors = append(registry.errors, filter(examples, func(err error) bool { return err != nil })...)
+	registry.errors = append(
+		registry.errors,
+		filter(examples, func(err error) bool { return err != nil })...)
 }
 
 func registeredErrors() []error {
@@ -59,7 +72,11 @@ func storeError(err error) *storedError { return storeErrorTree(err, Ptr(errorsM
 
 func storeErrorTree(err error, room *int) *storedError {
 	*room--
-	stored := &storedError{Type: typeName(reflect.TypeOf(err)), Message: errorText(err), Fields: map[string]json.RawMessage{}}
+	stored := &storedError{
+		Type:    typeName(reflect.TypeOf(err)),
+		Message: errorText(err),
+		Fields:  map[string]json.RawMessage{},
+	}
 	value := reflect.New(reflect.TypeOf(err)).Elem()
 	value.Set(reflect.ValueOf(err))
 	for name, field := range fieldsOf(value) {
@@ -101,7 +118,8 @@ func fieldsOf(value reflect.Value) map[string]reflect.Value {
 	all := map[string]reflect.Value{}
 	for index := range value.NumField() {
 		field := value.Field(index)
-		all[value.Type().Field(index).Name] = reflect.NewAt(field.Type(), field.Addr().UnsafePointer()).Elem()
+		all[value.Type().Field(index).Name] = reflect.NewAt(field.Type(), field.Addr().UnsafePointer()).
+			Elem()
 	}
 	return all
 }
@@ -125,7 +143,9 @@ func typeName(kind reflect.Type) string {
 func errorText(err error) string {
 	defer func() { _ = recover() }()
 	text := err.Error()
-	return string([]rune(text[:min(len(text), errorBytesMax)])) // JSON replaces invalid UTF-8 in the same way
+	return string(
+		[]rune(text[:min(len(text), errorBytesMax)]),
+	) // JSON replaces invalid UTF-8 in the same way
 }
 
 // restore returns the error for a replay. onUnknown gets the type of a stand-in that cannot answer errors.As.
@@ -139,10 +159,14 @@ func (s *storedError) restore(onUnknown func(typeName string)) error {
 		return own
 	}
 	for _, example := range registeredErrors() {
-		if standIn.Is(example) && reflect.DeepEqual(standIn.build(reflect.TypeOf(example)).Interface(), example) {
+		if standIn.Is(example) &&
+			reflect.DeepEqual(standIn.build(reflect.TypeOf(example)).Interface(), example) {
 			return example
 		}
-		if kind := reflect.TypeOf(example); typeName(kind) == s.Type && !slices.Contains(sentinelTypes, s.Type) {
+		if kind := reflect.TypeOf(
+			example,
+		); typeName(kind) == s.Type &&
+			!slices.Contains(sentinelTypes, s.Type) {
 			standIn.built = standIn.build(kind).Interface().(error)
 		}
 	}
@@ -197,7 +221,10 @@ func (e *replayedError) build(kind reflect.Type) reflect.Value {
 		if field.Type() == reflect.TypeFor[error]() && len(e.causes) > 0 {
 			field.Set(reflect.ValueOf(e.causes[0]))
 		} else if data, isStored := e.Fields[name]; isStored {
-			_ = json.Unmarshal(data, field.Addr().Interface()) // a part that JSON cannot restore stays zero
+			_ = json.Unmarshal(
+				data,
+				field.Addr().Interface(),
+			) // a part that JSON cannot restore stays zero
 		}
 	}
 	return value

@@ -57,7 +57,12 @@ func (s *subtask) stored(submission *callRecord) (*Task, error) {
 	return newTask(run.task.client, *orDefault(outcome.ID, new(string)))
 }
 
-func (s *subtask) start(ctx context.Context, address, key string, payload any, options SendOptions) (*Task, error) {
+func (s *subtask) start(
+	ctx context.Context,
+	address, key string,
+	payload any,
+	options SendOptions,
+) (*Task, error) {
 	run, parent := s.run, s.run.task
 	if run.isDry { // the function may need nothing but the object
 		return newTask(parent.client, publicAddress(parent.holderFor(address))+"/unknown")
@@ -79,7 +84,14 @@ func (s *subtask) start(ctx context.Context, address, key string, payload any, o
 	}
 	delete(item.Headers, "mq9-msg-id")
 	reply := &sentReply{sentTo: address, sealedID: envelopeID(options.MsgID)}
-	if err := parent.command(ctx, 0, nil, fields{"key": key, "sends": []SendItem{item}}, reply, "TASK.SUBMIT"); err != nil {
+	if err := parent.command(
+		ctx,
+		0,
+		nil,
+		fields{"key": key, "sends": []SendItem{item}},
+		reply,
+		"TASK.SUBMIT",
+	); err != nil {
 		return nil, err
 	}
 	if isOwn || reply.MailAddress == parent.address() {
@@ -119,7 +131,9 @@ func (s *subtask) completed(ctx context.Context, task *Task) (status *TaskStatus
 		return err
 	})
 	if errors.Is(err, ErrSuspended) && !run.isDurable() && !run.waits.isSuspended.Load() {
-		return task.followToResult(ctx) // a function without steps can follow its child beyond its own end
+		return task.followToResult(
+			ctx,
+		) // a function without steps can follow its child beyond its own end
 	}
 	if err == nil || errors.As(err, new(*TaskFailed)) {
 		s.outcome.Store(&childOutcome{status, err})
@@ -164,10 +178,14 @@ func (s *subtask) waitForEnd(call *durableCall, task *Task) (status *TaskStatus,
 	if _, hasDeadline := call.ctx.Deadline(); hasDeadline || s.node == "" {
 		return task.followToResult(call.ctx)
 	}
-	err = s.run.waits.wait(call.ctx, &branchWait{child: s.node}, func(ctx context.Context) (err error) {
-		status, err = task.followToResult(ctx)
-		return err
-	})
+	err = s.run.waits.wait(
+		call.ctx,
+		&branchWait{child: s.node},
+		func(ctx context.Context) (err error) {
+			status, err = task.followToResult(ctx)
+			return err
+		},
+	)
 	if err != nil && !errors.As(err, new(*TaskFailed)) {
 		return nil, err
 	}

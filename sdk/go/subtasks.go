@@ -44,16 +44,29 @@ func (s *runSubtasks) onSaved() {
 // Submit starts a subtask. The end of this task cancels it. Any goroutine can call it.
 //
 // In a later run, the same call returns the same subtask. If the payload can differ between runs, use SubmitNamed.
-func (t *RunningTask) Submit(ctx context.Context, mailAddress string, payload any, options SendOptions) (*Task, error) {
+func (t *RunningTask) Submit(
+	ctx context.Context,
+	mailAddress string,
+	payload any,
+	options SendOptions,
+) (*Task, error) {
 	return t.submit(ctx, &submission{to: mailAddress, payload: payload, options: options})
 }
 
 // SubmitNamed is like Submit, but a later run finds the subtask although the payload has changed.
-func (t *RunningTask) SubmitNamed(ctx context.Context, name, mailAddress string, payload any, options SendOptions) (*Task, error) {
+func (t *RunningTask) SubmitNamed(
+	ctx context.Context,
+	name, mailAddress string,
+	payload any,
+	options SendOptions,
+) (*Task, error) {
 	if err := checkName(name, "a named subtask"); err != nil {
 		return nil, t.noted(err)
 	}
-	return t.submit(ctx, &submission{name: name, to: mailAddress, payload: payload, options: options})
+	return t.submit(
+		ctx,
+		&submission{name: name, to: mailAddress, payload: payload, options: options},
+	)
 }
 
 // Call starts a subtask as Submit does, waits for its result, and stores it in `into`, as Task.Result does.
@@ -62,20 +75,35 @@ func (t *RunningTask) SubmitNamed(ctx context.Context, name, mailAddress string,
 // this call succeeds.
 //
 // The state of a *TaskFailed is always "failed": if the function returned "rejected", its own task could move to another agent.
-func (t *RunningTask) Call(ctx context.Context, mailAddress string, payload, into any, options SendOptions) error {
+func (t *RunningTask) Call(
+	ctx context.Context,
+	mailAddress string,
+	payload, into any,
+	options SendOptions,
+) error {
 	return t.call(ctx, mailAddress, into, func(ctx context.Context) (*Task, error) {
 		return t.Submit(ctx, mailAddress, payload, options)
 	})
 }
 
 // CallNamed is like Call, with a name as in SubmitNamed. The task waits without a worker, also before its first step.
-func (t *RunningTask) CallNamed(ctx context.Context, name, mailAddress string, payload, into any, options SendOptions) error {
+func (t *RunningTask) CallNamed(
+	ctx context.Context,
+	name, mailAddress string,
+	payload, into any,
+	options SendOptions,
+) error {
 	return t.call(ctx, mailAddress, into, func(ctx context.Context) (*Task, error) {
 		return t.SubmitNamed(ctx, name, mailAddress, payload, options)
 	})
 }
 
-func (t *RunningTask) call(ctx context.Context, mailAddress string, into any, submit func(context.Context) (*Task, error)) error {
+func (t *RunningTask) call(
+	ctx context.Context,
+	mailAddress string,
+	into any,
+	submit func(context.Context) (*Task, error),
+) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(t.ctx, cancel)()
@@ -88,7 +116,12 @@ func (t *RunningTask) call(ctx context.Context, mailAddress string, into any, su
 
 func failureOfChild(mailAddress string, err error) error {
 	if failed := (*TaskFailed)(nil); errors.As(err, &failed) {
-		return taskFailed("subtask of %s is %s: %s", recipientName(mailAddress), failed.State, failed.Reason)
+		return taskFailed(
+			"subtask of %s is %s: %s",
+			recipientName(mailAddress),
+			failed.State,
+			failed.Reason,
+		)
 	}
 	return err
 }
@@ -142,7 +175,9 @@ func (t *RunningTask) checkSubtask(s *submission) error {
 	case s.name != "" && s.options.MsgID != "":
 		return invalidRequest("a subtask has either a name or a MsgID")
 	case s.options.SealFor != "" && s.name == "" && s.options.MsgID == "":
-		return invalidRequest("a subtask with SealFor needs a name or a MsgID: a hash would tell the broker about its content")
+		return invalidRequest(
+			"a subtask with SealFor needs a name or a MsgID: a hash would tell the broker about its content",
+		)
 	}
 	if _, err := sendItem(s.to, "", s.options, t.client.keys); err != nil {
 		return err
@@ -154,19 +189,29 @@ func (t *RunningTask) checkSubtask(s *submission) error {
 func (s *submission) describe(ctx context.Context) error {
 	run, client, payload := s.run, s.run.task.client, s.payload
 	if client.names.isUnknown(s.to) {
-		if err := run.task.repeat(run.task.ctx, func(*lease) error { _, err := client.lookUp(run.task.ctx, s.to); return err }); err != nil {
+		if err := run.task.repeat(
+			run.task.ctx,
+			func(*lease) error { _, err := client.lookUp(run.task.ctx, s.to); return err },
+		); err != nil {
 			return err
 		}
 	}
 	if err := s.storeFiles(ctx); err != nil || s.step != nil {
 		return err
 	}
-	name, input := recipientName(client.names.known(s.to)), []byte(orDefault(s.options.MsgID, s.rowDigest)+selectionOf(s.to))
+	name, input := recipientName(
+		client.names.known(s.to),
+	), []byte(
+		orDefault(s.options.MsgID, s.rowDigest)+selectionOf(s.to),
+	)
 	if s.name != "" {
 		if s.options.SealFor != "" { // a hash would let the broker guess a sealed payload
 			payload = nil
 		}
-		address, _ := encodeJSON(recipientName(s.to)+selectionOf(s.to), "address") // a text always has a form in JSON
+		address, _ := encodeJSON(
+			recipientName(s.to)+selectionOf(s.to),
+			"address",
+		) // a text always has a form in JSON
 		value, err := inputJSON(payload, "payload")
 		if err != nil {
 			return err
@@ -176,7 +221,8 @@ func (s *submission) describe(ctx context.Context) error {
 	}
 	s.call = run.newCall(ctx, kindSubtask, name, input)
 	s.call.Placed, s.call.Exact = s.name != "", s.name == ""
-	s.call.Blind = s.name != "" && (s.options.SealFor != "" || bytes.HasSuffix(input, []byte(fileInput)))
+	s.call.Blind = s.name != "" &&
+		(s.options.SealFor != "" || bytes.HasSuffix(input, []byte(fileInput)))
 	s.call.prepare = func(rowValue) error { return s.findOrStart(run.task.ctx) }
 	return nil
 }
@@ -199,7 +245,8 @@ func (s *submission) execute() error {
 	}
 	err := s.findOrStart(call.ctx)
 	if failure := withCode(err, noAgent); failure != nil {
-		added := s.resultID().newRow(kindResult, rowValue{ID: Ptr(""), State: "failed", Reason: &failure.Text, Candidates: failure.Candidates()})
+		added := s.resultID().
+			newRow(kindResult, rowValue{ID: Ptr(""), State: "failed", Reason: &failure.Text, Candidates: failure.Candidates()})
 		added.Error = noAgent
 		run.task.makeFinal(failure)
 		return call.endWithError(err, added, rowExtras{})
@@ -225,7 +272,13 @@ func (s *submission) storeFiles(ctx context.Context) error {
 	data, kind, err := encodePayload(s.payload)
 	if errors.Is(err, errFileInValue) {
 		upload := task.uploader(ctx, task.holderFor(s.to), isSealed)
-		if stored, err = task.client.storePayload(ctx, s.payload, true, isSealed, upload); err == nil {
+		if stored, err = task.client.storePayload(
+			ctx,
+			s.payload,
+			true,
+			isSealed,
+			upload,
+		); err == nil {
 			data, kind, err = encodePayload(stored.value)
 		}
 	}
@@ -255,7 +308,9 @@ func (s *submission) findOrStart(ctx context.Context) (err error) {
 		return nil
 	}
 	run, child := s.run, &subtask{run: s.run, round: s.run.store.round}
-	used, key, recipient := &run.subtasks.keys, s.options.MsgID, recipientName(run.task.client.names.known(s.to))
+	used, key, recipient := &run.subtasks.keys, s.options.MsgID, recipientName(
+		run.task.client.names.known(s.to),
+	)
 	if s.step != nil {
 		used = &s.step.subtaskKeys
 	} else if child.call = s.resultID(); s.name != "" {
@@ -268,12 +323,17 @@ func (s *submission) findOrStart(ctx context.Context) (err error) {
 		s.child, err = child.stored(s.call.record)
 	}
 	if s.child == nil && err == nil {
-		err = run.task.client.atAddresses(ctx, s.to, s.options.Session, func(address, session string) (err error) {
-			options := s.options
-			options.Session = session
-			s.child, err = child.start(ctx, address, key, s.payload, options)
-			return err
-		})
+		err = run.task.client.atAddresses(
+			ctx,
+			s.to,
+			s.options.Session,
+			func(address, session string) (err error) {
+				options := s.options
+				options.Session = session
+				s.child, err = child.start(ctx, address, key, s.payload, options)
+				return err
+			},
+		)
 	}
 	if err != nil {
 		used.Delete([2]string{recipient, key}) // the same call must have the same key
@@ -294,7 +354,9 @@ func (s *submission) freeKey(used *sync.Map, address string) string {
 	}
 	if call := s.call; call != nil {
 		_, count, _ := strings.Cut(call.record.began.Key, ".")
-		s.run.locked(func() { first = max(1, int(integer(count))-s.run.subtasks.refusals[call.byInput(call.Input)]) })
+		s.run.locked(
+			func() { first = max(1, int(integer(count))-s.run.subtasks.refusals[call.byInput(call.Input)]) },
+		)
 		if call.scope.path != "" {
 			stem += "." + call.Input
 		}

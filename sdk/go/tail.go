@@ -13,13 +13,23 @@ const completeBelow = 2 << 20 // bytes; the size limit did not cut a reply that 
 // Watch returns all messages of a mailbox in the order of their ids, and then new ones as they arrive.
 //
 // This belongs to no group: it acknowledges nothing, and each reader gets all messages. The loop ends after an error.
-func (c *Client) Watch(ctx context.Context, mailAddress string, start StartOptions) iter.Seq2[*Message, error] {
+func (c *Client) Watch(
+	ctx context.Context,
+	mailAddress string,
+	start StartOptions,
+) iter.Seq2[*Message, error] {
 	return func(yield func(*Message, error) bool) {
 		tail := &tail{client: &c.commands, mailAddress: mailAddress, start: start}
 		for pauses := newBackoff(); ; {
 			messages, err := tail.read(ctx)
 			if errors.Is(err, ErrUnavailable) && !errors.Is(err, errClosed) && ctx.Err() == nil {
-				c.logger.Warn("mq9: cannot read; retrying", "mailbox", publicAddress(mailAddress), "error", err)
+				c.logger.Warn(
+					"mq9: cannot read; retrying",
+					"mailbox",
+					publicAddress(mailAddress),
+					"error",
+					err,
+				)
 				time.Sleep(pauses.next())
 				continue
 			}
@@ -70,17 +80,28 @@ func (t *tail) read(ctx context.Context) ([]*Message, error) {
 		if since.IsZero() {
 			since = t.start.FromTime
 		}
-		page, err := t.client.Query(ctx, t.mailAddress, QueryOptions{Since: since, Tags: t.start.Tags, Limit: fetchMessagesMax})
+		page, err := t.client.Query(
+			ctx,
+			t.mailAddress,
+			QueryOptions{Since: since, Tags: t.start.Tags, Limit: fetchMessagesMax},
+		)
 		if err != nil {
 			return nil, err
 		}
-		page = slices.DeleteFunc(page, func(message *Message) bool { return message.MsgID < t.start.FromID })
+		page = slices.DeleteFunc(
+			page,
+			func(message *Message) bool { return message.MsgID < t.start.FromID },
+		)
 		if len(page) > 0 {
 			messages = page
 		}
 	}
 	slices.SortFunc(messages, func(one, other *Message) int { return int(one.MsgID - other.MsgID) })
 	last := messages[len(messages)-1]
-	t.start, t.since = StartOptions{Deliver: "from_id", FromID: last.MsgID + 1, Tags: t.start.Tags}, last.CreateTime
+	t.start, t.since = StartOptions{
+		Deliver: "from_id",
+		FromID:  last.MsgID + 1,
+		Tags:    t.start.Tags,
+	}, last.CreateTime
 	return messages, nil
 }

@@ -139,13 +139,31 @@ func (w *wireTask) status(id string) TaskStatus {
 		unread = append(unread, UnreadSignal{signal.Number, signal.Name, momentMs(signal.TimeMs)})
 	}
 	return TaskStatus{
-		ID: id, State: w.State, HasEnded: hasEnded(w.State), Generation: w.Generation, Attempt: w.Attempt,
-		Created: time.UnixMilli(w.CreatedMs),
-		Updated: time.UnixMilli(w.UpdatedMs), Reason: w.Reason, Session: w.Session, Result: nullable(w.Result),
-		Deadline: momentMs(w.DeadlineMs), Due: momentMs(w.DueMs), ResultObject: w.ResultObject,
-		Waiting: w.Waiting.Text, WaitingCode: w.Waiting.Code, Routing: w.Routing, hasFiles: w.ResultFiles,
-		MsgID: w.MsgID, Tags: w.Tags, Running: w.Running, InputPreview: w.InputPreview,
-		FailedAttempts: w.FailedAttempts, UnreadSignals: unread,
+		ID:         id,
+		State:      w.State,
+		HasEnded:   hasEnded(w.State),
+		Generation: w.Generation,
+		Attempt:    w.Attempt,
+		Created:    time.UnixMilli(w.CreatedMs),
+		Updated: time.UnixMilli(
+			w.UpdatedMs,
+		),
+		Reason:         w.Reason,
+		Session:        w.Session,
+		Result:         nullable(w.Result),
+		Deadline:       momentMs(w.DeadlineMs),
+		Due:            momentMs(w.DueMs),
+		ResultObject:   w.ResultObject,
+		Waiting:        w.Waiting.Text,
+		WaitingCode:    w.Waiting.Code,
+		Routing:        w.Routing,
+		hasFiles:       w.ResultFiles,
+		MsgID:          w.MsgID,
+		Tags:           w.Tags,
+		Running:        w.Running,
+		InputPreview:   w.InputPreview,
+		FailedAttempts: w.FailedAttempts,
+		UnreadSignals:  unread,
 	}
 }
 
@@ -215,7 +233,14 @@ func (p idParts) String() string {
 }
 
 func (p idParts) task(client *commands) *Task {
-	task := &Task{ID: p.String(), Index: -1, client: client, firstAddress: p.address, address: p.address, task: p.name}
+	task := &Task{
+		ID:           p.String(),
+		Index:        -1,
+		client:       client,
+		firstAddress: p.address,
+		address:      p.address,
+		task:         p.name,
+	}
 	if p.keyID != "" {
 		task.seal = &taskSeal{p.address, p.sealedID, p.agent}
 	}
@@ -246,7 +271,9 @@ func (t *Task) status(reply *wireTask) (*TaskStatus, error) {
 		if err != nil {
 			return nil, err
 		}
-		status.Result, status.ResultObject, status.hasFiles = nullable(result.body), result.head.Object, result.head.Files
+		status.Result, status.ResultObject, status.hasFiles = nullable(
+			result.body,
+		), result.head.Object, result.head.Files
 	case status.Result != nil:
 		reason, err := t.client.keys.openValue(status.Result, "reason", *t.seal)
 		if err != nil {
@@ -266,7 +293,11 @@ func (t *Task) status(reply *wireTask) (*TaskStatus, error) {
 func (t *Task) eventValue(event wireEvent) (any, error) {
 	if event.Message != nil {
 		_, isReference := header(event.Message.Headers, objectHeader)
-		if _, isSealed := header(event.Message.Headers, sealedHeader); isSealed || isReference || t.seal != nil {
+		if _, isSealed := header(
+			event.Message.Headers,
+			sealedHeader,
+		); isSealed || isReference ||
+			t.seal != nil {
 			return nil, nil
 		}
 		payload, err := event.Message.payload()
@@ -310,7 +341,12 @@ func (t *Task) waitForResult(ctx context.Context) (*TaskStatus, error) {
 
 // resultNow is like followToResult, but returns nil for an open task.
 func (t *Task) resultNow(ctx context.Context) (*TaskStatus, error) {
-	reply, err := follow(ctx, t.client, t.address, func() (*wireTask, error) { return t.get(ctx, 0, fields{"limit": 0}) })
+	reply, err := follow(
+		ctx,
+		t.client,
+		t.address,
+		func() (*wireTask, error) { return t.get(ctx, 0, fields{"limit": 0}) },
+	)
 	if err != nil || !hasEnded(reply.State) {
 		return nil, err
 	}
@@ -331,10 +367,19 @@ func (t *Task) followToResult(ctx context.Context) (*TaskStatus, error) {
 		wait, isLast := taskWait, false
 		if deadline, ok := ctx.Deadline(); ok {
 			// The reply must arrive before the deadline.
-			wait, isLast = max(0, min(wait, time.Until(deadline)*9/10)), time.Until(deadline) < taskWait
+			wait, isLast = max(
+				0,
+				min(wait, time.Until(deadline)*9/10),
+			), time.Until(
+				deadline,
+			) < taskWait
 		}
 		reply, err := follow(ctx, t.client, t.address, func() (*wireTask, error) {
-			return t.get(ctx, wait, fields{"after": generationMax, "limit": 0, "max_wait_ms": wait.Milliseconds()})
+			return t.get(
+				ctx,
+				wait,
+				fields{"after": generationMax, "limit": 0, "max_wait_ms": wait.Milliseconds()},
+			)
 		})
 		if errors.Is(err, ErrTimeout) {
 			return nil, t.timeout(ctx)
@@ -348,7 +393,11 @@ func (t *Task) followToResult(ctx context.Context) (*TaskStatus, error) {
 		case isLast:
 			return nil, t.timeout(ctx)
 		case reply.State == "input-required" && !isQuestionLogged:
-			t.client.logger.Warn("mq9: a task waits for an answer: use Events and Answer, or `mq9 task answer`", "mailbox", t.address)
+			t.client.logger.Warn(
+				"mq9: a task waits for an answer: use Events and Answer, or `mq9 task answer`",
+				"mailbox",
+				t.address,
+			)
 			isQuestionLogged = true
 		}
 	}
@@ -377,7 +426,11 @@ func (t *Task) History(ctx context.Context, after int64) iter.Seq2[*TaskEvent, e
 }
 
 // events waits for new events, unless wait is 0.
-func (t *Task) events(ctx context.Context, after int64, wait time.Duration) iter.Seq2[*TaskEvent, error] {
+func (t *Task) events(
+	ctx context.Context,
+	after int64,
+	wait time.Duration,
+) iter.Seq2[*TaskEvent, error] {
 	return func(yield func(*TaskEvent, error) bool) {
 		for address := t.firstAddress; ; {
 			body := fields{"after": after, "limit": eventsMax, "max_wait_ms": wait.Milliseconds()}
@@ -405,7 +458,10 @@ func (t *Task) events(ctx context.Context, after int64, wait time.Duration) iter
 				}
 				t.lastEvent, t.question = after, string(each.Event)
 				t.knowsOwnQuestion = t.knowsOwnQuestion || isAsking(each.State)
-				if !yield(&TaskEvent{after, each.State, time.UnixMilli(each.TimeMs), value, each.Reason}, nil) {
+				if !yield(
+					&TaskEvent{after, each.State, time.UnixMilli(each.TimeMs), value, each.Reason},
+					nil,
+				) {
 					return
 				}
 			}
@@ -461,13 +517,23 @@ func (t *Task) AnswerQuestion(ctx context.Context, questionID string, payload an
 		return t.answer(ctx, generation, payload)
 	}
 	if t.seal != nil {
-		return false, invalidRequest("the caller of a sealed task can answer only the questions of this task")
+		return false, invalidRequest(
+			"the caller of a sealed task can answer only the questions of this task",
+		)
 	}
 	answer, err := encodeJSON(payload, "answer")
 	if err != nil {
 		return false, err
 	}
-	return isAccepted(t.command(ctx, t.client.ids.next(), fields{"id": questionID, "answer": answer}, &struct{}{}, "TASK.ANSWER"))
+	return isAccepted(
+		t.command(
+			ctx,
+			t.client.ids.next(),
+			fields{"id": questionID, "answer": answer},
+			&struct{}{},
+			"TASK.ANSWER",
+		),
+	)
 }
 
 // answer answers the question in the event with this generation; with 0, as Answer says.
@@ -476,13 +542,16 @@ func (t *Task) answer(ctx context.Context, generation int64, payload any) (bool,
 	if err != nil {
 		return false, err
 	}
-	if generation == 0 && status.State == "working" && status.QuestionID == 0 && !t.knowsOwnQuestion {
+	if generation == 0 && status.State == "working" && status.QuestionID == 0 &&
+		!t.knowsOwnQuestion {
 		return t.answerOnlySubtask(ctx, payload)
 	}
 	generation = orDefault(generation, t.lastEvent)
-	if status.QuestionID != 0 && (generation == 0 || generation >= status.QuestionID) { // it stays open while other branches run
+	if status.QuestionID != 0 &&
+		(generation == 0 || generation >= status.QuestionID) { // it stays open while other branches run
 		status.Generation = status.QuestionID
-	} else if !isAsking(status.State) || (generation != 0 && generation != status.Generation) {
+	} else if !isAsking(status.State) ||
+		(generation != 0 && generation != status.Generation) {
 		return false, nil
 	}
 	question, err := t.currentQuestion(ctx, status.Generation)
@@ -490,7 +559,12 @@ func (t *Task) answer(ctx context.Context, generation int64, payload any) (bool,
 		return false, err
 	}
 	var options SendOptions
-	extra := postOptions{headers: map[string]string{"mq9-task": t.task, "mq9-if-generation": strconv.FormatInt(status.Generation, 10)}}
+	extra := postOptions{
+		headers: map[string]string{
+			"mq9-task":          t.task,
+			"mq9-if-generation": strconv.FormatInt(status.Generation, 10),
+		},
+	}
 	if t.seal != nil { // the answer names its question, so that the broker cannot use it for another one
 		asked, err := t.client.keys.openValue(question, "event", *t.seal)
 		if err != nil {
@@ -498,8 +572,12 @@ func (t *Task) answer(ctx context.Context, generation int64, payload any) (bool,
 		}
 		head := newHead("answer", t.seal.address, envelopeID(""), asked.head.ID)
 		options.SealFor, extra.head = t.seal.agent, &head
-	} else if _, isSealed := sealedText(question); isSealed {
-		return false, noKey("the task is sealed: an answer needs the complete ID that Submit has returned")
+	} else if _, isSealed := sealedText(
+		question,
+	); isSealed {
+		return false, noKey(
+			"the task is sealed: an answer needs the complete ID that Submit has returned",
+		)
 	}
 	_, err = t.client.post(ctx, t.address, payload, options, extra)
 	return isAccepted(err)
@@ -510,14 +588,20 @@ func (t *Task) answerOnlySubtask(ctx context.Context, payload any) (bool, error)
 	if withCode(err, "UNKNOWN_COMMAND") != nil || withCode(err, "INVALID_REQUEST") != nil {
 		return false, nil // the broker has no subtasks
 	}
-	nodes = slices.DeleteFunc(nodes, func(node TaskNode) bool { return node.Node == "" || node.Question == nil })
+	nodes = slices.DeleteFunc(
+		nodes,
+		func(node TaskNode) bool { return node.Node == "" || node.Question == nil },
+	)
 	switch len(nodes) {
 	case 0:
 		return false, err
 	case 1:
 		return t.AnswerQuestion(ctx, nodes[0].Question.ID, payload)
 	}
-	return false, invalidRequest("%d subtasks ask: use AnswerQuestion, with a question from StreamWith or Tree", len(nodes))
+	return false, invalidRequest(
+		"%d subtasks ask: use AnswerQuestion, with a question from StreamWith or Tree",
+		len(nodes),
+	)
 }
 
 func isAsking(state string) bool { return state == "input-required" || state == "auth-required" }
@@ -543,7 +627,13 @@ func (t *Task) currentQuestion(ctx context.Context, generation int64) (json.RawM
 
 // Cancel cancels the task. Its worker stops within a second. The error is ErrTaskEnded if the task has ended otherwise.
 func (t *Task) Cancel(ctx context.Context, reason string) error {
-	return t.command(ctx, "", fields{"reason": optional(shortReason(reason))}, &struct{}{}, "TASK.CANCEL")
+	return t.command(
+		ctx,
+		"",
+		fields{"reason": optional(shortReason(reason))},
+		&struct{}{},
+		"TASK.CANCEL",
+	)
 }
 
 // Retry runs a task again under its ID, if it has ended without a result. The error is ErrTaskChanged if it is open, and
@@ -579,7 +669,16 @@ func (t *Task) Delete(ctx context.Context) error {
 	if publicAddress(t.givenAddress) == address {
 		address = t.givenAddress
 	}
-	return t.client.call(ctx, 0, t.client.ids.next(), nil, &struct{}{}, "TASK.DELETE", address, t.task)
+	return t.client.call(
+		ctx,
+		0,
+		t.client.ids.next(),
+		nil,
+		&struct{}{},
+		"TASK.DELETE",
+		address,
+		t.task,
+	)
 }
 
 func (t *Task) storedName(name string) string {
@@ -606,12 +705,24 @@ func (t *Task) Token(ctx context.Context, ttl time.Duration, mayAnswer bool) (st
 	var reply struct {
 		Token string `json:"token"`
 	}
-	err := t.command(ctx, "", fields{"ttl_ms": ttl.Milliseconds(), "may_answer": mayAnswer}, &reply, "TASK.TOKEN")
+	err := t.command(
+		ctx,
+		"",
+		fields{"ttl_ms": ttl.Milliseconds(), "may_answer": mayAnswer},
+		&reply,
+		"TASK.TOKEN",
+	)
 	return reply.Token, err
 }
 
 // command finds the current address of the task, and sends a command there.
-func (t *Task) command(ctx context.Context, msgID string, body fields, into any, name string) error {
+func (t *Task) command(
+	ctx context.Context,
+	msgID string,
+	body fields,
+	into any,
+	name string,
+) error {
 	if _, err := t.get(ctx, 0, fields{"limit": 0}); err != nil {
 		return err
 	}
@@ -619,13 +730,24 @@ func (t *Task) command(ctx context.Context, msgID string, body fields, into any,
 }
 
 // follow repeats a request while no broker is available, for example because it restarts, until the deadline of the context.
-func follow[T any](ctx context.Context, client *commands, address string, get func() (*T, error)) (*T, error) {
+func follow[T any](
+	ctx context.Context,
+	client *commands,
+	address string,
+	get func() (*T, error),
+) (*T, error) {
 	for pauses := newBackoff(); ; {
 		reply, err := get()
 		if !errors.Is(err, ErrUnavailable) || errors.Is(err, errClosed) || ctx.Err() != nil {
 			return reply, err
 		}
-		client.logger.Warn("mq9: cannot follow a task; retrying", "mailbox", publicAddress(address), "error", err)
+		client.logger.Warn(
+			"mq9: cannot follow a task; retrying",
+			"mailbox",
+			publicAddress(address),
+			"error",
+			err,
+		)
 		select {
 		case <-time.After(pauses.next()):
 		case <-ctx.Done():
@@ -644,7 +766,12 @@ func (t *Task) get(ctx context.Context, wait time.Duration, body fields) (*wireT
 	}
 }
 
-func (t *Task) getAt(ctx context.Context, address string, wait time.Duration, body fields) (*wireTask, error) {
+func (t *Task) getAt(
+	ctx context.Context,
+	address string,
+	wait time.Duration,
+	body fields,
+) (*wireTask, error) {
 	reply := &wireTask{}
 	return reply, t.client.call(ctx, wait, "", body, reply, "TASK.GET", address, t.task)
 }

@@ -54,8 +54,16 @@ type wireStep struct {
 
 func (w *wireStep) step() StoredStep {
 	step := StoredStep{
-		Number: w.Number, Kind: w.Kind, Name: w.Name, Time: momentMs(w.TimeMs), Attempt: w.Attempt,
-		Duration: time.Duration(w.DurationMs) * time.Millisecond, Due: momentMs(w.DueMs), Error: w.Error,
+		Number:  w.Number,
+		Kind:    w.Kind,
+		Name:    w.Name,
+		Time:    momentMs(w.TimeMs),
+		Attempt: w.Attempt,
+		Duration: time.Duration(
+			w.DurationMs,
+		) * time.Millisecond,
+		Due:   momentMs(w.DueMs),
+		Error: w.Error,
 	}
 	if _, isSealed := sealedText(w.Value); isSealed {
 		return step
@@ -66,7 +74,9 @@ func (w *wireStep) step() StoredStep {
 	}
 	decoder := json.NewDecoder(bytes.NewReader(w.Value))
 	decoder.DisallowUnknownFields()
-	if decoder.Decode(&value) != nil { // a worker without an mq9 client can store a value of any form
+	if decoder.Decode(
+		&value,
+	) != nil { // a worker without an mq9 client can store a value of any form
 		value.rowValue = rowValue{Result: w.Value}
 	}
 	_ = value.decode(&step.Result) // it is a part of valid JSON
@@ -136,7 +146,18 @@ func (t *Task) Attempts(ctx context.Context) (attempts []Attempt, err error) {
 		return nil, err
 	}
 	for _, w := range reply.Attempts {
-		attempts = append(attempts, Attempt{w.Attempt, w.Worker, momentMs(w.StartedMs), momentMs(w.EndedMs), w.Outcome, w.Reason, w.Traceback})
+		attempts = append(
+			attempts,
+			Attempt{
+				w.Attempt,
+				w.Worker,
+				momentMs(w.StartedMs),
+				momentMs(w.EndedMs),
+				w.Outcome,
+				w.Reason,
+				w.Traceback,
+			},
+		)
 	}
 	return attempts, nil
 }
@@ -149,7 +170,13 @@ func (t *Task) Steps(ctx context.Context, after int64) (steps []StoredStep, err 
 			Steps []wireStep
 			Next  int64
 		}
-		if err := t.command(ctx, "", fields{"after": after, "values": true}, &reply, "TASK.STEPS"); err != nil {
+		if err := t.command(
+			ctx,
+			"",
+			fields{"after": after, "values": true},
+			&reply,
+			"TASK.STEPS",
+		); err != nil {
 			return nil, err
 		}
 		for _, each := range reply.Steps {
@@ -170,13 +197,26 @@ func (t *Task) Tree(ctx context.Context) (nodes []TaskNode, err error) {
 			Tasks []wireNode
 			Next  string
 		}
-		if err := t.command(ctx, "", fields{"after": optional(after)}, &reply, "TASK.TREE"); err != nil {
+		if err := t.command(
+			ctx,
+			"",
+			fields{"after": optional(after)},
+			&reply,
+			"TASK.TREE",
+		); err != nil {
 			return nil, err
 		}
 		for _, w := range reply.Tasks {
 			node := TaskNode{
-				Node: w.Node, Parent: w.Parent, MailAddress: w.MailAddress, Agent: w.Agent, State: w.State, Reason: w.Reason,
-				Attempt: w.Attempt, Created: momentMs(w.CreatedMs), Updated: momentMs(w.UpdatedMs),
+				Node:        w.Node,
+				Parent:      w.Parent,
+				MailAddress: w.MailAddress,
+				Agent:       w.Agent,
+				State:       w.State,
+				Reason:      w.Reason,
+				Attempt:     w.Attempt,
+				Created:     momentMs(w.CreatedMs),
+				Updated:     momentMs(w.UpdatedMs),
 			}
 			if w.Task != "" {
 				node.ID = w.MailAddress + "/" + w.Task

@@ -70,7 +70,16 @@ func (c *Client) TaskGroup(id string) (*TaskGroup, error) {
 // Status returns the state of the group now.
 func (g *TaskGroup) Status(ctx context.Context) (*TaskGroupStatus, error) {
 	var status TaskGroupStatus
-	if err := g.client.call(ctx, 0, "", fields{"limit": 0}, &status, "TASKGROUP.GET", g.parts.address, g.parts.name); err != nil {
+	if err := g.client.call(
+		ctx,
+		0,
+		"",
+		fields{"limit": 0},
+		&status,
+		"TASKGROUP.GET",
+		g.parts.address,
+		g.parts.name,
+	); err != nil {
 		return nil, err
 	}
 	return &status, nil
@@ -106,10 +115,17 @@ func (g *TaskGroup) OpenQuestions(ctx context.Context) iter.Seq2[*Task, error] {
 }
 
 // questions waits for new ones, unless laterWait is 0. The first request does not wait, so that an older broker is an error at once.
-func (g *TaskGroup) questions(ctx context.Context, laterWait time.Duration) iter.Seq2[*Task, error] {
+func (g *TaskGroup) questions(
+	ctx context.Context,
+	laterWait time.Duration,
+) iter.Seq2[*Task, error] {
 	return func(yield func(*Task, error) bool) {
 		for after, wait := int64(0), time.Duration(0); ; wait = laterWait {
-			page, err := g.page(ctx, wait, fields{"after": groupTasksMax, "questions_after": after, "subtasks": true}) // no end of a task ends the wait
+			page, err := g.page(
+				ctx,
+				wait,
+				fields{"after": groupTasksMax, "questions_after": after, "subtasks": true},
+			) // no end of a task ends the wait
 			if err == nil && page.Questions == nil {
 				err = invalidRequest("the broker lists no questions, and must be upgraded")
 			}
@@ -163,7 +179,11 @@ func (g *TaskGroup) Results(ctx context.Context, into any) error {
 		}
 		if isCompleted == nil {
 			count := max(0, min(page.Count, groupTasksMax))
-			results, isCompleted = reflect.MakeSlice(target.Elem().Type(), count, count), map[int]bool{}
+			results, isCompleted = reflect.MakeSlice(
+				target.Elem().Type(),
+				count,
+				count,
+			), map[int]bool{}
 		}
 		var calls groupCalls
 		for _, item := range page.Tasks {
@@ -172,7 +192,8 @@ func (g *TaskGroup) Results(ctx context.Context, into any) error {
 			}
 			isCompleted[item.Index] = true
 			calls.start(item.Index, func() error {
-				return g.task(item.Task, item.Index).Result(ctx, results.Index(item.Index).Addr().Interface())
+				return g.task(item.Task, item.Index).
+					Result(ctx, results.Index(item.Index).Addr().Interface())
 			})
 		}
 		if err := calls.wait(); err != nil {
@@ -180,7 +201,10 @@ func (g *TaskGroup) Results(ctx context.Context, into any) error {
 		}
 	}
 	if missing := results.Len() - len(isCompleted); missing > 0 {
-		return &TaskFailed{fmt.Sprintf("the group has ended without %d of its %d tasks", missing, results.Len()), "canceled"}
+		return &TaskFailed{
+			fmt.Sprintf("the group has ended without %d of its %d tasks", missing, results.Len()),
+			"canceled",
+		}
 	}
 	target.Elem().Set(results)
 	return nil
@@ -189,7 +213,16 @@ func (g *TaskGroup) Results(ctx context.Context, into any) error {
 // Cancel cancels all tasks that have not ended.
 func (g *TaskGroup) Cancel(ctx context.Context, reason string) error {
 	body := fields{"reason": optional(shortReason(reason))}
-	return g.client.call(ctx, 0, "", body, &struct{}{}, "TASKGROUP.CANCEL", g.parts.address, g.parts.name)
+	return g.client.call(
+		ctx,
+		0,
+		"",
+		body,
+		&struct{}{},
+		"TASKGROUP.CANCEL",
+		g.parts.address,
+		g.parts.name,
+	)
 }
 
 // pages returns the tasks in the order of their ends.
@@ -202,7 +235,8 @@ func (g *TaskGroup) pages(ctx context.Context) iter.Seq2[*wireTaskGroup, error] 
 				g.client.logger.Warn(text, "mailbox", publicAddress(g.parts.address))
 				isQuestionLogged = true
 			}
-			if !yield(page, err) || err != nil || page.Ended && (len(page.Tasks) == 0 || page.Next >= page.Sent) {
+			if !yield(page, err) || err != nil ||
+				page.Ended && (len(page.Tasks) == 0 || page.Next >= page.Sent) {
 				return
 			}
 			after = page.Next
@@ -210,11 +244,24 @@ func (g *TaskGroup) pages(ctx context.Context) iter.Seq2[*wireTaskGroup, error] 
 	}
 }
 
-func (g *TaskGroup) page(ctx context.Context, wait time.Duration, body fields) (*wireTaskGroup, error) {
+func (g *TaskGroup) page(
+	ctx context.Context,
+	wait time.Duration,
+	body fields,
+) (*wireTaskGroup, error) {
 	body["limit"], body["max_wait_ms"] = batchRequestsMax, wait.Milliseconds()
 	return follow(ctx, g.client, g.parts.address, func() (*wireTaskGroup, error) {
 		reply := &wireTaskGroup{}
-		return reply, g.client.call(ctx, wait, "", body, reply, "TASKGROUP.GET", g.parts.address, g.parts.name)
+		return reply, g.client.call(
+			ctx,
+			wait,
+			"",
+			body,
+			reply,
+			"TASKGROUP.GET",
+			g.parts.address,
+			g.parts.name,
+		)
 	})
 }
 
@@ -246,7 +293,12 @@ type groupMessage struct {
 // With the same MsgID and payloads, a caller that was restarted gets its group again, and the missing tasks are sent. Without
 // MsgID, a call that fails cancels the tasks that it has sent. If the context has no deadline, each request has the Timeout of the
 // client.
-func (c *Client) SubmitMany(ctx context.Context, mailAddress string, payloads any, options SendOptions) (*TaskGroup, error) {
+func (c *Client) SubmitMany(
+	ctx context.Context,
+	mailAddress string,
+	payloads any,
+	options SendOptions,
+) (*TaskGroup, error) {
 	if err := c.checkGroup(mailAddress, options); err != nil {
 		return nil, err
 	}
@@ -263,7 +315,15 @@ func (c *Client) SubmitMany(ctx context.Context, mailAddress string, payloads an
 		Duplicate bool   `json:"duplicate"`
 	}
 	msgID := orDefault(options.MsgID, c.ids.next())
-	if err := c.call(ctx, 0, msgID, fields{"count": len(messages)}, &reply, "TASKGROUP.CREATE", holder); err != nil {
+	if err := c.call(
+		ctx,
+		0,
+		msgID,
+		fields{"count": len(messages)},
+		&reply,
+		"TASKGROUP.CREATE",
+		holder,
+	); err != nil {
 		return nil, err
 	}
 	mailAddress = c.names.known(mailAddress)
@@ -285,7 +345,8 @@ func (c *Client) SubmitMany(ctx context.Context, mailAddress string, payloads an
 		}
 	}
 	err = group.send(ctx, mailAddress, messages, options)
-	if err == nil || errors.Is(err, ErrTaskEnded) { // the second one: somebody has canceled the group
+	if err == nil ||
+		errors.Is(err, ErrTaskEnded) { // the second one: somebody has canceled the group
 		return group, nil
 	}
 	if options.MsgID == "" { // no program could get the results of the tasks that are sent; the first error is the important one
@@ -297,7 +358,9 @@ func (c *Client) SubmitMany(ctx context.Context, mailAddress string, payloads an
 // checkGroup returns the errors that need no broker, so that nothing is sent then.
 func (c *Client) checkGroup(mailAddress string, options SendOptions) error {
 	if !isCapability(mailAddress) && strings.Contains(mailAddress, "@") {
-		return invalidRequest("SubmitMany needs a mailbox of this cluster: use Submit for each task")
+		return invalidRequest(
+			"SubmitMany needs a mailbox of this cluster: use Submit for each task",
+		)
 	}
 	if options.Key != "" {
 		return invalidRequest("SubmitMany has no Key: each task would replace the one before it")
@@ -308,11 +371,19 @@ func (c *Client) checkGroup(mailAddress string, options SendOptions) error {
 
 func groupMessages(payloads any) ([]groupMessage, error) {
 	items := reflect.ValueOf(payloads)
-	if items.Kind() != reflect.Slice && items.Kind() != reflect.Array || items.Type().Elem().Kind() == reflect.Uint8 {
-		return nil, invalidRequest("payloads must be a slice with one payload for each task, not a %T", payloads)
+	if items.Kind() != reflect.Slice && items.Kind() != reflect.Array ||
+		items.Type().Elem().Kind() == reflect.Uint8 {
+		return nil, invalidRequest(
+			"payloads must be a slice with one payload for each task, not a %T",
+			payloads,
+		)
 	}
 	if items.Len() == 0 || items.Len() > groupTasksMax {
-		return nil, invalidRequest("payloads has %d items: a group has 1 to %d tasks", items.Len(), groupTasksMax)
+		return nil, invalidRequest(
+			"payloads has %d items: a group has 1 to %d tasks",
+			items.Len(),
+			groupTasksMax,
+		)
 	}
 	messages := make([]groupMessage, items.Len())
 	for index := range messages {
@@ -326,7 +397,12 @@ func groupMessages(payloads any) ([]groupMessage, error) {
 }
 
 // send sends the tasks in their order. It waits for the replies only after a batch.
-func (g *TaskGroup) send(ctx context.Context, mailAddress string, messages []groupMessage, options SendOptions) error {
+func (g *TaskGroup) send(
+	ctx context.Context,
+	mailAddress string,
+	messages []groupMessage,
+	options SendOptions,
+) error {
 	options.MsgID = "" // that of the group; each request gets its own
 	for index := 0; index < len(messages); {
 		var calls groupCalls
@@ -352,7 +428,12 @@ func (g *TaskGroup) send(ctx context.Context, mailAddress string, messages []gro
 }
 
 func (g *TaskGroup) postOptions(index int, kind string, options SendOptions) postOptions {
-	extra := postOptions{headers: map[string]string{"mq9-task": "new", "mq9-task-group": fmt.Sprintf("%s.%d", g.parts.name, index)}}
+	extra := postOptions{
+		headers: map[string]string{
+			"mq9-task":       "new",
+			"mq9-task-group": fmt.Sprintf("%s.%d", g.parts.name, index),
+		},
+	}
 	if kind != "" && options.Headers[typeHeader] == "" {
 		extra.headers[typeHeader] = kind
 	}

@@ -18,7 +18,11 @@ type FindOptions struct {
 
 // FindTask returns the task that was submitted with this MsgID. The error is ErrNotFound unless this user has submitted it, or may
 // read the mailbox.
-func (c *Client) FindTask(ctx context.Context, mailAddress, msgID string, options FindOptions) (*Task, error) {
+func (c *Client) FindTask(
+	ctx context.Context,
+	mailAddress, msgID string,
+	options FindOptions,
+) (*Task, error) {
 	if msgID == "" {
 		return nil, invalidRequest("FindTask needs the MsgID of the task")
 	}
@@ -29,16 +33,33 @@ func (c *Client) FindTask(ctx context.Context, mailAddress, msgID string, option
 	}
 	var reply struct{ Task string }
 	get := func() error {
-		return c.call(ctx, 0, "", fields{"limit": 0}, &reply, "TASK.GET", mailAddress, subjectToken(msgID))
+		return c.call(
+			ctx,
+			0,
+			"",
+			fields{"limit": 0},
+			&reply,
+			"TASK.GET",
+			mailAddress,
+			subjectToken(msgID),
+		)
 	}
 	err := get()
-	if withCode(err, "TASK_NOT_FOUND") != nil && c.openWithKey(ctx, c.names.known(mailAddress)) { // the owner finds all tasks
+	if withCode(err, "TASK_NOT_FOUND") != nil &&
+		c.openWithKey(ctx, c.names.known(mailAddress)) { // the owner finds all tasks
 		err = get()
 	}
 	if err != nil {
 		return nil, err
 	}
-	return c.submitted(&sentReply{Task: reply.Task, sentTo: c.names.known(mailAddress), sealedID: envelopeID(msgID)}, options.SealFor)
+	return c.submitted(
+		&sentReply{
+			Task:     reply.Task,
+			sentTo:   c.names.known(mailAddress),
+			sealedID: envelopeID(msgID),
+		},
+		options.SealFor,
+	)
 }
 
 // SignalOrSubmitOptions are the options of SignalOrSubmit. MsgID and Signal are required.
@@ -53,7 +74,12 @@ type SignalOrSubmitOptions struct {
 
 // SignalOrSubmit signals the open task with this MsgID. If there is none, the same commit submits it with this payload. The error
 // is ErrTaskEnded if the task has ended within the deduplication window.
-func (c *Client) SignalOrSubmit(ctx context.Context, mailAddress string, payload any, options SignalOrSubmitOptions) (*Task, error) {
+func (c *Client) SignalOrSubmit(
+	ctx context.Context,
+	mailAddress string,
+	payload any,
+	options SignalOrSubmitOptions,
+) (*Task, error) {
 	if options.MsgID == "" {
 		return nil, invalidRequest("SignalOrSubmit needs a MsgID, which identifies the task")
 	}
@@ -64,7 +90,11 @@ func (c *Client) SignalOrSubmit(ctx context.Context, mailAddress string, payload
 				return nil, err
 			}
 		}
-		seal = &taskSeal{publicAddress(c.names.known(mailAddress)), envelopeID(options.MsgID), options.SealFor}
+		seal = &taskSeal{
+			publicAddress(c.names.known(mailAddress)),
+			envelopeID(options.MsgID),
+			options.SealFor,
+		}
 	}
 	signal, err := c.signalFields(seal, options.Signal, options.Value)
 	if err != nil {
@@ -75,7 +105,9 @@ func (c *Client) SignalOrSubmit(ctx context.Context, mailAddress string, payload
 	if err != nil {
 		return nil, err
 	}
-	extra := postOptions{headers: map[string]string{"mq9-task": "new", "mq9-signal": asciiJSON(text)}}
+	extra := postOptions{
+		headers: map[string]string{"mq9-task": "new", "mq9-signal": asciiJSON(text)},
+	}
 	reply, err := c.postAny(ctx, mailAddress, payload, options.SendOptions, extra)
 	if err != nil {
 		return nil, err
@@ -92,7 +124,8 @@ const taskIDBytes = 26
 func subjectToken(msgID string) string {
 	var token strings.Builder
 	for index, char := range []byte(msgID) {
-		isAlphanumeric := char < unicode.MaxASCII && unicode.In(rune(char), unicode.Letter, unicode.Digit)
+		isAlphanumeric := char < unicode.MaxASCII &&
+			unicode.In(rune(char), unicode.Letter, unicode.Digit)
 		beginsTaskID := index == 0 && len(msgID) == taskIDBytes
 		if (isAlphanumeric || char == '_' || char == '-') && !beginsTaskID {
 			token.WriteByte(char)

@@ -30,7 +30,11 @@ func (t *RunningTask) update(ctx context.Context, body fields) error {
 }
 
 // updateWith sends a TASK.UPDATE with these headers, to which it adds an idempotency key.
-func (t *RunningTask) updateWith(ctx context.Context, body fields, headers map[string]string) error {
+func (t *RunningTask) updateWith(
+	ctx context.Context,
+	body fields,
+	headers map[string]string,
+) error {
 	if err := t.loadError(); err != nil {
 		return err
 	}
@@ -52,7 +56,12 @@ func (t *RunningTask) updateByReference(ctx context.Context, body fields, tooLar
 	if err != nil || len(snapshot) <= referenceBytes {
 		return tooLarge
 	}
-	object, err := t.upload(ctx, bytes.NewReader(snapshot), "json", false) // its value is sealed already
+	object, err := t.upload(
+		ctx,
+		bytes.NewReader(snapshot),
+		"json",
+		false,
+	) // its value is sealed already
 	if err != nil {
 		return err
 	}
@@ -70,20 +79,31 @@ type updateReply struct {
 	Journal  int64 `json:"journal"`
 }
 
-func (t *RunningTask) sendUpdate(ctx context.Context, body fields, headers map[string]string) (reply updateReply, err error) {
+func (t *RunningTask) sendUpdate(
+	ctx context.Context,
+	body fields,
+	headers map[string]string,
+) (reply updateReply, err error) {
 	headers["mq9-msg-id"] = t.client.ids.next()
 	err = t.command(ctx, 0, headers, body, &reply, "TASK.UPDATE")
 	return reply, err
 }
 
 // downloadJSON returns a snapshot or the value of a row for the reference in a reply.
-func (t *RunningTask) downloadJSON(ctx context.Context, reference json.RawMessage) (content json.RawMessage, err error) {
+func (t *RunningTask) downloadJSON(
+	ctx context.Context,
+	reference json.RawMessage,
+) (content json.RawMessage, err error) {
 	object, err := parseReference(reference)
 	if err != nil {
 		return nil, err
 	}
 	err = t.repeat(ctx, func(*lease) (err error) {
-		content, err = load(object.Size, "OBJECT.GET", func() (io.ReadCloser, error) { return t.client.openObject(ctx, object) })
+		content, err = load(
+			object.Size,
+			"OBJECT.GET",
+			func() (io.ReadCloser, error) { return t.client.openObject(ctx, object) },
+		)
 		return err
 	})
 	return content, err
@@ -120,13 +140,24 @@ func (t *RunningTask) sealValues(body fields, headers map[string]string) error {
 func (t *RunningTask) acknowledge(ctx context.Context, options AckOptions) error {
 	return t.repeat(ctx, func(lease *lease) error {
 		options.Fence = lease.fence
-		return t.client.Ack(ctx, lease.mailAddress, lease.groupName, []int64{t.current.MsgID}, options)
+		return t.client.Ack(
+			ctx,
+			lease.mailAddress,
+			lease.groupName,
+			[]int64{t.current.MsgID},
+			options,
+		)
 	})
 }
 
 // command sends a command about the task, with the fencing token of its current message.
 func (t *RunningTask) command(
-	ctx context.Context, wait time.Duration, headers map[string]string, body fields, into any, name string,
+	ctx context.Context,
+	wait time.Duration,
+	headers map[string]string,
+	body fields,
+	into any,
+	name string,
 ) error {
 	waitsForRoom := body["steps"] != nil // the work in a step is finished, as that in a result is
 	return t.repeatWith(ctx, waitsForRoom, func(lease *lease) error {
@@ -142,7 +173,16 @@ func (t *RunningTask) command(
 func (t *RunningTask) read(ctx context.Context, name, task string, body fields, into any) error {
 	waitMs, _ := body["max_wait_ms"].(int64)
 	return t.repeat(ctx, func(lease *lease) error {
-		return t.client.call(ctx, time.Duration(waitMs)*time.Millisecond, "", body, into, name, lease.mailAddress, task)
+		return t.client.call(
+			ctx,
+			time.Duration(waitMs)*time.Millisecond,
+			"",
+			body,
+			into,
+			name,
+			lease.mailAddress,
+			task,
+		)
 	})
 }
 
@@ -165,7 +205,11 @@ func (t *RunningTask) repeat(ctx context.Context, request func(*lease) error) er
 	return t.repeatWith(ctx, false, request)
 }
 
-func (t *RunningTask) repeatWith(ctx context.Context, waitsForRoom bool, request func(*lease) error) error {
+func (t *RunningTask) repeatWith(
+	ctx context.Context,
+	waitsForRoom bool,
+	request func(*lease) error,
+) error {
 	start := time.Now()
 	for pauses := newBackoff(); ; {
 		lease := t.lease()
@@ -173,7 +217,11 @@ func (t *RunningTask) repeatWith(ctx context.Context, waitsForRoom bool, request
 			if reason := context.Cause(t.ctx); reason != nil {
 				return reason
 			}
-			return &Error{Kind: ErrDeliveryLost, Code: "DELIVERY_LOST", Text: "the lease of this message has ended"}
+			return &Error{
+				Kind: ErrDeliveryLost,
+				Code: "DELIVERY_LOST",
+				Text: "the lease of this message has ended",
+			}
 		}
 		err := request(lease)
 		if errors.Is(err, ErrDeliveryLost) || errors.Is(err, ErrTaskEnded) {

@@ -39,15 +39,29 @@ func (c *Client) withFilter(ctx context.Context, f TaskFilter, request func(fiel
 	}
 	return c.atAddress(ctx, name, func(session string) error {
 		return request(fields{
-			"state": optionalList(f.State), "session": optional(session), "since": unixMs(f.Since), "until": unixMs(f.Until),
-			"msg_id": setting(f.MsgID), "tags": optionalList(f.Tags), "waiting": setting(f.Waiting),
-			"error": setting(f.Error), "error_group": setting(f.ErrorGroup),
+			"state": optionalList(
+				f.State,
+			),
+			"session":     optional(session),
+			"since":       unixMs(f.Since),
+			"until":       unixMs(f.Until),
+			"msg_id":      setting(f.MsgID),
+			"tags":        optionalList(f.Tags),
+			"waiting":     setting(f.Waiting),
+			"error":       setting(f.Error),
+			"error_group": setting(f.ErrorGroup),
 		})
 	})
 }
 
 // callWithFilter sends a command that has the field `filter`.
-func (c *Client) callWithFilter(ctx context.Context, command, mailAddress string, filter TaskFilter, body fields, into any) error {
+func (c *Client) callWithFilter(
+	ctx context.Context,
+	command, mailAddress string,
+	filter TaskFilter,
+	body fields,
+	into any,
+) error {
 	return c.withFilter(ctx, filter, func(selection fields) error {
 		data, err := selection.body()
 		if err != nil {
@@ -79,8 +93,15 @@ func (o TaskListOptions) filter() TaskFilter {
 		return &text
 	}
 	return TaskFilter{
-		State: o.State, Session: given(o.Session), Since: o.Since, Until: o.Until, MsgID: given(o.MsgID), Tags: o.Tags,
-		Waiting: given(o.Waiting), Error: given(o.Error), ErrorGroup: given(o.ErrorGroup),
+		State:      o.State,
+		Session:    given(o.Session),
+		Since:      o.Since,
+		Until:      o.Until,
+		MsgID:      given(o.MsgID),
+		Tags:       o.Tags,
+		Waiting:    given(o.Waiting),
+		Error:      given(o.Error),
+		ErrorGroup: given(o.ErrorGroup),
 	}
 }
 
@@ -90,14 +111,22 @@ func (o TaskListOptions) needsSearch() bool {
 }
 
 // TaskList returns the tasks of a mailbox, the latest change first, without their results.
-func (c *Client) TaskList(ctx context.Context, mailAddress string, options TaskListOptions) (*TaskPage, error) {
+func (c *Client) TaskList(
+	ctx context.Context,
+	mailAddress string,
+	options TaskListOptions,
+) (*TaskPage, error) {
 	var reply struct {
 		Tasks    []wireTask
 		Next     string
 		Filtered bool
 	}
 	err := c.withFilter(ctx, options.filter(), func(body fields) error {
-		body["why"], body["limit"], body["after"] = true, optional(options.Limit), optional(options.After)
+		body["why"], body["limit"], body["after"] = true, optional(
+			options.Limit,
+		), optional(
+			options.After,
+		)
 		return c.call(ctx, 0, "", body, &reply, "TASK.LIST", mailAddress)
 	})
 	if err != nil {
@@ -131,13 +160,24 @@ type ErrorGroup struct {
 }
 
 // TaskCount counts the tasks of a mailbox that match a filter.
-func (c *Client) TaskCount(ctx context.Context, mailAddress string, filter TaskFilter) (*TaskCount, error) {
+func (c *Client) TaskCount(
+	ctx context.Context,
+	mailAddress string,
+	filter TaskFilter,
+) (*TaskCount, error) {
 	for after := ""; ; {
 		var reply struct {
 			TaskCount
 			Next string
 		}
-		if err := c.callWithFilter(ctx, "TASK.COUNT", mailAddress, filter, fields{"after": optional(after)}, &reply); err != nil {
+		if err := c.callWithFilter(
+			ctx,
+			"TASK.COUNT",
+			mailAddress,
+			filter,
+			fields{"after": optional(after)},
+			&reply,
+		); err != nil {
 			return nil, err
 		}
 		if after = reply.Next; after == "" {
@@ -174,9 +214,15 @@ type BulkFailure struct {
 
 // TaskBulk applies "retry", "cancel", "resume" or "delete" to all matching tasks. An interrupted call can be repeated: it then
 // finds the tasks that are left. If the context has no deadline, each request has the Timeout of the client.
-func (c *Client) TaskBulk(ctx context.Context, mailAddress, action string, options BulkOptions) (*BulkResult, error) {
+func (c *Client) TaskBulk(
+	ctx context.Context,
+	mailAddress, action string,
+	options BulkOptions,
+) (*BulkResult, error) {
 	if options.hasEmptyField() {
-		return nil, invalidRequest("the filter State, Tags or Session is empty; without it, more tasks would match")
+		return nil, invalidRequest(
+			"the filter State, Tags or Session is empty; without it, more tasks would match",
+		)
 	}
 	body := fields{
 		"action": action, "dry_run": optional(options.DryRun), "rate": optional(options.Rate),
@@ -188,7 +234,14 @@ func (c *Client) TaskBulk(ctx context.Context, mailAddress, action string, optio
 			Next    string
 			PauseMs int64 `json:"pause_ms"`
 		}
-		if err := c.callWithFilter(ctx, "TASK.BULK", mailAddress, options.TaskFilter, body, &reply); err != nil {
+		if err := c.callWithFilter(
+			ctx,
+			"TASK.BULK",
+			mailAddress,
+			options.TaskFilter,
+			body,
+			&reply,
+		); err != nil {
 			return nil, err
 		}
 		for index, failure := range reply.Failures {

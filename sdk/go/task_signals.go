@@ -30,12 +30,25 @@ type signalBody struct {
 
 // Signal sends a named value, which the function gets from WaitFor, also if it calls this later. It returns false if the task has
 // ended.
-func (t *Task) Signal(ctx context.Context, name string, value any, options SignalOptions) (bool, error) {
+func (t *Task) Signal(
+	ctx context.Context,
+	name string,
+	value any,
+	options SignalOptions,
+) (bool, error) {
 	body, err := t.client.signalFields(t.seal, name, value)
 	if err != nil {
 		return false, err
 	}
-	return isAccepted(t.command(ctx, orDefault(options.MsgID, t.client.ids.next()), body, &struct{}{}, "TASK.SIGNAL"))
+	return isAccepted(
+		t.command(
+			ctx,
+			orDefault(options.MsgID, t.client.ids.next()),
+			body,
+			&struct{}{},
+			"TASK.SIGNAL",
+		),
+	)
 }
 
 // signalFields returns a signal as the broker gets it. seal is nil for a plain task.
@@ -46,7 +59,11 @@ func (c *commands) signalFields(seal *taskSeal, name string, value any) (fields,
 	}
 	name = storedName(seal.id, name)
 	content, _ := json.Marshal(signalBody{name, data}) // its value is JSON
-	sealed, err := c.keys.sealValue(seal.agent, newHead("signal", seal.address, envelopeID(""), seal.id), content)
+	sealed, err := c.keys.sealValue(
+		seal.agent,
+		newHead("signal", seal.address, envelopeID(""), seal.id),
+		content,
+	)
 	return fields{"name": name, "value": sealed}, err
 }
 
@@ -62,15 +79,29 @@ type WaitOptions struct {
 // another type than the variable.
 //
 // The task waits without a worker: the error is ErrSuspended, and in the next run this call succeeds.
-func (t *RunningTask) WaitFor(ctx context.Context, name string, into any, options WaitOptions) (hasArrived bool, err error) {
-	if target := reflect.ValueOf(into); into != nil && (target.Kind() != reflect.Pointer || target.IsNil()) {
-		return false, t.noted(invalidRequest("WaitFor needs a pointer to a variable, not a %T", into))
+func (t *RunningTask) WaitFor(
+	ctx context.Context,
+	name string,
+	into any,
+	options WaitOptions,
+) (hasArrived bool, err error) {
+	if target := reflect.ValueOf(
+		into,
+	); into != nil &&
+		(target.Kind() != reflect.Pointer || target.IsNil()) {
+		return false, t.noted(
+			invalidRequest("WaitFor needs a pointer to a variable, not a %T", into),
+		)
 	}
 	run, err := t.beginNamedWait(ctx, "WaitFor", name)
 	if err != nil {
 		return false, err
 	}
-	wait := &signalWait{durableCall: run.newCall(ctx, kindSignal, name, nil), into: into, timeout: options.Timeout}
+	wait := &signalWait{
+		durableCall: run.newCall(ctx, kindSignal, name, nil),
+		into:        into,
+		timeout:     options.Timeout,
+	}
 	wait.prepare = wait.loadValue
 	if _, err := wait.perform(wait.take); err != nil || wait.value == nil {
 		return false, err
@@ -131,17 +162,26 @@ func (w *signalWait) take() error {
 			w.stopLooking()
 			wait := &branchWait{untilMs: dueMs, signal: w.Name}
 			wait.signalsAfter.Store(last)
-			err = run.waits.wait(w.ctx, wait, func(ctx context.Context) error { return run.waitForSignal(ctx, wait) })
+			err = run.waits.wait(
+				w.ctx,
+				wait,
+				func(ctx context.Context) error { return run.waitForSignal(ctx, wait) },
+			)
 		}
 	}
 	return err
 }
 
 func (w *signalWait) fits(signal *taskSignal) bool {
-	if w.into == nil || decodeInto(signal.Value, reflect.New(reflect.TypeOf(w.into).Elem()).Interface()) == nil {
+	if w.into == nil ||
+		decodeInto(signal.Value, reflect.New(reflect.TypeOf(w.into).Elem()).Interface()) == nil {
 		return true
 	}
-	w.run.task.client.logger.Warn("mq9: a signal does not have the type that WaitFor needs", "number", signal.Number)
+	w.run.task.client.logger.Warn(
+		"mq9: a signal does not have the type that WaitFor needs",
+		"number",
+		signal.Number,
+	)
 	return false
 }
 
@@ -169,13 +209,22 @@ func (r *taskRun) readSignals(ctx context.Context) error {
 	})
 }
 
-func (r *taskRun) readSignalPage(ctx context.Context, after, waitMs int64) (hasMore bool, err error) {
+func (r *taskRun) readSignalPage(
+	ctx context.Context,
+	after, waitMs int64,
+) (hasMore bool, err error) {
 	var reply struct {
 		Signals []*taskSignal
 		More    bool
 		NowMs   int64 `json:"now_ms"`
 	}
-	if err := r.task.read(ctx, "TASK.SIGNALS", r.store.name, fields{"after": after, "max_wait_ms": waitMs}, &reply); err != nil {
+	if err := r.task.read(
+		ctx,
+		"TASK.SIGNALS",
+		r.store.name,
+		fields{"after": after, "max_wait_ms": waitMs},
+		&reply,
+	); err != nil {
 		return false, err
 	}
 	r.store.onReply(reply.NowMs)
@@ -212,7 +261,11 @@ func (s *runSignals) valueOf(number int64) json.RawMessage {
 }
 
 // oldest returns the first signal that has arrived in time and fits, or nil; and the number of the newest one of any name.
-func (s *runSignals) oldest(name string, dueMs int64, fits func(*taskSignal) bool) (signal *taskSignal, last int64) {
+func (s *runSignals) oldest(
+	name string,
+	dueMs int64,
+	fits func(*taskSignal) bool,
+) (signal *taskSignal, last int64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, signal := range s.untaken[name] {
@@ -247,7 +300,8 @@ func (s *runSignals) forget(numbers []int64) {
 func (s *runSignals) hasNews(wait *branchWait) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if untaken := s.untaken[wait.signal]; len(untaken) > 0 && untaken[len(untaken)-1].Number > wait.signalsAfter.Load() {
+	if untaken := s.untaken[wait.signal]; len(untaken) > 0 &&
+		untaken[len(untaken)-1].Number > wait.signalsAfter.Load() {
 		return true
 	}
 	wait.signalsAfter.Store(s.last)
@@ -277,11 +331,18 @@ func (s *runSignals) add(task *RunningTask, signals []*taskSignal) {
 func (s *runSignals) open(task *RunningTask, signal *taskSignal) bool {
 	content, err := task.client.keys.openValue(signal.Value, "signal", *task.seal)
 	if err != nil {
-		task.client.logger.Warn("mq9: a signal of a sealed task is ignored", "number", signal.Number, "error", err)
+		task.client.logger.Warn(
+			"mq9: a signal of a sealed task is ignored",
+			"number",
+			signal.Number,
+			"error",
+			err,
+		)
 		return false
 	}
 	var body signalBody
-	if json.Unmarshal(content.body, &body) != nil || body.Name != signal.Name || s.envelopes[content.head.ID] {
+	if json.Unmarshal(content.body, &body) != nil || body.Name != signal.Name ||
+		s.envelopes[content.head.ID] {
 		return false
 	}
 	s.envelopes[content.head.ID], signal.Value = true, body.Value

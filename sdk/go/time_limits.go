@@ -30,7 +30,11 @@ func timeLimit(message *Message) time.Duration {
 		return 0
 	}
 	// An older broker delivers any text of the sender.
-	if limit, err := strconv.ParseFloat(text, 64); err == nil && limit > 0 && limit < limitSecondsMax {
+	if limit, err := strconv.ParseFloat(
+		text,
+		64,
+	); err == nil && limit > 0 &&
+		limit < limitSecondsMax {
 		return fromSeconds(limit)
 	}
 	return 0
@@ -44,5 +48,9 @@ func mustNotWait(message *Message) bool {
 
 // tooLong says why a function is stopped.
 func tooLong(limit time.Duration) *Error {
-	return &Error{Kind: ErrDeliveryLost, Code: "DELIVERY_LOST", Text: fmt.Sprintf("the attempt took longer than %g s", limit.Seconds())}
+	return &Error{
+		Kind: ErrDeliveryLost,
+		Code: "DELIVERY_LOST",
+		Text: fmt.Sprintf("the attempt took longer than %g s", limit.Seconds()),
+	}
 }

@@ -30,7 +30,8 @@ func encodePayload(value any) ([]byte, string, error) {
 		return value, "", nil
 	case string:
 		trimmed := strings.TrimRight(value, " \t\r\n")
-		if isContainer(trimmed) && strings.HasSuffix(trimmed, "}") || isContainer(trimmed) && strings.HasSuffix(trimmed, "]") {
+		if isContainer(trimmed) && strings.HasSuffix(trimmed, "}") ||
+			isContainer(trimmed) && strings.HasSuffix(trimmed, "]") {
 			return []byte(value), "text", nil
 		}
 		return []byte(value), "", nil
@@ -65,25 +66,40 @@ func isContainer(text string) bool {
 func encodeJSON(value any, name string) (json.RawMessage, error) {
 	if data, isBytes := value.([]byte); isBytes {
 		if !utf8.Valid(data) { // a receiver that expects []byte would get their base64
-			return nil, invalidRequest("JSON cannot represent bytes (%s): convert them to text, or send them as a message", name)
+			return nil, invalidRequest(
+				"JSON cannot represent bytes (%s): convert them to text, or send them as a message",
+				name,
+			)
 		}
 		value = string(data) // as in a message; encoding/json would use base64
 	}
 	if path, kind := unsuitable(value, name); kind != "" {
-		return nil, invalidRequest("JSON cannot represent %s (%s): convert it to text, or send it as a message", kind, path)
+		return nil, invalidRequest(
+			"JSON cannot represent %s (%s): convert it to text, or send it as a message",
+			kind,
+			path,
+		)
 	}
 	var buffer bytes.Buffer
 	encoder := json.NewEncoder(&buffer)
 	encoder.SetEscapeHTML(false)
 	if err := encoder.Encode(value); err != nil {
-		failure := invalidRequest("JSON cannot represent %s: %v", failingPart(reflect.ValueOf(value), name, 0), err)
+		failure := invalidRequest(
+			"JSON cannot represent %s: %v",
+			failingPart(reflect.ValueOf(value), name, 0),
+			err,
+		)
 		if errors.Is(err, errFileInValue) {
 			failure.Cause = errFileInValue
 		}
 		return nil, failure
 	}
 	if _, isReader := value.(io.Reader); isReader && buffer.String() == "{}\n" {
-		return nil, invalidRequest("JSON cannot represent a %T (%s): use mq9.File{Reader: ...}", value, name)
+		return nil, invalidRequest(
+			"JSON cannot represent a %T (%s): use mq9.File{Reader: ...}",
+			value,
+			name,
+		)
 	}
 	return bytes.TrimSuffix(buffer.Bytes(), []byte("\n")), nil
 }
@@ -116,7 +132,9 @@ func unsuitable(value any, path string) (string, string) {
 }
 
 var warnAboutBytes = sync.OnceFunc(func() {
-	slog.Warn("mq9: []byte in a map or a slice is deprecated, because it arrives as base64: use text, or a struct")
+	slog.Warn(
+		"mq9: []byte in a map or a slice is deprecated, because it arrives as base64: use text, or a struct",
+	)
 })
 
 // failingPart returns the place of the first part of a value that JSON cannot represent.
@@ -150,7 +168,11 @@ func failingPart(value reflect.Value, path string, depth int) string {
 	case reflect.Struct:
 		for index := range value.NumField() {
 			if isFailing(value.Field(index)) {
-				return failingPart(value.Field(index), path+"."+value.Type().Field(index).Name, depth+1)
+				return failingPart(
+					value.Field(index),
+					path+"."+value.Type().Field(index).Name,
+					depth+1,
+				)
 			}
 		}
 	}

@@ -24,7 +24,9 @@ const (
 
 // ErrSuspended is the error of a call that ends the run: the task waits in the broker, and the function must return. Its result
 // does not count.
-var ErrSuspended = errors.New("mq9: the run has ended; the function runs again when its task continues")
+var ErrSuspended = errors.New(
+	"mq9: the run has ended; the function runs again when its task continues",
+)
 
 // branchWait is what one branch waits for.
 type branchWait struct {
@@ -153,7 +155,11 @@ func (w *runWaits) endWork() {
 }
 
 // wait returns the error of outcome if it returns while the run lasts. The caller is inside work, which pauses meanwhile.
-func (w *runWaits) wait(ctx context.Context, wait *branchWait, outcome func(context.Context) error) error {
+func (w *runWaits) wait(
+	ctx context.Context,
+	wait *branchWait,
+	outcome func(context.Context) error,
+) error {
 	waiting, end := context.WithCancelCause(ctx)
 	defer end(nil)
 	defer context.AfterFunc(w.ctx, func() { end(context.Cause(w.ctx)) })()
@@ -226,7 +232,8 @@ func (w *runWaits) onNews() {
 
 func (w *runWaits) onSettled(newsCount int, since time.Time) {
 	hasQuestion := false
-	if w.ctx.Err() != nil || !w.unlessNews(newsCount, func() { hasQuestion = firstAsking(w.inOrder()) != nil }) {
+	if w.ctx.Err() != nil ||
+		!w.unlessNews(newsCount, func() { hasQuestion = firstAsking(w.inOrder()) != nil }) {
 		return
 	}
 	rest, isBusy := w.patience(hasQuestion, time.Since(since))
@@ -248,7 +255,10 @@ func (w *runWaits) unlessNews(newsCount int, function func()) (isCalled bool) {
 }
 
 func (w *runWaits) inOrder() []*branchWait {
-	return slices.SortedFunc(maps.Keys(w.waits), func(one, other *branchWait) int { return one.order - other.order })
+	return slices.SortedFunc(
+		maps.Keys(w.waits),
+		func(one, other *branchWait) int { return one.order - other.order },
+	)
 }
 
 func (w *runWaits) beginEnd() {
@@ -308,7 +318,10 @@ func (w *runWaits) waitForWork(timeout time.Duration) {
 // firstAsking prefers the question that is open already.
 func firstAsking(waits []*branchWait) *branchWait {
 	asking := filter(waits, func(wait *branchWait) bool { return wait.question != nil })
-	return orDefault(firstOf(filter(asking, func(wait *branchWait) bool { return wait.question.isOpen })), firstOf(asking))
+	return orDefault(
+		firstOf(filter(asking, func(wait *branchWait) bool { return wait.question.isOpen })),
+		firstOf(asking),
+	)
 }
 
 // wireWait is the field `wait` of a TASK.UPDATE.

@@ -21,15 +21,30 @@ type Webhook struct {
 
 // String omits the secret, because programs write records to their logs.
 func (w Webhook) String() string {
-	return fmt.Sprintf("{URL:%s Calls:%d Failures:%d Last:%v Problem:%s}", w.URL, w.Calls, w.Failures, w.Last, w.Problem)
+	return fmt.Sprintf(
+		"{URL:%s Calls:%d Failures:%d Last:%v Problem:%s}",
+		w.URL,
+		w.Calls,
+		w.Failures,
+		w.Last,
+		w.Problem,
+	)
 }
 
 // LogValue omits the secret too.
 func (w Webhook) LogValue() slog.Value { return slog.StringValue(w.String()) }
 
 // WebhookSet sets or replaces the webhook of a mailbox. With an empty secret, the mailbox keeps its secret, or gets a new one.
-func (c *commands) WebhookSet(ctx context.Context, mailAddress, url, secret string) (*Webhook, error) {
-	return c.webhook(ctx, fields{"url": url, "secret": optional(secret)}, "WEBHOOK.SET", mailAddress)
+func (c *commands) WebhookSet(
+	ctx context.Context,
+	mailAddress, url, secret string,
+) (*Webhook, error) {
+	return c.webhook(
+		ctx,
+		fields{"url": url, "secret": optional(secret)},
+		"WEBHOOK.SET",
+		mailAddress,
+	)
 }
 
 // WebhookGet returns the webhook of a mailbox. The error is ErrNotFound if it has none.
@@ -42,7 +57,11 @@ func (c *commands) WebhookRemove(ctx context.Context, mailAddress string) error 
 	return c.call(ctx, 0, "", nil, &struct{}{}, "WEBHOOK.REMOVE", mailAddress)
 }
 
-func (c *commands) webhook(ctx context.Context, body fields, command, mailAddress string) (*Webhook, error) {
+func (c *commands) webhook(
+	ctx context.Context,
+	body fields,
+	command, mailAddress string,
+) (*Webhook, error) {
 	var reply struct {
 		Webhook struct {
 			Webhook

@@ -31,7 +31,12 @@ const (
 func (s *socket) startWebSocket() error {
 	key := base64.StdEncoding.EncodeToString([]byte(randomHex(8)))
 	request := &http.Request{URL: s.server.given, Host: s.server.address(), Header: http.Header{
-		"Upgrade": {"websocket"}, "Connection": {"Upgrade"}, "Sec-WebSocket-Key": {key}, "Sec-WebSocket-Version": {"13"},
+		"Upgrade": {
+			"websocket",
+		},
+		"Connection":            {"Upgrade"},
+		"Sec-WebSocket-Key":     {key},
+		"Sec-WebSocket-Version": {"13"},
 	}}
 	if err := request.Write(s.writer); err != nil {
 		return err

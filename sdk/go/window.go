@@ -51,14 +51,26 @@ type window struct {
 // newWindow returns a window whose leases have this length. fit opens it.
 func newWindow(c *Consumer, length time.Duration) *window {
 	w := &window{
-		consumer: c, sizeMax: min(c.inflight.workers+beyondWorkers, fetchMessagesMax), changed: newEvent(), ended: newEvent(),
+		consumer: c,
+		sizeMax:  min(c.inflight.workers+beyondWorkers, fetchMessagesMax),
+		changed:  newEvent(),
+		ended:    newEvent(),
 		options: FetchOptions{
-			StartOptions: c.options.StartOptions, GroupName: c.options.GroupName, MaxWait: c.options.MaxWait, AckWait: length,
-			Hold: true, Fence: true, worker: c.worker, version: c.version,
+			StartOptions: c.options.StartOptions,
+			GroupName:    c.options.GroupName,
+			MaxWait:      c.options.MaxWait,
+			AckWait:      length,
+			Hold:         true,
+			Fence:        true,
+			worker:       c.worker,
+			version:      c.version,
 		},
 		address: c.client.names.known(c.mailAddress),
 	}
-	target, _ := subject("MSG.FETCH", c.client.own.complete(w.address)) // a FETCH has checked the address
+	target, _ := subject(
+		"MSG.FETCH",
+		c.client.own.complete(w.address),
+	) // a FETCH has checked the address
 	w.request = c.client.connection.open(target, w.onReply, w.end)
 	return w
 }
@@ -87,7 +99,8 @@ func (w *window) wantedSize() int {
 	inflight := w.consumer.inflight
 	soon := inflight.window()
 	isWanted := w.isIdle.Load() || w.consumer.takesUnasked()
-	if w.ended.happened() || w.isBlocked || !isWanted || (w.isFull && w.size == w.sizeMax && soon > w.size) {
+	if w.ended.happened() || w.isBlocked || !isWanted ||
+		(w.isFull && w.size == w.sizeMax && soon > w.size) {
 		return 0
 	}
 	room := min(soon, w.sizeMax)
@@ -187,7 +200,14 @@ func (w *window) take(messages []*Message, outcome string) {
 	}
 	c := w.consumer
 	c.client.received(messages, w.address, true)
-	lease := newLease(c.mailAddress, c.options.GroupName, messages[0].Fence, w.options.AckWait, w.request.generation, c.onLost)
+	lease := newLease(
+		c.mailAddress,
+		c.options.GroupName,
+		messages[0].Fence,
+		w.options.AckWait,
+		w.request.generation,
+		c.onLost,
+	)
 	lease.window, lease.outcome = w, outcome
 	c.lock().Lock()
 	defer c.lock().Unlock()

@@ -30,9 +30,21 @@ var priorities = map[Priority]bool{Critical: true, Urgent: true, Normal: true, L
 
 // Headers that became fields of Message, or were instructions for the broker. The sender set all other headers.
 var mq9Headers = map[string]bool{
-	"mq9-msg-id": true, "mq9-priority": true, "mq9-create-time": true, "mq9-deliveries": true, "mq9-expires-at": true,
-	"mq9-key": true, "mq9-tags": true, "mq9-delay": true, "mq9-ttl": true, "mq9-count": true, "mq9-reply": true,
-	"mq9-fence": true, "mq9-task": true, "mq9-attempt": true, "mq9-task-group": true,
+	"mq9-msg-id":      true,
+	"mq9-priority":    true,
+	"mq9-create-time": true,
+	"mq9-deliveries":  true,
+	"mq9-expires-at":  true,
+	"mq9-key":         true,
+	"mq9-tags":        true,
+	"mq9-delay":       true,
+	"mq9-ttl":         true,
+	"mq9-count":       true,
+	"mq9-reply":       true,
+	"mq9-fence":       true,
+	"mq9-task":        true,
+	"mq9-attempt":     true,
+	"mq9-task-group":  true,
 }
 
 // SendOptions are the options of Send and Submit.
@@ -106,7 +118,8 @@ func subject(command string, tokens ...string) (string, error) {
 func fitsSubject(text string) bool {
 	previous := byte('.')
 	for _, char := range []byte(text) {
-		if char <= ' ' || char == 0x7f || char == '*' || char == '>' || char == '.' && previous == '.' {
+		if char <= ' ' || char == 0x7f || char == '*' || char == '>' ||
+			char == '.' && previous == '.' {
 			return false
 		}
 		previous = char
@@ -117,7 +130,8 @@ func fitsSubject(text string) bool {
 // fitsHeader reports whether a header can have this name and this value. The name must be a token of RFC 9110.
 func fitsHeader(name, value string) bool {
 	for _, char := range []byte(name) {
-		isAlphanumeric := 'a' <= char && char <= 'z' || 'A' <= char && char <= 'Z' || '0' <= char && char <= '9'
+		isAlphanumeric := 'a' <= char && char <= 'z' || 'A' <= char && char <= 'Z' ||
+			'0' <= char && char <= '9'
 		if !isAlphanumeric && strings.IndexByte("!#$%&'*+-.^_`|~", char) < 0 {
 			return false
 		}
@@ -137,7 +151,11 @@ func (f fields) body() ([]byte, error) {
 	encoder := json.NewEncoder(&buffer)
 	encoder.SetEscapeHTML(false)
 	if err := encoder.Encode(present); err != nil {
-		return nil, invalidRequest("JSON cannot represent %s: %v", failingPart(reflect.ValueOf(present), "the request", 0), err)
+		return nil, invalidRequest(
+			"JSON cannot represent %s: %v",
+			failingPart(reflect.ValueOf(present), "the request", 0),
+			err,
+		)
 	}
 	return bytes.TrimSuffix(buffer.Bytes(), []byte("\n")), nil
 }
@@ -235,7 +253,10 @@ func sendHeaders(options SendOptions, msgID string) (map[string]string, error) {
 	}
 	priority := options.Priority
 	if priority != "" && !priorities[priority] {
-		return nil, invalidHeader("mq9-priority", string(priority)+" is not one of critical, urgent, normal, low")
+		return nil, invalidHeader(
+			"mq9-priority",
+			string(priority)+" is not one of critical, urgent, normal, low",
+		)
 	}
 	if priority == Normal {
 		priority = ""
@@ -264,7 +285,10 @@ func sendHeaders(options SendOptions, msgID string) (map[string]string, error) {
 	}
 	for name, value := range headers {
 		if !fitsHeader(name, value) {
-			return nil, invalidHeader(strconv.Quote(name), "a header cannot contain this name or value")
+			return nil, invalidHeader(
+				strconv.Quote(name),
+				"a header cannot contain this name or value",
+			)
 		}
 	}
 	return headers, nil
@@ -313,11 +337,18 @@ func header(headers map[string]string, name string) (string, bool) {
 
 // deleteHeaders deletes these headers in any case. The names are in lower case.
 func deleteHeaders(headers map[string]string, names ...string) {
-	maps.DeleteFunc(headers, func(name, _ string) bool { return slices.Contains(names, strings.ToLower(name)) })
+	maps.DeleteFunc(
+		headers,
+		func(name, _ string) bool { return slices.Contains(names, strings.ToLower(name)) },
+	)
 }
 
 func invalidHeader(name, reason string) *Error {
-	return &Error{Kind: ErrRequest, Code: "INVALID_HEADER", Text: fmt.Sprintf("invalid header %s: %s", name, reason)}
+	return &Error{
+		Kind: ErrRequest,
+		Code: "INVALID_HEADER",
+		Text: fmt.Sprintf("invalid header %s: %s", name, reason),
+	}
 }
 
 // seconds returns a duration in the form that the broker accepts: without exponent, with at most three decimals.
@@ -344,7 +375,12 @@ func sendItem(address string, payload any, options SendOptions, keys *keyring) (
 	}
 	data, err := encodeMessage(payload, headers)
 	if err == nil && options.SealFor != "" {
-		data, err = keys.sealMessage(options.SealFor, newHead("message", address, envelopeID(options.MsgID), ""), data, headers)
+		data, err = keys.sealMessage(
+			options.SealFor,
+			newHead("message", address, envelopeID(options.MsgID), ""),
+			data,
+			headers,
+		)
 	}
 	if err != nil || utf8.Valid(data) {
 		return SendItem{To: address, Headers: headers, Payload: string(data)}, err
@@ -374,7 +410,11 @@ func decode(data []byte, into any) error {
 
 		Candidates *[]RoutingCandidate `json:"candidates"`
 	}
-	if err := json.Unmarshal(data, &reply); err != nil || bytes.Equal(bytes.TrimSpace(data), []byte("null")) {
+	if err := json.Unmarshal(
+		data,
+		&reply,
+	); err != nil ||
+		bytes.Equal(bytes.TrimSpace(data), []byte("null")) {
 		return invalidRequest("the reply is not a JSON object; is this an mq9 broker?")
 	}
 	if reply.Error != "" {
@@ -432,9 +472,19 @@ func (w *wireMessage) message() (*Message, error) {
 		w.CreateTimeMs = int64(w.CreateTime) * 1000
 	}
 	message := &Message{
-		MsgID: *w.MsgID, Payload: payload, Priority: priorityFrom(w.Priority), CreateTime: time.UnixMilli(w.CreateTimeMs),
-		Headers: senderHeaders(w.Headers), Tags: w.Tags, Deliveries: w.Deliveries, ExpiresAt: moment(w.ExpiresAt),
-		Fence: w.Fence, Task: w.Task, Attempt: int(integer(w.Headers["mq9-attempt"])),
+		MsgID:      *w.MsgID,
+		Payload:    payload,
+		Priority:   priorityFrom(w.Priority),
+		CreateTime: time.UnixMilli(w.CreateTimeMs),
+		Headers: senderHeaders(
+			w.Headers,
+		),
+		Tags:       w.Tags,
+		Deliveries: w.Deliveries,
+		ExpiresAt:  moment(w.ExpiresAt),
+		Fence:      w.Fence,
+		Task:       w.Task,
+		Attempt:    int(integer(w.Headers["mq9-attempt"])),
 	}
 	if w.Key != nil {
 		message.Key = *w.Key
@@ -472,7 +522,17 @@ func (m *Message) takeContext() {
 	}
 	m.ContextOmitted = stored.Omitted
 	for _, each := range stored.Messages {
-		m.Context = append(m.Context, ContextMessage{each.ID, time.UnixMilli(each.TimeMs), each.To, each.Text, each.Cut, each.Summary})
+		m.Context = append(
+			m.Context,
+			ContextMessage{
+				each.ID,
+				time.UnixMilli(each.TimeMs),
+				each.To,
+				each.Text,
+				each.Cut,
+				each.Summary,
+			},
+		)
 	}
 }
 
@@ -482,15 +542,31 @@ func (m *Message) item() wireMessage {
 	if len(m.Context) > 0 || m.ContextOmitted > 0 {
 		stored := wireContext{Omitted: m.ContextOmitted}
 		for _, each := range m.Context {
-			stored.Messages = append(stored.Messages, wireEarlier{each.ID, each.Time.UnixMilli(), each.To, each.Text, each.Cut, each.Summary})
+			stored.Messages = append(
+				stored.Messages,
+				wireEarlier{
+					each.ID,
+					each.Time.UnixMilli(),
+					each.To,
+					each.Text,
+					each.Cut,
+					each.Summary,
+				},
+			)
 		}
 		text, _ := json.Marshal(stored) // it has only texts, numbers and booleans
 		headers = map[string]string{contextHeader: string(text)}
 		maps.Copy(headers, m.Headers)
 	}
 	return wireMessage{
-		MsgID: &m.MsgID, Payload: base64.StdEncoding.EncodeToString(m.Payload), Priority: m.Priority,
-		CreateTimeMs: m.CreateTime.UnixMilli(), Headers: headers, Key: &m.Key, Tags: m.Tags, Task: m.Task,
+		MsgID:        &m.MsgID,
+		Payload:      base64.StdEncoding.EncodeToString(m.Payload),
+		Priority:     m.Priority,
+		CreateTimeMs: m.CreateTime.UnixMilli(),
+		Headers:      headers,
+		Key:          &m.Key,
+		Tags:         m.Tags,
+		Task:         m.Task,
 	}
 }
 
@@ -516,16 +592,33 @@ func jsonMessages(data []byte) ([]*Message, error) {
 // streamedMessage decodes one message of a stream reply.
 func streamedMessage(headers nats.Header, payload []byte) *Message {
 	field := func(name string) string {
-		if values := headers[name]; len(values) > 0 { // the method Get would change the case of the name
+		if values := headers[name]; len(
+			values,
+		) > 0 { // the method Get would change the case of the name
 			return values[0]
 		}
 		return ""
 	}
 	message := &Message{
-		MsgID: integer(field("mq9-msg-id")), Payload: payload, Priority: priorityFrom(Priority(field("mq9-priority"))),
-		CreateTime: time.UnixMilli(integer(field("mq9-create-time"))), Headers: map[string]string{}, Key: field("mq9-key"),
-		Deliveries: int(integer(field("mq9-deliveries"))), ExpiresAt: moment(integer(field("mq9-expires-at"))),
-		Fence: field("mq9-fence"), Task: field("mq9-task"), Attempt: int(integer(field("mq9-attempt"))),
+		MsgID: integer(
+			field("mq9-msg-id"),
+		),
+		Payload:  payload,
+		Priority: priorityFrom(Priority(field("mq9-priority"))),
+		CreateTime: time.UnixMilli(
+			integer(field("mq9-create-time")),
+		),
+		Headers: map[string]string{},
+		Key:     field("mq9-key"),
+		Deliveries: int(
+			integer(field("mq9-deliveries")),
+		),
+		ExpiresAt: moment(integer(field("mq9-expires-at"))),
+		Fence: field(
+			"mq9-fence",
+		),
+		Task:    field("mq9-task"),
+		Attempt: int(integer(field("mq9-attempt"))),
 	}
 	for _, tag := range strings.Split(field("mq9-tags"), ",") {
 		if tag = strings.TrimSpace(tag); tag != "" {

@@ -11,11 +11,23 @@ import (
 // Each byte is tried alone, and at the start, in the middle and at the end of a text.
 func TestCharactersOfSubjectsAndHeaders(t *testing.T) {
 	wrongToken := regexp.MustCompile(`[\s*>\x00-\x1f\x7f]|^\.|\.$|\.\.|^$`)
-	name, wrongValue := regexp.MustCompile("^[!#$%&'*+.^_`|~0-9A-Za-z-]+$"), regexp.MustCompile(`[\r\n\x00]`)
+	name, wrongValue := regexp.MustCompile(
+		"^[!#$%&'*+.^_`|~0-9A-Za-z-]+$",
+	), regexp.MustCompile(
+		`[\r\n\x00]`,
+	)
 	texts := []string{"", "größe", "a\u00a0b", "a\u2028b"}
 	for code := range 256 {
 		char := string([]byte{byte(code)})
-		texts = append(texts, char, char+"a", "a"+char+"b", "a."+char+"b", "a"+char, "a longer text"+char)
+		texts = append(
+			texts,
+			char,
+			char+"a",
+			"a"+char+"b",
+			"a."+char+"b",
+			"a"+char,
+			"a longer text"+char,
+		)
 	}
 	for _, text := range texts {
 		if fitsSubject(text) == wrongToken.MatchString(text) {
@@ -44,11 +56,20 @@ func TestFormsOfReplies(t *testing.T) {
 		`{"error":"","msg_id":7`:                                 "not a JSON object",
 		`null`:                                                   "not a JSON object",
 	} {
-		if err := decode([]byte(data), &sentReply{}); err == nil || !strings.Contains(err.Error(), text) {
+		if err := decode(
+			[]byte(data),
+			&sentReply{},
+		); err == nil ||
+			!strings.Contains(err.Error(), text) {
 			t.Errorf("%s: error %v", data, err)
 		}
 	}
 }
 
 // Programs compare these types, and use them as keys.
-var _ = []any{map[Error]bool{}, map[Receipt]bool{}, map[AgentFilter]bool{}, map[ConnectOptions]bool{}}
+var _ = []any{
+	map[Error]bool{},
+	map[Receipt]bool{},
+	map[AgentFilter]bool{},
+	map[ConnectOptions]bool{},
+}

@@ -53,8 +53,11 @@ type workers struct {
 
 func newWorkers(consumer *Consumer, function WorkFunc, concurrency int) *workers {
 	return &workers{
-		consumer: consumer, function: function, concurrency: concurrency, running: map[*RunningTask]struct{}{},
-		left: make(chan struct{}, leftFunctionsMax),
+		consumer:    consumer,
+		function:    function,
+		concurrency: concurrency,
+		running:     map[*RunningTask]struct{}{},
+		left:        make(chan struct{}, leftFunctionsMax),
 	}
 }
 
@@ -124,11 +127,15 @@ func (w *workers) process(message *Message) (isReplaced bool) {
 	consumer := w.consumer
 	var task *RunningTask
 	task = newRunningTask(taskWorker{
-		client: consumer.client, mailAddress: consumer.mailAddress, linger: lingerTime,
+		client:      consumer.client,
+		mailAddress: consumer.mailAddress,
+		linger:      lingerTime,
 		lease:       func() *lease { return consumer.leaseOf(message) },
 		giveUpPlace: func() { w.replaceLoop(task) },
 		yieldsPlace: consumer.options.Concurrency == 0, // only a number of the program is a limit
-		version:     consumer.options.Version, isStrict: consumer.options.Strict, draining: consumer.isStopping,
+		version:     consumer.options.Version,
+		isStrict:    consumer.options.Strict,
+		draining:    consumer.isStopping,
 	}, message)
 	ctx := task.ctx
 	defer task.stop(nil)
@@ -186,7 +193,13 @@ func (w *workers) beginLimit(task *RunningTask) (end func()) {
 		defer close(stopped)
 		task.stop(tooLong(limit))
 		w.consumer.onOverdue(task.current)
-		w.consumer.client.logger.Warn("mq9: a function is stopped at its time limit", "msg_id", task.current.MsgID, "limit", limit)
+		w.consumer.client.logger.Warn(
+			"mq9: a function is stopped at its time limit",
+			"msg_id",
+			task.current.MsgID,
+			"limit",
+			limit,
+		)
 	})
 	return func() {
 		if !timer.Stop() {
@@ -226,7 +239,9 @@ func (w *workers) waitForFunction(task *RunningTask, ended <-chan struct{}) bool
 		return true
 	case w.left <- struct{}{}:
 	}
-	w.consumer.client.logger.Warn("mq9: a function ignores its context, and still runs after its time limit; the worker continues")
+	w.consumer.client.logger.Warn(
+		"mq9: a function ignores its context, and still runs after its time limit; the worker continues",
+	)
 	go func() { <-ended; <-w.left }()
 	return false
 }
@@ -261,7 +276,10 @@ func releaseOptions(task *RunningTask, err error) (AckOptions, bool) {
 	options := AckOptions{Outcome: "release"}
 	switch later, at := (*RetryLater)(nil), (*RetryAt)(nil); {
 	case errors.As(err, &later):
-		err, options.Reason, options.Delay = later, later.Reason, orDefault(later.Delay, time.Minute)
+		err, options.Reason, options.Delay = later, later.Reason, orDefault(
+			later.Delay,
+			time.Minute,
+		)
 	case errors.As(err, &at) && at.Time.Unix() > 0:
 		err, options.Reason, options.At = at, at.Reason, at.Time
 	case at != nil: // the broker knows no time before 1970
@@ -276,7 +294,13 @@ func releaseOptions(task *RunningTask, err error) (AckOptions, bool) {
 }
 
 // report tells the broker what the function has returned.
-func (w *workers) report(ctx context.Context, task *RunningTask, message *Message, result any, err error) {
+func (w *workers) report(
+	ctx context.Context,
+	task *RunningTask,
+	message *Message,
+	result any,
+	err error,
+) {
 	logger := w.consumer.client.logger
 	isReported, isSuspended := true, task.isSuspended()
 	if isInterrupted, release := task.interrupt(ctx); isInterrupted {
@@ -299,11 +323,25 @@ func (w *workers) report(ctx context.Context, task *RunningTask, message *Messag
 		w.consumer.refuse(ctx, message, "NOT_SEALED: "+err.Error())
 		return
 	case errors.As(err, &failed):
-		logger.Error("mq9: the function has failed", "msg_id", message.MsgID, "reason", publicText(task, failed))
+		logger.Error(
+			"mq9: the function has failed",
+			"msg_id",
+			message.MsgID,
+			"reason",
+			publicText(task, failed),
+		)
 		err = task.fail(ctx, failed, task.traceback(err))
 	case isLater:
 		delay := max(0, release.Delay, time.Until(release.At))
-		logger.Info("mq9: a message waits", "msg_id", message.MsgID, "delay", delay, "reason", release.Reason)
+		logger.Info(
+			"mq9: a message waits",
+			"msg_id",
+			message.MsgID,
+			"delay",
+			delay,
+			"reason",
+			release.Reason,
+		)
 		if err = w.consumer.giveBack(ctx, message, release); err == nil {
 			return
 		}
@@ -319,7 +357,13 @@ func (w *workers) report(ctx context.Context, task *RunningTask, message *Messag
 	}
 	switch {
 	case err != nil:
-		logger.Warn("mq9: a message is delivered again when its lease expires", "msg_id", message.MsgID, "error", err)
+		logger.Warn(
+			"mq9: a message is delivered again when its lease expires",
+			"msg_id",
+			message.MsgID,
+			"error",
+			err,
+		)
 		w.consumer.onReported(message, true)
 	case isReported:
 		w.consumer.onReported(message, false)

@@ -199,7 +199,10 @@ func payloads(reply object) []string {
 var mq9 = []check{
 	{"create", func() {
 		created := call("MAILBOX.CREATE", object{"name": prefix})
-		want([]any{created["error"], created["mail_address"], created["is_new"]}, []any{"", prefix, true})
+		want(
+			[]any{created["error"], created["mail_address"], created["is_new"]},
+			[]any{"", prefix, true},
+		)
 		again := call("MAILBOX.CREATE", object{"name": prefix})
 		want(again["error"], "mailbox "+prefix+" already exists")
 		want(again["code"], "MAILBOX_EXISTS")
@@ -209,7 +212,10 @@ var mq9 = []check{
 		want(call("MSG.SEND."+prefix, "hello", "mq9-priority: urgent", "Trace: abc")["msg_id"], 2)
 	}},
 	{"fetch", func() {
-		reply := call("MSG.FETCH."+prefix, object{"group_name": "g", "deliver": "earliest", "encoding": "text"})
+		reply := call(
+			"MSG.FETCH."+prefix,
+			object{"group_name": "g", "deliver": "earliest", "encoding": "text"},
+		)
 		want(payloads(reply), []string{"hello", "plain"})
 		first := reply["messages"].([]any)[0].(object)
 		want(first["priority"], "urgent")
@@ -229,7 +235,15 @@ var mq9 = []check{
 	}},
 	{"ack", func() {
 		want(call("MSG.ACK."+prefix, object{"group_name": "g", "msg_id": 1})["error"], "")
-		want(payloads(call("MSG.FETCH."+prefix, object{"group_name": "g", "config": object{"max_wait_ms": 1}})), []string{})
+		want(
+			payloads(
+				call(
+					"MSG.FETCH."+prefix,
+					object{"group_name": "g", "config": object{"max_wait_ms": 1}},
+				),
+			),
+			[]string{},
+		)
 	}},
 	{"query", func() {
 		texts := payloads(call("MSG.QUERY."+prefix, object{"limit": 10}))
@@ -246,7 +260,11 @@ var mq9 = []check{
 		want([]any{again["error"], again["deleted"]}, []any{"message not found", false})
 	}},
 	{"register", func() {
-		body := object{"name": prefix + ".agent", "mailbox": prefix, "payload": "answers to " + prefix}
+		body := object{
+			"name":    prefix + ".agent",
+			"mailbox": prefix,
+			"payload": "answers to " + prefix,
+		}
 		want(call("AGENT.REGISTER", body)["error"], "")
 	}},
 	{"report", func() {
@@ -261,7 +279,10 @@ var mq9 = []check{
 	}},
 	{"unregister", func() {
 		want(call("AGENT.UNREGISTER", object{"name": prefix + ".agent"})["error"], "")
-		want(call("AGENT.UNREGISTER", object{"name": prefix + ".agent"})["error"], "agent not found")
+		want(
+			call("AGENT.UNREGISTER", object{"name": prefix + ".agent"})["error"],
+			"agent not found",
+		)
 	}},
 }
 
@@ -290,8 +311,15 @@ func reconnect() {
 	connected := func(*nats.Conn) { fmt.Println("connected") }
 	closed := make(chan bool)
 	_, err := nats.Connect(
-		url, nats.TokenHandler(token), nats.ConnectHandler(connected), nats.ReconnectHandler(connected),
-		nats.ClosedHandler(func(*nats.Conn) { close(closed) }), nats.ReconnectWait(100*time.Millisecond), nats.MaxReconnects(-1),
+		url,
+		nats.TokenHandler(token),
+		nats.ConnectHandler(connected),
+		nats.ReconnectHandler(connected),
+		nats.ClosedHandler(
+			func(*nats.Conn) { close(closed) },
+		),
+		nats.ReconnectWait(100*time.Millisecond),
+		nats.MaxReconnects(-1),
 	)
 	must(err)
 	<-closed

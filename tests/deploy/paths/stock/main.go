@@ -31,7 +31,11 @@ func main() {
 	}
 	defer connection.Close()
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
-		message := &nats.Msg{Subject: "$mq9.AI.MSG.SEND." + box, Data: lines.Bytes(), Header: nats.Header{"mq9-msg-id": {lines.Text()}}}
+		message := &nats.Msg{
+			Subject: "$mq9.AI.MSG.SEND." + box,
+			Data:    lines.Bytes(),
+			Header:  nats.Header{"mq9-msg-id": {lines.Text()}},
+		}
 		reply, err := connection.RequestMsg(message, time.Second/2)
 		fmt.Println(err == nil && bytes.HasPrefix(reply.Data, []byte(`{"error":""`)))
 	}

@@ -92,8 +92,15 @@ func isEmpty(document []byte) bool {
 
 func compose(file string, profiles []string) []string {
 	options, err := cli.NewProjectOptions(
-		[]string{file}, cli.WithOsEnv, cli.WithEnvFiles(), cli.WithDotEnv, cli.WithInterpolation(true),
-		cli.WithConsistency(true), cli.WithDefaultProfiles(profiles...),
+		[]string{
+			file,
+		},
+		cli.WithOsEnv,
+		cli.WithEnvFiles(),
+		cli.WithDotEnv,
+		cli.WithInterpolation(true),
+		cli.WithConsistency(true),
+		cli.WithDefaultProfiles(profiles...),
 	)
 	if err != nil {
 		return []string{err.Error()}

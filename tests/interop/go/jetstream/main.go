@@ -56,7 +56,9 @@ func object(ctx context.Context, js jetstream.JetStream, name string) {
 }
 
 func pull(ctx context.Context, js jetstream.JetStream, name string) {
-	stream := must(js.CreateStream(ctx, jetstream.StreamConfig{Name: name, Subjects: []string{name + ".*"}}))
+	stream := must(
+		js.CreateStream(ctx, jetstream.StreamConfig{Name: name, Subjects: []string{name + ".*"}}),
+	)
 	for _, text := range []string{"a", "b"} {
 		must(js.Publish(ctx, name+"."+text, []byte(text)))
 	}

@@ -20,7 +20,9 @@ func main() {
 	address, topic, text := os.Args[1], os.Args[2], os.Args[3]
 	writer := &kafka.Writer{Addr: kafka.TCP(address), Topic: topic}
 	check(writer.WriteMessages(context.Background(), kafka.Message{Value: []byte(text)}))
-	reader := kafka.NewReader(kafka.ReaderConfig{Brokers: []string{address}, Topic: topic, GroupID: "analysts"})
+	reader := kafka.NewReader(
+		kafka.ReaderConfig{Brokers: []string{address}, Topic: topic, GroupID: "analysts"},
+	)
 	record, err := reader.ReadMessage(context.Background())
 	check(err)
 	fmt.Println(record.Offset, string(record.Value))

@@ -40,7 +40,11 @@ func consume(channel *amqp.Channel, queue string, noAck bool) <-chan amqp.Delive
 }
 
 func text(body string) amqp.Publishing {
-	return amqp.Publishing{ContentType: "text/plain", DeliveryMode: amqp.Persistent, Body: []byte(body)}
+	return amqp.Publishing{
+		ContentType:  "text/plain",
+		DeliveryMode: amqp.Persistent,
+		Body:         []byte(body),
+	}
 }
 
 func hello() {
@@ -96,8 +100,25 @@ func route(kind string, subscribers ...[]string) {
 }
 
 func rpc(replyTo string) {
-	queue, server, replies := declare("_rpc", false), must(receiver.Channel()), consume(out, replyTo, true)
-	check(out.Publish("", queue, false, false, amqp.Publishing{ReplyTo: replyTo, CorrelationId: "7", Body: []byte("ping")}))
+	queue, server, replies := declare(
+		"_rpc",
+		false,
+	), must(
+		receiver.Channel(),
+	), consume(
+		out,
+		replyTo,
+		true,
+	)
+	check(
+		out.Publish(
+			"",
+			queue,
+			false,
+			false,
+			amqp.Publishing{ReplyTo: replyTo, CorrelationId: "7", Body: []byte("ping")},
+		),
+	)
 	asked := <-consume(server, queue, false)
 	answer := amqp.Publishing{CorrelationId: asked.CorrelationId, Body: bytes.ToUpper(asked.Body)}
 	check(server.Publish("", asked.ReplyTo, false, false, answer))
@@ -110,7 +131,11 @@ func rpc(replyTo string) {
 func confirms() {
 	queue := declare("_confirms", true)
 	check(out.Confirm(false))
-	confirmed, returned := out.NotifyPublish(make(chan amqp.Confirmation, 100)), out.NotifyReturn(make(chan amqp.Return, 1))
+	confirmed, returned := out.NotifyPublish(
+		make(chan amqp.Confirmation, 100),
+	), out.NotifyReturn(
+		make(chan amqp.Return, 1),
+	)
 	for range 100 {
 		check(out.Publish("", queue, false, false, text("order")))
 	}

@@ -31,7 +31,14 @@ func main() {
 	subscriber := must(amqp.NewSubscriber(config(os.Args[2]), watermill.NopLogger{}))
 	messages := must(subscriber.Subscribe(context.Background(), topic))
 	publisher := must(amqp.NewPublisher(config(os.Args[1]), watermill.NopLogger{}))
-	must(0, publisher.Publish(topic, message.NewMessage("first", nil), message.NewMessage("second", nil)))
+	must(
+		0,
+		publisher.Publish(
+			topic,
+			message.NewMessage("first", nil),
+			message.NewMessage("second", nil),
+		),
+	)
 	for attempt := range 3 {
 		next := <-messages
 		fmt.Println(next.UUID)
