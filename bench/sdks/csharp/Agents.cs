@@ -28,12 +28,17 @@ async Task RepeatAsync(int loop)
 
 (Step, Task[]) StartExchange(Mq9Client sender, Mq9Client receiver)
 {
-    var arrived = Enumerable.Range(0, Together).Select(_ => Channel.CreateUnbounded<string>()).ToArray();
+    var arrived = Enumerable
+        .Range(0, Together)
+        .Select(_ => Channel.CreateUnbounded<string>())
+        .ToArray();
     return (StepAsync, [.. Enumerable.Range(0, Together).Select(ConsumeAsync)]);
 
     async Task ConsumeAsync(int loop)
     {
-        await foreach (var message in receiver.Consume($"{name}.{loop}", new() { GroupName = "agents" }))
+        await foreach (
+            var message in receiver.Consume($"{name}.{loop}", new() { GroupName = "agents" })
+        )
         {
             arrived[loop].Writer.TryWrite(message.Text);
         }
@@ -49,7 +54,10 @@ async Task RepeatAsync(int loop)
 (Step, Task[]) StartTask(Mq9Client caller, Mq9Client worker)
 {
     var doubling = worker.Work(
-        $"{name}.0", (task, _) => Task.FromResult(2 * int.Parse(task.Message.Text)), new() { Concurrency = Together });
+        $"{name}.0",
+        (task, _) => Task.FromResult(2 * int.Parse(task.Message.Text)),
+        new() { Concurrency = Together }
+    );
     return (StepAsync, [doubling.WaitAsync()]);
 
     async Task StepAsync(int loop, int number)

@@ -10,7 +10,8 @@ internal sealed class ClientService(Mq9Client client) : IHostedLifecycleService
     // Kubernetes kills a container after 30 s, and closing may take some seconds.
     private static readonly TimeSpan Grace = TimeSpan.FromSeconds(20);
 
-    public Task StartingAsync(CancellationToken cancellationToken) => client.OpenAsync(cancellationToken);
+    public Task StartingAsync(CancellationToken cancellationToken) =>
+        client.OpenAsync(cancellationToken);
 
     public Task StartAsync(CancellationToken cancellationToken) => Task.CompletedTask;
 
@@ -22,26 +23,40 @@ internal sealed class ClientService(Mq9Client client) : IHostedLifecycleService
 
     public async Task StoppedAsync(CancellationToken cancellationToken)
     {
-        await client.DrainAsync(Grace).WaitAsync(cancellationToken).ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
+        await client
+            .DrainAsync(Grace)
+            .WaitAsync(cancellationToken)
+            .ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
         await client.CloseAsync().ConfigureAwait(false);
     }
 }
 
 /// <summary>One worker, for the mailbox that a function returns when the host starts.</summary>
-internal sealed class WorkerService<[DynamicallyAccessedMembers(DynamicallyAccessedMemberTypes.PublicConstructors)] THandler>(
-    IServiceProvider services, Func<Mq9Client, CancellationToken, Task<string>> openMailbox, ConsumeOptions? options)
-    : BackgroundService where THandler : IMq9Handler
+internal sealed class WorkerService<
+    [DynamicallyAccessedMembers(DynamicallyAccessedMemberTypes.PublicConstructors)] THandler
+>(
+    IServiceProvider services,
+    Func<Mq9Client, CancellationToken, Task<string>> openMailbox,
+    ConsumeOptions? options
+) : BackgroundService
+    where THandler : IMq9Handler
 {
     private Consumer? _worker;
 
     public override async Task StartAsync(CancellationToken cancellationToken)
     {
-        var client = services.GetService<Mq9Client>()
+        var client =
+            services.GetService<Mq9Client>()
             ?? throw new InvalidOperationException("A worker needs a client: call AddMq9.");
         var worker = _worker = client.Work(
-            await openMailbox(client, cancellationToken).ConfigureAwait(false), HandleAsync, options);
+            await openMailbox(client, cancellationToken).ConfigureAwait(false),
+            HandleAsync,
+            options
+        );
         // The host stops its services one after another, but all workers must stop fetching at once.
-        services.GetRequiredService<IHostApplicationLifetime>().ApplicationStopping.Register(() => _ = worker.DrainAsync());
+        services
+            .GetRequiredService<IHostApplicationLifetime>()
+            .ApplicationStopping.Register(() => _ = worker.DrainAsync());
         await base.StartAsync(cancellationToken).ConfigureAwait(false);
     }
 
@@ -50,21 +65,27 @@ internal sealed class WorkerService<[DynamicallyAccessedMembers(DynamicallyAcces
     {
         if (_worker is not null)
         {
-            await _worker.DrainAsync().WaitAsync(cancellationToken).ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
+            await _worker
+                .DrainAsync()
+                .WaitAsync(cancellationToken)
+                .ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
             await _worker.StopAsync().ConfigureAwait(false);
         }
         await base.StopAsync(cancellationToken).ConfigureAwait(false);
     }
 
-    protected override Task ExecuteAsync(CancellationToken stoppingToken) => _worker!.WaitAsync(stoppingToken);
+    protected override Task ExecuteAsync(CancellationToken stoppingToken) =>
+        _worker!.WaitAsync(stoppingToken);
 
     private async Task<object?> HandleAsync(RunningTask task, CancellationToken cancellation)
     {
         var scope = services.CreateAsyncScope();
         await using (scope.ConfigureAwait(false))
         {
-            return await ActivatorUtilities.GetServiceOrCreateInstance<THandler>(
-                scope.ServiceProvider).HandleAsync(task, cancellation).ConfigureAwait(false);
+            return await ActivatorUtilities
+                .GetServiceOrCreateInstance<THandler>(scope.ServiceProvider)
+                .HandleAsync(task, cancellation)
+                .ConfigureAwait(false);
         }
     }
 }

@@ -26,37 +26,64 @@ public static class Mq9Services
     /// </param>
     /// <param name="options">Credentials, TLS and deadlines.</param>
     public static IServiceCollection AddMq9(
-        this IServiceCollection services, string? servers = null, ConnectOptions? options = null)
+        this IServiceCollection services,
+        string? servers = null,
+        ConnectOptions? options = null
+    )
     {
         options ??= new();
-        return services.AddHostedService<ClientService>().AddSingleton(provider =>
-        {
-            var logger = provider.GetRequiredService<ILogger<Mq9Client>>();
-            return new Mq9Client(servers, options with { Log = options.Log ?? (entry => Write(logger, entry)) });
-        });
+        return services
+            .AddHostedService<ClientService>()
+            .AddSingleton(provider =>
+            {
+                var logger = provider.GetRequiredService<ILogger<Mq9Client>>();
+                return new Mq9Client(
+                    servers,
+                    options with
+                    {
+                        Log = options.Log ?? (entry => Write(logger, entry)),
+                    }
+                );
+            });
     }
 
     /// <summary>
     /// Adds a worker for a mailbox that exists. When the host stops, the handlers finish their current messages.
     /// </summary>
     /// <remarks>An error that ends the worker stops the host, as that of each <see cref="BackgroundService"/> does.</remarks>
-    public static IServiceCollection AddMq9Worker<[DynamicallyAccessedMembers(
-        DynamicallyAccessedMemberTypes.PublicConstructors)] THandler>(
-        this IServiceCollection services, string mailAddress, ConsumeOptions? options = null) where THandler : IMq9Handler =>
-        services.AddSingleton<IHostedService>(provider =>
-            new WorkerService<THandler>(provider, (_, _) => Task.FromResult(mailAddress), options));
+    public static IServiceCollection AddMq9Worker<
+        [DynamicallyAccessedMembers(DynamicallyAccessedMemberTypes.PublicConstructors)] THandler
+    >(this IServiceCollection services, string mailAddress, ConsumeOptions? options = null)
+        where THandler : IMq9Handler =>
+        services.AddSingleton<IHostedService>(provider => new WorkerService<THandler>(
+            provider,
+            (_, _) => Task.FromResult(mailAddress),
+            options
+        ));
 
     /// <summary>Adds an agent, as <see cref="Mq9Client.AgentAsync"/> runs it, with a worker for its mailbox.</summary>
-    public static IServiceCollection AddMq9Agent<[DynamicallyAccessedMembers(
-        DynamicallyAccessedMemberTypes.PublicConstructors)] THandler>(
-        this IServiceCollection services, string name, string description, ConsumeOptions? options = null,
-        AgentOptions? agentOptions = null) where THandler : IMq9Handler
+    public static IServiceCollection AddMq9Agent<
+        [DynamicallyAccessedMembers(DynamicallyAccessedMemberTypes.PublicConstructors)] THandler
+    >(
+        this IServiceCollection services,
+        string name,
+        string description,
+        ConsumeOptions? options = null,
+        AgentOptions? agentOptions = null
+    )
+        where THandler : IMq9Handler
     {
-        return services.AddSingleton<IHostedService>(provider => new WorkerService<THandler>(provider, StartAgentAsync, options));
+        return services.AddSingleton<IHostedService>(provider => new WorkerService<THandler>(
+            provider,
+            StartAgentAsync,
+            options
+        ));
 
         async Task<string> StartAgentAsync(Mq9Client client, CancellationToken cancellation)
         {
-            var agent = await client.AgentAsync(name, description, agentOptions, cancellation).ConfigureAwait(false);
+            var agent = await client
+                .AgentAsync(name, description, agentOptions, cancellation)
+                .ConfigureAwait(false);
             return agent.Address;
         }
     }

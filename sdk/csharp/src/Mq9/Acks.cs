@@ -71,14 +71,18 @@ internal sealed class AckSender(Mq9Client client, InflightMessages inflight, Act
         }
         else
         {
-            client.Log.Warning("the last acknowledgements have no reply, so messages may come again");
+            client.Log.Warning(
+                "the last acknowledgements have no reply, so messages may come again"
+            );
         }
         lock (client.Keeper.Gate)
         {
             HasEnded = true;
             foreach (var waiter in _waiters.Values)
             {
-                waiter.SetException(Errors.Unavailable("the consumer ended before the acknowledgement"));
+                waiter.SetException(
+                    Errors.Unavailable("the consumer ended before the acknowledgement")
+                );
             }
             _waiters.Clear();
         }
@@ -113,12 +117,18 @@ internal sealed class AckSender(Mq9Client client, InflightMessages inflight, Act
                 {
                     return true;
                 }
-                await Task.WhenAll(batches.Select(batch => AcknowledgeAsync(sender, batch.Lease, batch.Messages)))
+                await Task.WhenAll(
+                        batches.Select(batch =>
+                            AcknowledgeAsync(sender, batch.Lease, batch.Messages)
+                        )
+                    )
                     .ConfigureAwait(false);
             }
             catch (Mq9Exception failure)
             {
-                client.Log.Warning($"cannot acknowledge messages; the group may get them again: {failure.Message}");
+                client.Log.Warning(
+                    $"cannot acknowledge messages; the group may get them again: {failure.Message}"
+                );
                 return false;
             }
             finally
@@ -143,7 +153,9 @@ internal sealed class AckSender(Mq9Client client, InflightMessages inflight, Act
         {
             if (msgIds.Length > 0)
             {
-                await sender.AckAsync(reported[0].Lease.MailAddress, reported[0].Lease.GroupName, msgIds).ConfigureAwait(false);
+                await sender
+                    .AckAsync(reported[0].Lease.MailAddress, reported[0].Lease.GroupName, msgIds)
+                    .ConfigureAwait(false);
                 isDurable = true;
             }
         }
@@ -161,10 +173,13 @@ internal sealed class AckSender(Mq9Client client, InflightMessages inflight, Act
         }
 
         // Those that are still leased to this connection. A broker that was restarted replies too, but knows nothing of others.
-        Message[] Known() => [.. reported
-            .Where(each => each.Lease.Generation == client.Connection.Generation)
-            .Where(each => inflight.LeaseOf(each.Message.MsgId) == each.Lease)
-            .Select(each => each.Message)];
+        Message[] Known() =>
+            [
+                .. reported
+                    .Where(each => each.Lease.Generation == client.Connection.Generation)
+                    .Where(each => inflight.LeaseOf(each.Message.MsgId) == each.Lease)
+                    .Select(each => each.Message),
+            ];
     }
 
     private (Lease Lease, Message[] Messages)[] Pending()
@@ -173,7 +188,9 @@ internal sealed class AckSender(Mq9Client client, InflightMessages inflight, Act
         {
             var repeated = _unanswered.ToArray();
             _unanswered.Clear();
-            return repeated.Length > 0 ? repeated : [.. inflight.PendingAcks().Select(batch => (batch.Key, batch.ToArray()))];
+            return repeated.Length > 0
+                ? repeated
+                : [.. inflight.PendingAcks().Select(batch => (batch.Key, batch.ToArray()))];
         }
     }
 
@@ -184,7 +201,8 @@ internal sealed class AckSender(Mq9Client client, InflightMessages inflight, Act
         try
         {
             var msgIds = messages.Select(message => message.MsgId).Order();
-            await sender.AckAsync(lease.MailAddress, lease.GroupName, msgIds, new() { Fence = lease.Fence })
+            await sender
+                .AckAsync(lease.MailAddress, lease.GroupName, msgIds, new() { Fence = lease.Fence })
                 .ConfigureAwait(false);
         }
         catch (DeliveryLostException) when (messages.Length > 1)
@@ -210,7 +228,11 @@ internal sealed class AckSender(Mq9Client client, InflightMessages inflight, Act
         lock (client.Keeper.Gate)
         {
             // A message that has arrived again meanwhile needs an acknowledgement for its new lease.
-            foreach (var message in messages.Where(each => (inflight.LeaseOf(each.MsgId) ?? lease) == lease))
+            foreach (
+                var message in messages.Where(each =>
+                    (inflight.LeaseOf(each.MsgId) ?? lease) == lease
+                )
+            )
             {
                 Settle(message, rejection);
             }

@@ -28,11 +28,22 @@ public sealed class Agent : IAsyncDisposable
 
     internal Agent(Mq9Client client, string name, string description, AgentOptions options)
     {
-        var clean = Wire.Optional(AgentNames.Clean(name)) ?? throw Errors.InvalidRequest("an agent needs a name");
+        var clean =
+            Wire.Optional(AgentNames.Clean(name))
+            ?? throw Errors.InvalidRequest("an agent needs a name");
         (_client, Name, _settings, _closing) = (client, name, options, new(UnregisterAsync));
-        _mailbox = new(client, clean, Wire.Optional(options.Mailbox), Wire.Optional(options.Key) ?? AgentKey.Own(client.Log));
+        _mailbox = new(
+            client,
+            clean,
+            Wire.Optional(options.Mailbox),
+            Wire.Optional(options.Key) ?? AgentKey.Own(client.Log)
+        );
         _card = client.Values.ToObject(options.Card, "the card");
-        (_card["name"], _card["heartbeat"], _card["ttl"]) = (name, Heartbeats.IntervalSeconds, TtlSeconds);
+        (_card["name"], _card["heartbeat"], _card["ttl"]) = (
+            name,
+            Heartbeats.IntervalSeconds,
+            TtlSeconds
+        );
         if (description.Length > 0)
         {
             _card["description"] = description;
@@ -100,7 +111,13 @@ public sealed class Agent : IAsyncDisposable
         return target;
     }
 
-    private JsonObject Identity() => new() { ["name"] = Name, ["mailbox"] = _completeAddress, ["instance"] = _instance };
+    private JsonObject Identity() =>
+        new()
+        {
+            ["name"] = Name,
+            ["mailbox"] = _completeAddress,
+            ["instance"] = _instance,
+        };
 
     /// <summary>Adds fields to the latest report, and returns the body for it.</summary>
     private JsonObject Report(JsonObject fields)
@@ -130,7 +147,9 @@ public sealed class Agent : IAsyncDisposable
     {
         var leaseId = _client.Heartbeats.LeaseId;
         command = command with { LeaseId = _isRunning ? leaseId : null };
-        var reply = await _client.CallAsync(command, WireJson.Default.OtherReply, cancellation).ConfigureAwait(false);
+        var reply = await _client
+            .CallAsync(command, WireJson.Default.OtherReply, cancellation)
+            .ConfigureAwait(false);
         var fields = reply.ToObject();
         LeaseId = JsonNode.DeepEquals(fields["leased"], true) ? leaseId : "";
         return fields;
@@ -143,20 +162,24 @@ public sealed class Agent : IAsyncDisposable
         _client.OwnAgents.Add(Name, _completeAddress);
         if (Wire.Settings(_settings).WithoutNulls().Count > 0)
         {
-            await _client.MailboxUpdateAsync(_completeAddress, _settings, cancellation).ConfigureAwait(false);
+            await _client
+                .MailboxUpdateAsync(_completeAddress, _settings, cancellation)
+                .ConfigureAwait(false);
         }
         var card = Merge(Identity(), _card); // reported fields would invalidate its signature
         card["instance"] = _instance;
         try
         {
-            var reply = await AttachAsync(_client.RegisterCommand(card), cancellation).ConfigureAwait(false);
+            var reply = await AttachAsync(_client.RegisterCommand(card), cancellation)
+                .ConfigureAwait(false);
             _isTracked = reply["instances"] is not null;
             if (reply["other_programs"] is JsonArray and [var program, ..])
             {
                 WarnOf($"{program}");
             }
         }
-        catch (Exception failure) when (failure is UnavailableException or OperationCanceledException)
+        catch (Exception failure)
+            when (failure is UnavailableException or OperationCanceledException)
         {
             _client.Heartbeats.ReplaceLease(); // the broker may have registered the agent
             throw;
@@ -183,9 +206,13 @@ public sealed class Agent : IAsyncDisposable
     private async Task<bool> IsOnlyInstanceAsync()
     {
         var pattern = Name.EndsWith('*') ? $"{Name}*" : Name; // a star at the end stands for any text
-        var reply = await _client.CommandAsync("AGENT.DISCOVER", [], new JsonObject { ["name"] = pattern }).ConfigureAwait(false);
+        var reply = await _client
+            .CommandAsync("AGENT.DISCOVER", [], new JsonObject { ["name"] = pattern })
+            .ConfigureAwait(false);
         var cards = (reply["agents"] as JsonArray ?? []).OfType<JsonObject>();
-        return cards.Any(card => $"{card["revision"]}" == "1" && $"{card["instance"]}" == _instance);
+        return cards.Any(card =>
+            $"{card["revision"]}" == "1" && $"{card["instance"]}" == _instance
+        );
     }
 
     /// <summary>
@@ -197,7 +224,8 @@ public sealed class Agent : IAsyncDisposable
         {
             _client.Log.Warning(
                 $"the program {program} also runs the agent \"{Name}\", and gets a part of its messages: "
-                + "different agents need different names");
+                    + "different agents need different names"
+            );
         }
     }
 
@@ -209,7 +237,9 @@ public sealed class Agent : IAsyncDisposable
         {
             if (_isTracked || await IsOnlyInstanceAsync().ConfigureAwait(false))
             {
-                await _client.CallAsync(new("AGENT.UNREGISTER", Identity()), CancellationToken.None).ConfigureAwait(false);
+                await _client
+                    .CallAsync(new("AGENT.UNREGISTER", Identity()), CancellationToken.None)
+                    .ConfigureAwait(false);
             }
         }
         catch (NotFoundException)
@@ -219,7 +249,9 @@ public sealed class Agent : IAsyncDisposable
         catch (Mq9Exception failure)
         {
             _client.Heartbeats.ReplaceLease();
-            _client.Log.Warning($"the agent \"{Name}\" is not unregistered, and expires later: {failure.Message}");
+            _client.Log.Warning(
+                $"the agent \"{Name}\" is not unregistered, and expires later: {failure.Message}"
+            );
         }
         finally
         {

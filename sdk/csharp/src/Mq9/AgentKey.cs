@@ -12,7 +12,8 @@ internal static class AgentKey
 
     private static bool _hasWarned; // one warning is enough for a program
 
-    private static string? FromVariable => Wire.Optional(Environment.GetEnvironmentVariable(Variable)?.Trim());
+    private static string? FromVariable =>
+        Wire.Optional(Environment.GetEnvironmentVariable(Variable)?.Trim());
 
     /// <summary>The file that all programs of a user share.</summary>
     private static string KeyFile
@@ -20,9 +21,15 @@ internal static class AgentKey
         get
         {
             var home = Environment.GetFolderPath(
-                Environment.SpecialFolder.UserProfile, Environment.SpecialFolderOption.DoNotVerify);
-            var folder = Wire.Optional(Environment.GetEnvironmentVariable("XDG_CONFIG_HOME"))
-                ?? Path.Combine(Wire.Optional(home) ?? throw new IOException("the user has no home directory"), ".config");
+                Environment.SpecialFolder.UserProfile,
+                Environment.SpecialFolderOption.DoNotVerify
+            );
+            var folder =
+                Wire.Optional(Environment.GetEnvironmentVariable("XDG_CONFIG_HOME"))
+                ?? Path.Combine(
+                    Wire.Optional(home) ?? throw new IOException("the user has no home directory"),
+                    ".config"
+                );
             return Path.GetFullPath(Path.Combine(folder, "mq9", "agent-key"));
         }
     }
@@ -41,7 +48,8 @@ internal static class AgentKey
             {
                 log.Warning(
                     "the mailboxes of new agents have no owner, so every client can read them, because there is no agent key: "
-                    + $"{failure.Message}. Set {Variable} to the same secret text for all programs that run these agents");
+                        + $"{failure.Message}. Set {Variable} to the same secret text for all programs that run these agents"
+                );
             }
             return null;
         }
@@ -60,7 +68,8 @@ internal static class AgentKey
         }
     }
 
-    private static string? Read(string file) => File.Exists(file) ? Wire.Optional(TextFiles.Read(file).Trim()) : null;
+    private static string? Read(string file) =>
+        File.Exists(file) ? Wire.Optional(TextFiles.Read(file).Trim()) : null;
 
     /// <summary>Creates the file with a random key, unless another program is faster, and returns its key.</summary>
     private static string Create(string file)
@@ -72,7 +81,11 @@ internal static class AgentKey
         }
         folder.Create();
         var draft = $"{file}.{RandomNumberGenerator.GetHexString(16)}";
-        var options = new FileStreamOptions { Mode = FileMode.CreateNew, Access = FileAccess.Write };
+        var options = new FileStreamOptions
+        {
+            Mode = FileMode.CreateNew,
+            Access = FileAccess.Write,
+        };
         if (!OperatingSystem.IsWindows())
         {
             options.UnixCreateMode = UnixFileMode.UserRead | UnixFileMode.UserWrite;
@@ -81,12 +94,18 @@ internal static class AgentKey
         {
             using (var stream = new FileStream(draft, options))
             {
-                stream.Write([.. Base64Url.EncodeToUtf8(RandomNumberGenerator.GetBytes(32)), (byte)'\n']);
+                stream.Write([
+                    .. Base64Url.EncodeToUtf8(RandomNumberGenerator.GetBytes(32)),
+                    (byte)'\n',
+                ]);
                 stream.Flush(flushToDisk: true);
             }
             // On Unix, File.Move can replace a file that another program creates in the same moment. A link never does.
-            if (OperatingSystem.IsWindows()
-                || Link(Encoding.UTF8.GetBytes($"{draft}\0"), Encoding.UTF8.GetBytes($"{file}\0")) != 0)
+            if (
+                OperatingSystem.IsWindows()
+                || Link(Encoding.UTF8.GetBytes($"{draft}\0"), Encoding.UTF8.GetBytes($"{file}\0"))
+                    != 0
+            )
             {
                 File.Move(draft, file, overwrite: false);
             }
@@ -117,7 +136,8 @@ internal static class AgentKey
             place = Path.GetDirectoryName(place);
         }
         // File systems in memory, and the layers of containers.
-        return place is not null && kinds[place] is "tmpfs" or "ramfs" or "overlay" or "fuse-overlayfs" or "aufs";
+        return place is not null
+            && kinds[place] is "tmpfs" or "ramfs" or "overlay" or "fuse-overlayfs" or "aufs";
     }
 
     /// <summary>The path without symbolic links.</summary>

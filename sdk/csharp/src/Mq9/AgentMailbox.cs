@@ -29,12 +29,19 @@ internal sealed class OwnAgents
     public bool Has(string address) => _byAddress.ContainsKey(address);
 
     /// <summary>The public address for an address, or for the name of one of these agents.</summary>
-    public string AddressFor(string text) => Wire.PublicAddress(_byName.GetValueOrDefault(text, text));
+    public string AddressFor(string text) =>
+        Wire.PublicAddress(_byName.GetValueOrDefault(text, text));
 
     /// <summary>The body of a command about an agent, with the complete address if this program runs the agent.</summary>
     public JsonObject WithOwner(JsonObject body)
     {
-        if ((Wire.Optional(body["mailbox"]?.ToString()) ?? _byName.GetValueOrDefault($"{body["name"]}")) is { } mailbox)
+        if (
+            (
+                Wire.Optional(body["mailbox"]?.ToString())
+                ?? _byName.GetValueOrDefault($"{body["name"]}")
+            ) is
+            { } mailbox
+        )
         {
             body["mailbox"] = Complete(mailbox);
         }
@@ -58,22 +65,37 @@ internal sealed class AgentMailbox(Mq9Client client, string name, string? chosen
     /// <summary>The complete address of the mailbox, which exists afterwards.</summary>
     public async Task<string> OpenAsync(CancellationToken cancellation)
     {
-        var (first, own) = (chosen ?? AgentNames.AddressOf(name), chosen ?? AgentNames.Hashed(name));
-        if (await FindAsync([WithToken(first), first, WithToken(own), own], cancellation).ConfigureAwait(false) is { } address)
+        var (first, own) = (
+            chosen ?? AgentNames.AddressOf(name),
+            chosen ?? AgentNames.Hashed(name)
+        );
+        if (
+            await FindAsync([WithToken(first), first, WithToken(own), own], cancellation)
+                .ConfigureAwait(false) is
+            { } address
+        )
         {
-            if (key is not null && !client.OwnAgents.Complete(address).Contains('~') && !client.Connection.NeedsCredentials)
+            if (
+                key is not null
+                && !client.OwnAgents.Complete(address).Contains('~')
+                && !client.Connection.NeedsCredentials
+            )
             {
                 client.Log.Warning(
                     $"every client can read the mailbox {address} of the agent \"{name}\", because it has no owner. "
-                    + "To make it private, remove it when it is empty, and start the agent again");
+                        + "To make it private, remove it when it is empty, and start the agent again"
+                );
             }
-            return await CreateAsync(client.OwnAgents.Complete(address), cancellation).ConfigureAwait(false);
+            return await CreateAsync(client.OwnAgents.Complete(address), cancellation)
+                .ConfigureAwait(false);
         }
         try
         {
-            return await CreateAsync(WithToken(_isTaken ? own : first), cancellation).ConfigureAwait(false);
+            return await CreateAsync(WithToken(_isTaken ? own : first), cancellation)
+                .ConfigureAwait(false);
         }
-        catch (ForbiddenException denied) when (!_isTaken && first != own && denied.InnerException is not AlreadyExistsException)
+        catch (ForbiddenException denied)
+            when (!_isTaken && first != own && denied.InnerException is not AlreadyExistsException)
         {
             // The permission to manage an agent includes this address.
             return await CreateAsync(WithToken(own), cancellation).ConfigureAwait(false);
@@ -93,16 +115,22 @@ internal sealed class AgentMailbox(Mq9Client client, string name, string? chosen
             _isTaken |= info is not null;
         }
         var earlier = AgentNames.EarlierAddress(name);
-        var old = chosen is null && earlier.Length > 0
-            ? await client.FindMailboxAsync(earlier, cancellation).ConfigureAwait(false)
+        var old =
+            chosen is null && earlier.Length > 0
+                ? await client.FindMailboxAsync(earlier, cancellation).ConfigureAwait(false)
+                : null;
+        return old is not null && IsOwn(old) && old.DeadLetter == $"{earlier}.dead"
+            ? earlier
             : null;
-        return old is not null && IsOwn(old) && old.DeadLetter == $"{earlier}.dead" ? earlier : null;
     }
 
-    private bool IsOwn(MailboxInfo info) => chosen is not null || info.Agent.Length == 0 || info.Agent == name;
+    private bool IsOwn(MailboxInfo info) =>
+        chosen is not null || info.Agent.Length == 0 || info.Agent == name;
 
     private string WithToken(string address) =>
-        key is null || address.Contains('~') ? address : $"{address}~{AgentNames.OwnerToken(key, address)}";
+        key is null || address.Contains('~')
+            ? address
+            : $"{address}~{AgentNames.OwnerToken(key, address)}";
 
     private async Task<string> CreateAsync(string address, CancellationToken cancellation)
     {
@@ -116,14 +144,17 @@ internal sealed class AgentMailbox(Mq9Client client, string name, string? chosen
         };
         try
         {
-            return await client.MailboxCreateAsync(address, options, cancellation).ConfigureAwait(false);
+            return await client
+                .MailboxCreateAsync(address, options, cancellation)
+                .ConfigureAwait(false);
         }
         catch (AlreadyExistsException exists)
         {
             throw Errors.Forbidden(
                 $"the mailbox of the agent \"{name}\" belongs to another agent key ({exists.Text}); "
-                + $"set {AgentKey.Variable} to the key of the program that has created it",
-                exists);
+                    + $"set {AgentKey.Variable} to the key of the program that has created it",
+                exists
+            );
         }
     }
 }

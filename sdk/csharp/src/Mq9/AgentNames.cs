@@ -30,7 +30,8 @@ internal static class AgentNames
         if (!Ascii.IsValid(name) && "\u00e9".Normalize(NormalizationForm.FormKD).Length == 1)
         {
             throw Errors.InvalidRequest(
-                $"the address of \"{name}\" needs Unicode data: turn InvariantGlobalization off, or use a name in ASCII");
+                $"the address of \"{name}\" needs Unicode data: turn InvariantGlobalization off, or use a name in ASCII"
+            );
         }
         return name.Normalize(NormalizationForm.FormC);
     }
@@ -43,7 +44,8 @@ internal static class AgentNames
     }
 
     /// <summary>The address that earlier releases have made from the name. Different names can have the same one.</summary>
-    public static string EarlierAddress(string name) => Readable(name.ToLowerInvariant(), AddressBytesMax);
+    public static string EarlierAddress(string name) =>
+        Readable(name.ToLowerInvariant(), AddressBytesMax);
 
     /// <summary>An address that belongs to this name only: nobody else would choose it.</summary>
     public static string Hashed(string name)
@@ -52,13 +54,17 @@ internal static class AgentNames
         var letters = name.Normalize(NormalizationForm.FormKD)
             .Where(each => each is < '\u0300' or > '\u036f') // accents
             .Select(each => char.IsAsciiLetterUpper(each) ? char.ToLowerInvariant(each) : each);
-        var hash = Base32.Encode(SHA256.HashData(Encoding.UTF8.GetBytes(name)))[..HashChars].ToLowerInvariant();
+        var hash = Base32
+            .Encode(SHA256.HashData(Encoding.UTF8.GetBytes(name)))[..HashChars]
+            .ToLowerInvariant();
         return $"{Wire.Optional(Readable(string.Concat(letters), ReadableCharsMax)) ?? "agent"}.{hash}";
     }
 
     /// <summary>The owner token of the mailbox at an address, for the programs that know the agent key.</summary>
     public static string OwnerToken(string key, string address) =>
-        Base64Url.EncodeToString(HMACSHA256.HashData(Encoding.UTF8.GetBytes(key), Encoding.UTF8.GetBytes(address)));
+        Base64Url.EncodeToString(
+            HMACSHA256.HashData(Encoding.UTF8.GetBytes(key), Encoding.UTF8.GetBytes(address))
+        );
 
     /// <summary>The mailbox for the messages that an agent could not process. A private one has the same owner token.</summary>
     public static string DeadLetterAddress(string address)
@@ -70,7 +76,11 @@ internal static class AgentNames
     /// <summary>The small Latin letters and the digits of a text, with dots between them.</summary>
     private static string Readable(string text, int length)
     {
-        var dotted = string.Concat(text.Select(each => char.IsAsciiLetterLower(each) || char.IsAsciiDigit(each) ? each : '.'));
+        var dotted = string.Concat(
+            text.Select(each =>
+                char.IsAsciiLetterLower(each) || char.IsAsciiDigit(each) ? each : '.'
+            )
+        );
         var words = string.Join('.', dotted.Split('.', StringSplitOptions.RemoveEmptyEntries));
         return words[..Math.Min(words.Length, length)].TrimEnd('.');
     }

@@ -22,7 +22,8 @@ public sealed partial class Consumer
         await following.ConfigureAwait(false);
         var draining = Task.WhenAll(_members.Values.Select(member => member.FinishAsync()));
         await Task.WhenAny(draining, _isCanceled.Task).ConfigureAwait(false);
-        await Task.WhenAll(_members.Values.Select(member => member.StopAsync())).ConfigureAwait(false);
+        await Task.WhenAll(_members.Values.Select(member => member.StopAsync()))
+            .ConfigureAwait(false);
         _hasEnded.Set();
         _hasFetched.Set();
     }
@@ -83,9 +84,14 @@ public sealed partial class Consumer
             var pause = await MatchAsync().ConfigureAwait(false);
             if (_members.Count == 0)
             {
-                Client.Log.Warning($"no mailbox that the client may list matches {MailAddress} yet");
+                Client.Log.Warning(
+                    $"no mailbox that the client may list matches {MailAddress} yet"
+                );
             }
-            while (!(Options.UntilEmpty && _members.Count == 0) && !await _isStopping.WaitAsync(pause).ConfigureAwait(false))
+            while (
+                !(Options.UntilEmpty && _members.Count == 0)
+                && !await _isStopping.WaitAsync(pause).ConfigureAwait(false)
+            )
             {
                 RemoveEndedMembers();
                 pause = Options.UntilEmpty ? pause : await MatchAgainAsync().ConfigureAwait(false);
@@ -106,7 +112,9 @@ public sealed partial class Consumer
         }
         catch (Mq9Exception failure) when (failure is not UnavailableException { Retryable: false })
         {
-            Client.Log.Warning($"cannot list the mailboxes of {MailAddress}: {failure.Message}; retrying");
+            Client.Log.Warning(
+                $"cannot list the mailboxes of {MailAddress}: {failure.Message}; retrying"
+            );
             return MatchRetry;
         }
     }
@@ -115,7 +123,9 @@ public sealed partial class Consumer
     private async Task<TimeSpan> MatchAsync()
     {
         var body = new JsonObject { ["pattern"] = MailAddress };
-        var reply = await Client.CommandAsync("MAILBOX.MATCH", [], body, _closing.Token).ConfigureAwait(false);
+        var reply = await Client
+            .CommandAsync("MAILBOX.MATCH", [], body, _closing.Token)
+            .ConfigureAwait(false);
         string[] addresses = [.. (reply["addresses"] as JsonArray ?? []).GetValues<string>()];
         foreach (var address in _members.Keys.Except(addresses))
         {
@@ -123,10 +133,15 @@ public sealed partial class Consumer
         }
         foreach (var address in addresses.Where(address => !_members.ContainsKey(address)))
         {
-            _members[address] = new(Client, address, Options, _function) { _loop = _function is null ? this : null };
+            _members[address] = new(Client, address, Options, _function)
+            {
+                _loop = _function is null ? this : null,
+            };
             _members[address].Start();
         }
-        return (long?)reply["again_ms"] is { } pauseMs ? TimeSpan.FromMilliseconds(pauseMs) : MatchRetry;
+        return (long?)reply["again_ms"] is { } pauseMs
+            ? TimeSpan.FromMilliseconds(pauseMs)
+            : MatchRetry;
     }
 
     /// <summary>Throws the error of a member, unless it concerns only the mailbox of this member.</summary>
@@ -135,7 +150,10 @@ public sealed partial class Consumer
         foreach (var member in _members.Values.Where(member => member._hasEnded.IsSet).ToArray())
         {
             _members.Remove(member.MailAddress);
-            if (member._failure is { SourceException: not (NotFoundException or ForbiddenException) } failure)
+            if (
+                member._failure is
+                { SourceException: not (NotFoundException or ForbiddenException) } failure
+            )
             {
                 failure.Throw();
             }

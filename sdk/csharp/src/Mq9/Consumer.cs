@@ -34,7 +34,12 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
     private volatile Window? _window; // only the task that fetches changes it
     private volatile ExceptionDispatchInfo? _failure;
 
-    internal Consumer(Mq9Client client, string mailAddress, ConsumeOptions options, WorkFunction? function)
+    internal Consumer(
+        Mq9Client client,
+        string mailAddress,
+        ConsumeOptions options,
+        WorkFunction? function
+    )
     {
         if (options.Concurrency < 1 || options.NumMsgs < 1)
         {
@@ -63,7 +68,8 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
     internal bool IsStopping => _isStopping.IsSet;
 
     /// <summary>Whether messages may arrive while others are in flight.</summary>
-    internal bool TakesUnasked => Options is { AutoAck: true, Tags: null } && !_inflight.IsUnbuffered;
+    internal bool TakesUnasked =>
+        Options is { AutoAck: true, Tags: null } && !_inflight.IsUnbuffered;
 
     private Lock Gate => Client.Keeper.Gate;
 
@@ -72,15 +78,21 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
     /// The consumer acknowledges a message when the loop requests the next one. Leaving the loop stops the consumer. The current
     /// message then returns to the group unless the program has acknowledged it, because it may not be handled.
     /// </remarks>
-    public async IAsyncEnumerator<Message> GetAsyncEnumerator(CancellationToken cancellationToken = default)
+    public async IAsyncEnumerator<Message> GetAsyncEnumerator(
+        CancellationToken cancellationToken = default
+    )
     {
         if (!Start())
         {
-            throw Errors.InvalidRequest("this consumer has a function, or has had a loop; call Consume for each loop");
+            throw Errors.InvalidRequest(
+                "this consumer has a function, or has had a loop; call Consume for each loop"
+            );
         }
         try
         {
-            Func<CancellationToken, ValueTask<Message?>> next = IsPattern ? NextOfMembersAsync : NextAsync;
+            Func<CancellationToken, ValueTask<Message?>> next = IsPattern
+                ? NextOfMembersAsync
+                : NextAsync;
             while (await next(cancellationToken).ConfigureAwait(false) is { } message)
             {
                 yield return message;
@@ -111,7 +123,9 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
     public Task DrainAsync()
     {
         var finishing = FinishAsync();
-        return Workers.Current is { } current && ReferenceEquals(current._function, _function) ? Task.CompletedTask : finishing;
+        return Workers.Current is { } current && ReferenceEquals(current._function, _function)
+            ? Task.CompletedTask
+            : finishing;
     }
 
     /// <summary>Stops now: cancels the functions, acknowledges the handled messages, and returns all others.</summary>
@@ -149,7 +163,14 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
         }
         try
         {
-            await Client.AckAsync(MailAddress, Options.GroupName, [message.MsgId], new() { Fence = message.Fence }, cancellation)
+            await Client
+                .AckAsync(
+                    MailAddress,
+                    Options.GroupName,
+                    [message.MsgId],
+                    new() { Fence = message.Fence },
+                    cancellation
+                )
                 .ConfigureAwait(false);
             return true;
         }
@@ -159,12 +180,19 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
         }
     }
 
-    async Task IMessageSource.GiveBackAsync(Message message, AckOptions options, CancellationToken cancellation)
+    async Task IMessageSource.GiveBackAsync(
+        Message message,
+        AckOptions options,
+        CancellationToken cancellation
+    )
     {
         Lease? lease;
         lock (Gate)
         {
-            lease = message.IsOverdue || _inflight.IsReplaced(message) ? null : _inflight.OnReturned(message.MsgId, Clock.Now);
+            lease =
+                message.IsOverdue || _inflight.IsReplaced(message)
+                    ? null
+                    : _inflight.OnReturned(message.MsgId, Clock.Now);
         }
         OnRoom();
         if (lease is null && (message.IsOverdue || message.Fence.Length == 0 || _acks.HasEnded))
@@ -174,7 +202,9 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
         try
         {
             options = options with { Fence = lease?.Fence ?? message.Fence }; // without a lease, an earlier call may have failed
-            await Client.AckAsync(MailAddress, Options.GroupName, [message.MsgId], options, cancellation).ConfigureAwait(false);
+            await Client
+                .AckAsync(MailAddress, Options.GroupName, [message.MsgId], options, cancellation)
+                .ConfigureAwait(false);
         }
         catch (RequestException) when (lease is null)
         {
@@ -195,7 +225,8 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
             return false;
         }
         Client.OnConsumerStarted(this);
-        _served = _workers is null || IsPattern ? null : Client.Heartbeats.OnWorkerStarted(MailAddress);
+        _served =
+            _workers is null || IsPattern ? null : Client.Heartbeats.OnWorkerStarted(MailAddress);
         _ = IsPattern ? Task.Run(RunPatternAsync) : Task.Run(RunAsync);
         return true;
     }
@@ -224,7 +255,10 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
             Message? message;
             lock (Gate)
             {
-                while ((message = _inflight.Next(Clock.Now)) is not null && _inflight.TakeFinished(message))
+                while (
+                    (message = _inflight.Next(Clock.Now)) is not null
+                    && _inflight.TakeFinished(message)
+                )
                 {
                     _inflight.OnHandled(message, Clock.Now);
                     _acks.Wake();
@@ -257,8 +291,12 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
     /// Makes a message a dead letter, because another delivery would not change it. If this fails, it comes again.
     /// </summary>
     internal async Task RefuseAsync(Message message, string reason) =>
-        await ((IMessageSource)this).GiveBackAsync(
-            message, Client.Sealer.Refuse(message, MailAddress, reason), CancellationToken.None)
+        await ((IMessageSource)this)
+            .GiveBackAsync(
+                message,
+                Client.Sealer.Refuse(message, MailAddress, reason),
+                CancellationToken.None
+            )
             .ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
 
     /// <summary>The lease of this attempt. Null if its message is lost or acknowledged.</summary>
@@ -348,8 +386,11 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
     {
         lock (Gate)
         {
-            if (Take(messages, window.Lease, window, outcome) || (outcome.Length > 0 && window.OnTaken(messages[0]))
-                || _inflight.IsUnbuffered)
+            if (
+                Take(messages, window.Lease, window, outcome)
+                || (outcome.Length > 0 && window.OnTaken(messages[0]))
+                || _inflight.IsUnbuffered
+            )
             {
                 _hasRoom.Set();
             }
@@ -398,7 +439,8 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
     {
         _ = FetchMessagesAsync();
         _acks.Start();
-        await Task.WhenAny(_workers?.RunAsync() ?? _isCanceled.Task, _isCanceled.Task).ConfigureAwait(false);
+        await Task.WhenAny(_workers?.RunAsync() ?? _isCanceled.Task, _isCanceled.Task)
+            .ConfigureAwait(false);
         StopFetching();
         lock (Gate)
         {
@@ -464,16 +506,27 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
                     await KeepWindowAsync(window).ConfigureAwait(false);
                     // While the workers have messages, a FETCH without `hold` would end their renewed leases.
                     options = options with { Hold = !(window.IsBroken && IsIdle()) };
-                    (windowLease, refusedBy) = (null, window.IsRefused ? window.Generation : refusedBy);
+                    (windowLease, refusedBy) = (
+                        null,
+                        window.IsRefused ? window.Generation : refusedBy
+                    );
                     continue;
                 }
                 var count = await WaitForRoomAsync().ConfigureAwait(false);
-                if (count == 0 || (windowLease is { } lease && refusedBy != Client.Connection.Generation && OpenWindow(lease)))
+                if (
+                    count == 0
+                    || (
+                        windowLease is { } lease
+                        && refusedBy != Client.Connection.Generation
+                        && OpenWindow(lease)
+                    )
+                )
                 {
                     continue;
                 }
                 var wasIdle = Options.UntilEmpty && IsIdle();
-                var fetched = await Client.FetchLeasedAsync(MailAddress, options with { NumMsgs = count }, _closing.Token)
+                var fetched = await Client
+                    .FetchLeasedAsync(MailAddress, options with { NumMsgs = count }, _closing.Token)
                     .ConfigureAwait(false);
                 if (Take(fetched.Messages, fetched.Lease, null, "") && !_isStopping.IsSet)
                 {
@@ -482,7 +535,10 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
                 var found = fetched.Messages.Count;
                 var isRead = found > 0 && (found < count || count <= _inflight.Workers);
                 var isIdle = found == 0 && IsIdle();
-                windowLease = isRead && TakesUnasked ? fetched.Lease ?? Lease.DefaultLength : isIdle ? fetched.Lease : null;
+                windowLease =
+                    isRead && TakesUnasked ? fetched.Lease ?? Lease.DefaultLength
+                    : isIdle ? fetched.Lease
+                    : null;
                 options = options with { ForceDeliver = false, Hold = true };
                 pauses.Reset();
                 if (wasIdle && found == 0 && await IsEmptyAsync().ConfigureAwait(false))
@@ -509,8 +565,12 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
     }
 
     /// <summary>A FETCH also finds nothing while a limit of the mailbox holds messages back.</summary>
-    private async Task<bool> IsEmptyAsync() => Options.Tags is [_, ..]
-        || await Client.FindMailboxAsync(Client.KnownAddress(MailAddress), _closing.Token).ConfigureAwait(false) is not { } info
+    private async Task<bool> IsEmptyAsync() =>
+        Options.Tags is [_, ..]
+        || await Client
+            .FindMailboxAsync(Client.KnownAddress(MailAddress), _closing.Token)
+            .ConfigureAwait(false)
+            is not { } info
         || !info.Groups.Any(group => group.Name == Options.GroupName && group.Lag > group.Unacked);
 
     /// <summary>How many messages the next FETCH requests, or 0 at the end.</summary>
@@ -524,7 +584,10 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
             {
                 // Other members of the group can have the buffered messages while all workers are busy.
                 GiveUp(Outcome.Release, _inflight.StopWaiting(Clock.Now));
-                (count, isBuffering) = (Math.Min(_inflight.FetchSize(), FetchMessagesMax), _inflight.IsBuffering);
+                (count, isBuffering) = (
+                    Math.Min(_inflight.FetchSize(), FetchMessagesMax),
+                    _inflight.IsBuffering
+                );
                 _hasRoom.Clear();
                 _inflight.OnFetchSent();
             }
@@ -533,7 +596,11 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
             {
                 return _isStopping.IsSet ? 0 : count;
             }
-            await ((isBuffering ? _hasRoom.WaitAsync(InflightMessages.Stalled) : _hasRoom.Task).ConfigureAwait(false));
+            await (
+                (
+                    isBuffering ? _hasRoom.WaitAsync(InflightMessages.Stalled) : _hasRoom.Task
+                ).ConfigureAwait(false)
+            );
         }
         return 0;
     }
@@ -572,7 +639,9 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
             }
             if (!window.IsOver && !_isStopping.IsSet)
             {
-                await (window.IsIdle ? _hasRoom.Task : _hasRoom.WaitAsync(InflightMessages.Stalled)).ConfigureAwait(false);
+                await (
+                    window.IsIdle ? _hasRoom.Task : _hasRoom.WaitAsync(InflightMessages.Stalled)
+                ).ConfigureAwait(false);
             }
         }
         await window.CloseAsync(_closing.Token).ConfigureAwait(false);
@@ -581,7 +650,12 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
 
     /// <summary>Buffers messages of one lease. Returns whether some go back to the group.</summary>
     /// <remarks>So do those whose previous attempts still run here, because their end would drop the new ones.</remarks>
-    private bool Take(IReadOnlyList<Message> messages, TimeSpan? length, Window? window, string outcome)
+    private bool Take(
+        IReadOnlyList<Message> messages,
+        TimeSpan? length,
+        Window? window,
+        string outcome
+    )
     {
         lock (Gate)
         {
@@ -600,7 +674,13 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
             }
             if (wanted.Count > 0)
             {
-                var lease = new Lease(MailAddress, Options.GroupName, messages[0].Fence, length, OnLost)
+                var lease = new Lease(
+                    MailAddress,
+                    Options.GroupName,
+                    messages[0].Fence,
+                    length,
+                    OnLost
+                )
                 {
                     Window = window,
                     Outcome = outcome,
@@ -661,12 +741,15 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
         lock (Gate)
         {
             // If messages must not wait, the worker is not free for the next one before its function has ended.
-            isInProgress = (_workers is not null && _inflight.IsUnbuffered && _inflight.IsInProgress(msgId))
+            isInProgress =
+                (_workers is not null && _inflight.IsUnbuffered && _inflight.IsInProgress(msgId))
                 || _inflight.OnLost(msgId);
         }
         if (isInProgress)
         {
-            Client.Log.Warning($"the program should stop its work on message {msgId} of {MailAddress}: {reason.Message}");
+            Client.Log.Warning(
+                $"the program should stop its work on message {msgId} of {MailAddress}: {reason.Message}"
+            );
         }
         _workers?.StopFunction(msgId);
         _hasRoom.Set();
@@ -678,12 +761,25 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
         ILookup<(Outcome Outcome, string Fence), long> batches;
         lock (Gate)
         {
-            batches = _unhandled.ToLookup(each => (each.Outcome, each.Message.Fence), each => each.Message.MsgId);
+            batches = _unhandled.ToLookup(
+                each => (each.Outcome, each.Message.Fence),
+                each => each.Message.MsgId
+            );
             _unhandled.Clear();
         }
-        var requests = batches.Select(batch => Client.AckAsync(
-            MailAddress, Options.GroupName, batch,
-            new() { Outcome = batch.Key.Outcome, Fence = batch.Key.Fence, Delay = delay }));
+        var requests = batches.Select(batch =>
+            Client.AckAsync(
+                MailAddress,
+                Options.GroupName,
+                batch,
+                new()
+                {
+                    Outcome = batch.Key.Outcome,
+                    Fence = batch.Key.Fence,
+                    Delay = delay,
+                }
+            )
+        );
         // If this fails, the group gets the messages when their leases expire.
         await Task.WhenAll(requests).ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
     }

@@ -7,7 +7,8 @@ namespace Mq9;
 /// <param name="code">The code, for example <c>MAILBOX_NOT_FOUND</c>.</param>
 /// <param name="text">The reason, for people.</param>
 /// <param name="cause">The exception that has caused this one.</param>
-public abstract class Mq9Exception(string code, string text, Exception? cause = null) : Exception($"{text} ({code})", cause)
+public abstract class Mq9Exception(string code, string text, Exception? cause = null)
+    : Exception($"{text} ({code})", cause)
 {
     /// <summary>The code, for example <c>MAILBOX_NOT_FOUND</c>.</summary>
     public string Code { get; } = code;
@@ -23,12 +24,15 @@ public abstract class Mq9Exception(string code, string text, Exception? cause = 
 
     /// <inheritdoc/>
     public override string Message =>
-        PayloadIndex is { } index ? $"{base.Message}; this concerns the task for payloads[{index}]" : base.Message;
+        PayloadIndex is { } index
+            ? $"{base.Message}; this concerns the task for payloads[{index}]"
+            : base.Message;
 }
 
 /// <summary>The request is wrong; the same request fails again.</summary>
 /// <inheritdoc cref="Mq9Exception" path="/param"/>
-public class RequestException(string code, string text, Exception? cause = null) : Mq9Exception(code, text, cause);
+public class RequestException(string code, string text, Exception? cause = null)
+    : Mq9Exception(code, text, cause);
 
 /// <summary>The mailbox, message, task, object, agent, schedule or webhook does not exist, or it has expired.</summary>
 public sealed class NotFoundException(string code, string text) : RequestException(code, text)
@@ -43,7 +47,8 @@ public sealed class NotFoundException(string code, string text) : RequestExcepti
 public sealed class AlreadyExistsException(string code, string text) : RequestException(code, text);
 
 /// <summary>The client has no permission for this request, or the content policy rejects the message.</summary>
-public sealed class ForbiddenException(string code, string text, Exception? cause = null) : RequestException(code, text, cause);
+public sealed class ForbiddenException(string code, string text, Exception? cause = null)
+    : RequestException(code, text, cause);
 
 /// <summary>The lease of the message has ended. Another worker has the message, or will get it.</summary>
 public sealed class DeliveryLostException(string code, string text) : RequestException(code, text);
@@ -62,7 +67,8 @@ public sealed class CapacityException(string code, string text) : Mq9Exception(c
 }
 
 /// <summary>No broker could reply before the deadline.</summary>
-public class UnavailableException(string code, string text, Exception? cause = null) : Mq9Exception(code, text, cause)
+public class UnavailableException(string code, string text, Exception? cause = null)
+    : Mq9Exception(code, text, cause)
 {
     /// <inheritdoc/>
     public override bool Retryable => Outage != Outage.Closed;
@@ -71,7 +77,8 @@ public class UnavailableException(string code, string text, Exception? cause = n
 }
 
 /// <summary>The client sent the request and got no reply before the deadline. The broker may have executed it.</summary>
-public sealed class RequestTimeoutException(string code, string text) : UnavailableException(code, text);
+public sealed class RequestTimeoutException(string code, string text)
+    : UnavailableException(code, text);
 
 /// <summary>The store of the broker failed. With the code DATA_DAMAGED, content is not what its sender has sent.</summary>
 public sealed class StorageException(string code, string text) : Mq9Exception(code, text);
@@ -90,7 +97,8 @@ public sealed class TaskFailedException(string reason, TaskState state = TaskSta
     public string Reason { get; } = reason;
 
     /// <summary>Failed, rejected or canceled.</summary>
-    public TaskState State { get; } = state is TaskState.Rejected or TaskState.Canceled ? state : TaskState.Failed;
+    public TaskState State { get; } =
+        state is TaskState.Rejected or TaskState.Canceled ? state : TaskState.Failed;
 
     /// <summary>The exception that the client has replaced by this one.</summary>
     internal Exception? Origin { get; init; }
@@ -109,7 +117,8 @@ public sealed class RetryLaterException(TimeSpan? delay = null, string reason = 
     /// <param name="at">The time of the next delivery. A time in the past means now.</param>
     /// <param name="reason">What the caller of a task sees.</param>
     [OverloadResolutionPriority(-1)]
-    public RetryLaterException(DateTimeOffset at, string reason = "") : this(at - DateTimeOffset.UtcNow, reason) => At = at;
+    public RetryLaterException(DateTimeOffset at, string reason = "")
+        : this(at - DateTimeOffset.UtcNow, reason) => At = at;
 
     /// <summary>The time of the next delivery, if the function has named one.</summary>
     public DateTimeOffset? At { get; }
@@ -140,60 +149,86 @@ internal enum Outage
 internal static class Errors
 {
     /// <summary>An unknown code, for example of a newer broker, is a <see cref="RequestException"/>.</summary>
-    public static Mq9Exception Create(string code, string text) => code switch
-    {
-        "MAILBOX_NOT_FOUND" or "MESSAGE_NOT_FOUND" or "AGENT_NOT_FOUND" or "GROUP_NOT_FOUND" or "TASK_NOT_FOUND" or "NO_AGENT"
-            or "SCHEDULE_NOT_FOUND" or "WEBHOOK_NOT_FOUND" or "OBJECT_NOT_FOUND" or "TASK_EVICTED" => new NotFoundException(code, text),
-        "MAILBOX_EXISTS" => new AlreadyExistsException(code, text),
-        "FORBIDDEN" or "POLICY_VIOLATION" => new ForbiddenException(code, text),
-        "DELIVERY_LOST" => new DeliveryLostException(code, text),
-        "TASK_ENDED" => new TaskEndedException(code, text),
-        "TASK_CHANGED" => new TaskChangedException(code, text),
-        "MAILBOX_FULL" or "LIMIT_EXCEEDED" or "STORAGE_FULL" => new CapacityException(code, text),
-        "UNAVAILABLE" => new UnavailableException(code, text),
-        "TIMEOUT" => new RequestTimeoutException(code, text),
-        "STORAGE_FAILED" or "DATA_DAMAGED" => new StorageException(code, text),
-        "INTERNAL" => new InternalException(code, text),
-        _ => new RequestException(code, text),
-    };
+    public static Mq9Exception Create(string code, string text) =>
+        code switch
+        {
+            "MAILBOX_NOT_FOUND"
+            or "MESSAGE_NOT_FOUND"
+            or "AGENT_NOT_FOUND"
+            or "GROUP_NOT_FOUND"
+            or "TASK_NOT_FOUND"
+            or "NO_AGENT"
+            or "SCHEDULE_NOT_FOUND"
+            or "WEBHOOK_NOT_FOUND"
+            or "OBJECT_NOT_FOUND"
+            or "TASK_EVICTED" => new NotFoundException(code, text),
+            "MAILBOX_EXISTS" => new AlreadyExistsException(code, text),
+            "FORBIDDEN" or "POLICY_VIOLATION" => new ForbiddenException(code, text),
+            "DELIVERY_LOST" => new DeliveryLostException(code, text),
+            "TASK_ENDED" => new TaskEndedException(code, text),
+            "TASK_CHANGED" => new TaskChangedException(code, text),
+            "MAILBOX_FULL" or "LIMIT_EXCEEDED" or "STORAGE_FULL" => new CapacityException(
+                code,
+                text
+            ),
+            "UNAVAILABLE" => new UnavailableException(code, text),
+            "TIMEOUT" => new RequestTimeoutException(code, text),
+            "STORAGE_FAILED" or "DATA_DAMAGED" => new StorageException(code, text),
+            "INTERNAL" => new InternalException(code, text),
+            _ => new RequestException(code, text),
+        };
 
     /// <summary>The v1 dialect has numbers instead of codes; the CREATE of a public mailbox gets such a reply.</summary>
-    public static string CodeOf(int status) => status switch
-    {
-        400 => "INVALID_REQUEST",
-        403 => "FORBIDDEN",
-        404 => "MAILBOX_NOT_FOUND",
-        409 => "MAILBOX_EXISTS",
-        413 => "PAYLOAD_TOO_LARGE",
-        429 => "LIMIT_EXCEEDED",
-        503 => "UNAVAILABLE",
-        507 => "STORAGE_FULL",
-        _ => "UNKNOWN",
-    };
+    public static string CodeOf(int status) =>
+        status switch
+        {
+            400 => "INVALID_REQUEST",
+            403 => "FORBIDDEN",
+            404 => "MAILBOX_NOT_FOUND",
+            409 => "MAILBOX_EXISTS",
+            413 => "PAYLOAD_TOO_LARGE",
+            429 => "LIMIT_EXCEEDED",
+            503 => "UNAVAILABLE",
+            507 => "STORAGE_FULL",
+            _ => "UNKNOWN",
+        };
 
     public static RequestException InvalidRequest(string reason, Exception? cause = null) =>
         new("INVALID_REQUEST", $"invalid request: {reason}", cause);
 
-    public static RequestException InvalidAddress(string reason) => new("INVALID_ADDRESS", $"invalid mail_address: {reason}");
+    public static RequestException InvalidAddress(string reason) =>
+        new("INVALID_ADDRESS", $"invalid mail_address: {reason}");
 
     public static RequestException InvalidHeader(string name, string reason) =>
         new("INVALID_HEADER", $"invalid header {name}: {reason}");
 
-    public static RequestException TooLarge(string reason) => new("PAYLOAD_TOO_LARGE", $"payload too large: {reason}");
+    public static RequestException TooLarge(string reason) =>
+        new("PAYLOAD_TOO_LARGE", $"payload too large: {reason}");
 
-    public static RequestException TooOld(string ability) => new("UNKNOWN_COMMAND", $"the broker cannot {ability}: upgrade it");
+    public static RequestException TooOld(string ability) =>
+        new("UNKNOWN_COMMAND", $"the broker cannot {ability}: upgrade it");
 
     public static RequestException NoKey(string reason) => new("NO_KEY", $"no key: {reason}");
 
-    public static RequestException NotSealed(string reason) => new("NOT_SEALED", $"not accepted as sealed: {reason}");
+    public static RequestException NotSealed(string reason) =>
+        new("NOT_SEALED", $"not accepted as sealed: {reason}");
 
     public static ForbiddenException Forbidden(string reason, Exception? cause = null) =>
         new("FORBIDDEN", $"not allowed: {reason}", cause);
 
-    public static UnavailableException Unavailable(string reason, Outage outage = Outage.Other, Exception? cause = null) =>
-        new("UNAVAILABLE", $"unavailable: {reason}", cause) { Outage = outage };
+    public static UnavailableException Unavailable(
+        string reason,
+        Outage outage = Outage.Other,
+        Exception? cause = null
+    ) => new("UNAVAILABLE", $"unavailable: {reason}", cause) { Outage = outage };
 
     /// <summary>For example "no reply within 5 s".</summary>
     public static RequestTimeoutException Timeout(string what, TimeSpan time) =>
-        new("TIMEOUT", string.Create(CultureInfo.InvariantCulture, $"{what} within {time.TotalSeconds:0.###} s"));
+        new(
+            "TIMEOUT",
+            string.Create(
+                CultureInfo.InvariantCulture,
+                $"{what} within {time.TotalSeconds:0.###} s"
+            )
+        );
 }

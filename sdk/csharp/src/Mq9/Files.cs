@@ -19,7 +19,8 @@ public sealed class ResultFile
     public ResultFile(string path) => _path = path ?? throw new ArgumentNullException(nameof(path));
 
     /// <summary>A stream from its current position. The function must leave it open: the worker disposes it.</summary>
-    public ResultFile(Stream content) => _stream = content ?? throw new ArgumentNullException(nameof(content));
+    public ResultFile(Stream content) =>
+        _stream = content ?? throw new ArgumentNullException(nameof(content));
 
     internal Stream Open() => _stream ?? File.OpenRead(_path!);
 
@@ -53,25 +54,43 @@ public sealed partial class Mq9Client
     /// </remarks>
     /// <exception cref="IOException">The file cannot be read. Then no message is stored.</exception>
     public async Task<Receipt> SendFileAsync(
-        string mailAddress, string path, SendOptions? options = null, CancellationToken cancellationToken = default)
+        string mailAddress,
+        string path,
+        SendOptions? options = null,
+        CancellationToken cancellationToken = default
+    )
     {
         using var content = File.OpenRead(path);
-        return await SendFileAsync(mailAddress, content, options, cancellationToken).ConfigureAwait(false);
+        return await SendFileAsync(mailAddress, content, options, cancellationToken)
+            .ConfigureAwait(false);
     }
 
     /// <summary>The same for an agent that can do this.</summary>
     public async Task<Receipt> SendFileAsync(
-        Capability capability, string path, SendOptions? options = null, CancellationToken cancellationToken = default)
+        Capability capability,
+        string path,
+        SendOptions? options = null,
+        CancellationToken cancellationToken = default
+    )
     {
         using var content = File.OpenRead(path);
-        return await SendFileAsync(capability, content, options, cancellationToken).ConfigureAwait(false);
+        return await SendFileAsync(capability, content, options, cancellationToken)
+            .ConfigureAwait(false);
     }
 
     /// <summary>The same for a stream from its current position. Its size need not be known, and it stays open.</summary>
     public async Task<Receipt> SendFileAsync(
-        string mailAddress, Stream content, SendOptions? options = null, CancellationToken cancellationToken = default)
+        string mailAddress,
+        Stream content,
+        SendOptions? options = null,
+        CancellationToken cancellationToken = default
+    )
     {
-        var message = await WithContentAsync(Outgoing.To(mailAddress, "", options), content, cancellationToken)
+        var message = await WithContentAsync(
+                Outgoing.To(mailAddress, "", options),
+                content,
+                cancellationToken
+            )
             .ConfigureAwait(false);
         var reply = await PostAsync(message, cancellationToken).ConfigureAwait(false);
         return reply.ToReceipt();
@@ -79,9 +98,17 @@ public sealed partial class Mq9Client
 
     /// <summary>The same for an agent that can do this.</summary>
     public async Task<Receipt> SendFileAsync(
-        Capability capability, Stream content, SendOptions? options = null, CancellationToken cancellationToken = default)
+        Capability capability,
+        Stream content,
+        SendOptions? options = null,
+        CancellationToken cancellationToken = default
+    )
     {
-        var message = await WithContentAsync(Outgoing.To(capability, "", options), content, cancellationToken)
+        var message = await WithContentAsync(
+                Outgoing.To(capability, "", options),
+                content,
+                cancellationToken
+            )
             .ConfigureAwait(false);
         var reply = await PostAsync(message, cancellationToken).ConfigureAwait(false);
         return reply.ToReceipt();
@@ -89,40 +116,71 @@ public sealed partial class Mq9Client
 
     /// <summary>Opens a task whose input is the content of a file. The rules are those of <c>SendFileAsync</c>.</summary>
     public async Task<Mq9Task> SubmitFileAsync(
-        string mailAddress, string path, SendOptions? options = null, CancellationToken cancellationToken = default)
+        string mailAddress,
+        string path,
+        SendOptions? options = null,
+        CancellationToken cancellationToken = default
+    )
     {
         using var content = File.OpenRead(path);
-        return await SubmitFileAsync(mailAddress, content, options, cancellationToken).ConfigureAwait(false);
+        return await SubmitFileAsync(mailAddress, content, options, cancellationToken)
+            .ConfigureAwait(false);
     }
 
     /// <summary>The same for an agent that can do this.</summary>
     public async Task<Mq9Task> SubmitFileAsync(
-        Capability capability, string path, SendOptions? options = null, CancellationToken cancellationToken = default)
+        Capability capability,
+        string path,
+        SendOptions? options = null,
+        CancellationToken cancellationToken = default
+    )
     {
         using var content = File.OpenRead(path);
-        return await SubmitFileAsync(capability, content, options, cancellationToken).ConfigureAwait(false);
+        return await SubmitFileAsync(capability, content, options, cancellationToken)
+            .ConfigureAwait(false);
     }
 
     /// <summary>The same for a stream from its current position. Its size need not be known, and it stays open.</summary>
     public async Task<Mq9Task> SubmitFileAsync(
-        string mailAddress, Stream content, SendOptions? options = null, CancellationToken cancellationToken = default)
+        string mailAddress,
+        Stream content,
+        SendOptions? options = null,
+        CancellationToken cancellationToken = default
+    )
     {
-        var message = await WithContentAsync(Outgoing.To(mailAddress, "", options), content, cancellationToken)
+        var message = await WithContentAsync(
+                Outgoing.To(mailAddress, "", options),
+                content,
+                cancellationToken
+            )
             .ConfigureAwait(false);
         return await SubmitAsync(message, cancellationToken).ConfigureAwait(false);
     }
 
     /// <summary>The same for an agent that can do this.</summary>
     public async Task<Mq9Task> SubmitFileAsync(
-        Capability capability, Stream content, SendOptions? options = null, CancellationToken cancellationToken = default)
+        Capability capability,
+        Stream content,
+        SendOptions? options = null,
+        CancellationToken cancellationToken = default
+    )
     {
-        var message = await WithContentAsync(Outgoing.To(capability, "", options), content, cancellationToken)
+        var message = await WithContentAsync(
+                Outgoing.To(capability, "", options),
+                content,
+                cancellationToken
+            )
             .ConfigureAwait(false);
         return await SubmitAsync(message, cancellationToken).ConfigureAwait(false);
     }
 
     /// <summary>Sends the request for a part when the client has room for it. Its deadline begins then.</summary>
-    internal async Task<T> TransferAsync<T>(Request request, JsonTypeInfo<T> type, CancellationToken cancellation) where T : Reply
+    internal async Task<T> TransferAsync<T>(
+        Request request,
+        JsonTypeInfo<T> type,
+        CancellationToken cancellation
+    )
+        where T : Reply
     {
         await _partPlaces.WaitAsync(cancellation).ConfigureAwait(false);
         try
@@ -142,7 +200,8 @@ public sealed partial class Mq9Client
         if (message.Value is Mq9File { Reference: null } file)
         {
             using var content = file.Open();
-            return await WithContentAsync(message with { Value = "" }, content, cancellation).ConfigureAwait(false);
+            return await WithContentAsync(message with { Value = "" }, content, cancellation)
+                .ConfigureAwait(false);
         }
         var files = new FileFields();
         var input = files.Collect(() => message.Frozen(Values));
@@ -152,31 +211,55 @@ public sealed partial class Mq9Client
         }
         var marked = Encoding.UTF8.GetString((byte[])input.Value!);
         (var uploads, input) = await PrepareUploadsAsync(input, cancellation).ConfigureAwait(false);
-        var (json, header) = await files.StoreAsync(marked, uploads, cancellation).ConfigureAwait(false);
+        var (json, header) = await files
+            .StoreAsync(marked, uploads, cancellation)
+            .ConfigureAwait(false);
         return input.WithHeader(FileFields.Header, header) with { Value = json };
     }
 
     /// <summary>The agent of a subtask is chosen when the broker stores it, so its files stay with the parent.</summary>
-    private async Task<(Func<Upload>, Outgoing)> PrepareUploadsAsync(Outgoing message, CancellationToken cancellation)
+    private async Task<(Func<Upload>, Outgoing)> PrepareUploadsAsync(
+        Outgoing message,
+        CancellationToken cancellation
+    )
     {
         message.Encode(Values, Sealer, msgId: null); // wrong options must fail before the upload
         var (address, pinned) = message is { IsCapability: true, Parent: { } parent }
             ? (parent.Address, message)
             : await PinAsync(message, message.Options.MsgId, cancellation).ConfigureAwait(false);
-        return (() => new(this, address, isSealed: message.Head is not null) { ForTask = message.Parent?.Name }, pinned);
+        return (
+            () =>
+                new(this, address, isSealed: message.Head is not null)
+                {
+                    ForTask = message.Parent?.Name,
+                },
+            pinned
+        );
     }
 
     /// <summary>A message with the content if that fits into it; otherwise with the reference, after the upload.</summary>
-    private async Task<Outgoing> WithContentAsync(Outgoing message, Stream content, CancellationToken cancellation)
+    private async Task<Outgoing> WithContentAsync(
+        Outgoing message,
+        Stream content,
+        CancellationToken cancellation
+    )
     {
         var inlineBytesMax = Upload.InlineBytesMax(this);
-        var start = await Upload.ReadAsync(content, inlineBytesMax + 1, cancellation).ConfigureAwait(false);
+        var start = await Upload
+            .ReadAsync(content, inlineBytesMax + 1, cancellation)
+            .ConfigureAwait(false);
         if (start.Length <= inlineBytesMax)
         {
             return message with { Value = start };
         }
-        (var uploads, message) = await PrepareUploadsAsync(message, cancellation).ConfigureAwait(false);
-        var reference = await uploads().StoreAsync(start, content, cancellation).ConfigureAwait(false);
-        return message.WithHeader(Reference.Header, reference.HeaderValue) with { Value = Wire.Json(reference.ToJson()) };
+        (var uploads, message) = await PrepareUploadsAsync(message, cancellation)
+            .ConfigureAwait(false);
+        var reference = await uploads()
+            .StoreAsync(start, content, cancellation)
+            .ConfigureAwait(false);
+        return message.WithHeader(Reference.Header, reference.HeaderValue) with
+        {
+            Value = Wire.Json(reference.ToJson()),
+        };
     }
 }

@@ -21,11 +21,15 @@ internal sealed class GroupSender
         var options = template.Options;
         if (template.Address.Contains('@'))
         {
-            throw Errors.InvalidRequest("SubmitManyAsync needs a mailbox of this cluster: use SubmitAsync for each task");
+            throw Errors.InvalidRequest(
+                "SubmitManyAsync needs a mailbox of this cluster: use SubmitAsync for each task"
+            );
         }
         if (!string.IsNullOrEmpty(options.Key))
         {
-            throw Errors.InvalidRequest("SubmitManyAsync has no Key: each task would replace the one before it");
+            throw Errors.InvalidRequest(
+                "SubmitManyAsync has no Key: each task would replace the one before it"
+            );
         }
         Wire.SendHeaders(options); // also checks MsgId
         (_client, _msgId) = (client, Wire.Optional(options.MsgId));
@@ -38,30 +42,58 @@ internal sealed class GroupSender
     /// <summary>Throws INVALID_REQUEST for a value that is probably one payload.</summary>
     public static object?[] PayloadsOf<T>(IEnumerable<T> payloads)
     {
-        if (payloads is null or IEnumerable<char> or IEnumerable<byte>
-            || (typeof(T).IsGenericType && typeof(T).GetGenericTypeDefinition() == typeof(KeyValuePair<,>)))
+        if (
+            payloads is null or IEnumerable<char> or IEnumerable<byte>
+            || (
+                typeof(T).IsGenericType
+                && typeof(T).GetGenericTypeDefinition() == typeof(KeyValuePair<,>)
+            )
+        )
         {
             throw Errors.InvalidRequest(
-                $"payloads must be a list with one payload for each task, not {payloads?.GetType().Name ?? "null"}");
+                $"payloads must be a list with one payload for each task, not {payloads?.GetType().Name ?? "null"}"
+            );
         }
         object?[] items = [.. payloads.Take(TasksMax + 1).Select(object? (each) => each)]; // an iterator may have no end
         var problem = items.Length == 0 ? "is empty" : "has too many items";
-        return items.Length is > 0 and <= TasksMax
-            ? items
-            : throw Errors.InvalidRequest($"payloads {problem}: a group has 1 to {TasksMax} tasks");
+        return items.Length
+            is > 0
+                and <= TasksMax
+                    ? items
+                    : throw Errors.InvalidRequest(
+                        $"payloads {problem}: a group has 1 to {TasksMax} tasks"
+                    );
     }
 
     /// <summary>Creates the group, or finds it, and sends its tasks.</summary>
     public async Task<TaskGroup> SubmitAsync(CancellationToken cancellation)
     {
         var id = _msgId ?? _client.Ids.Next();
-        (var address, _template) = await _client.PinAsync(_template, id, cancellation).ConfigureAwait(false);
-        var create = new Command("TASKGROUP.CREATE", new() { ["count"] = _payloads.Length }, address) { MsgId = id };
-        var reply = await _client.CallAsync(create, WireJson.Default.GroupReply, cancellation).ConfigureAwait(false);
-        var seal = _template.Options.SealFor is { } name ? $".{_client.Sealer.Recipient(name).Id}.{_sealedId}" : "";
-        var group = _client.GetTaskGroup($"{Wire.PublicAddress(_client.KnownAddress(address))}/{reply.Group}{seal}");
-        if (reply.Duplicate && await group.StatusAsync(cancellation).ConfigureAwait(false) is var status
-            && (status.Canceled || status.Sent == status.Count))
+        (var address, _template) = await _client
+            .PinAsync(_template, id, cancellation)
+            .ConfigureAwait(false);
+        var create = new Command(
+            "TASKGROUP.CREATE",
+            new() { ["count"] = _payloads.Length },
+            address
+        )
+        {
+            MsgId = id,
+        };
+        var reply = await _client
+            .CallAsync(create, WireJson.Default.GroupReply, cancellation)
+            .ConfigureAwait(false);
+        var seal = _template.Options.SealFor is { } name
+            ? $".{_client.Sealer.Recipient(name).Id}.{_sealedId}"
+            : "";
+        var group = _client.GetTaskGroup(
+            $"{Wire.PublicAddress(_client.KnownAddress(address))}/{reply.Group}{seal}"
+        );
+        if (
+            reply.Duplicate
+            && await group.StatusAsync(cancellation).ConfigureAwait(false) is var status
+            && (status.Canceled || status.Sent == status.Count)
+        )
         {
             return group;
         }
@@ -69,7 +101,10 @@ internal sealed class GroupSender
         {
             foreach (var batch in Batches())
             {
-                await Task.WhenAll(batch.Select(index => SendAsync(reply.Group, index, cancellation))).ConfigureAwait(false);
+                await Task.WhenAll(
+                        batch.Select(index => SendAsync(reply.Group, index, cancellation))
+                    )
+                    .ConfigureAwait(false);
             }
         }
         catch (TaskEndedException) // somebody has canceled the group
@@ -78,7 +113,8 @@ internal sealed class GroupSender
         }
         catch (Exception) when (_msgId is null) // no program could get the results of the tasks that are sent
         {
-            await group.CancelAsync("not all tasks of the group could be sent", CancellationToken.None)
+            await group
+                .CancelAsync("not all tasks of the group could be sent", CancellationToken.None)
                 .ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
             throw;
         }
@@ -90,7 +126,10 @@ internal sealed class GroupSender
         Dictionary<string, string> headers = [];
         try
         {
-            return (_client.Values.Encode(payload, headers), headers.GetValueOrDefault(Values.TypeHeader));
+            return (
+                _client.Values.Encode(payload, headers),
+                headers.GetValueOrDefault(Values.TypeHeader)
+            );
         }
         catch (Mq9Exception failure)
         {
@@ -105,7 +144,11 @@ internal sealed class GroupSender
         for (var (first, end, bytes) = (0, 1, 0L); end <= _payloads.Length; end++)
         {
             bytes += _payloads[end - 1].Bytes.Length;
-            if (end - first == TaskGroup.BatchRequestsMax || bytes >= BatchBytesMax || end == _payloads.Length)
+            if (
+                end - first == TaskGroup.BatchRequestsMax
+                || bytes >= BatchBytesMax
+                || end == _payloads.Length
+            )
             {
                 yield return Enumerable.Range(first, end - first);
                 (first, bytes) = (end, 0);
@@ -118,7 +161,9 @@ internal sealed class GroupSender
         var message = (_template with { Value = _payloads[index].Bytes })
             .WithHeader(Values.TypeHeader, _payloads[index].Type)
             .WithHeader("mq9-task", "new");
-        var head = message.Head is null ? null : Head.Now("message", message.Address, TaskGroup.FirstId(_sealedId, index));
+        var head = message.Head is null
+            ? null
+            : Head.Now("message", message.Address, TaskGroup.FirstId(_sealedId, index));
         return message with { Head = head };
     }
 
@@ -126,7 +171,11 @@ internal sealed class GroupSender
     {
         try
         {
-            await _client.PostAsync(MessageOf(index).WithHeader("mq9-task-group", $"{group}.{index}"), cancellation)
+            await _client
+                .PostAsync(
+                    MessageOf(index).WithHeader("mq9-task-group", $"{group}.{index}"),
+                    cancellation
+                )
                 .ConfigureAwait(false);
         }
         catch (Mq9Exception failure)

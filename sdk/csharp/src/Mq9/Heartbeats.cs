@@ -114,13 +114,17 @@ internal sealed class Heartbeats(Mq9Client client)
         int? count;
         try
         {
-            var reply = await client.WithTimeout(Interval)
-                .CommandAsync("AGENT.KEEPALIVE", [], new JsonObject { ["lease"] = lease }).ConfigureAwait(false);
+            var reply = await client
+                .WithTimeout(Interval)
+                .CommandAsync("AGENT.KEEPALIVE", [], new JsonObject { ["lease"] = lease })
+                .ConfigureAwait(false);
             count = (int?)reply["agents"]; // absent if a shard has not replied
         }
         catch (Mq9Exception failure) when (failure.Code != "UNKNOWN_COMMAND")
         {
-            client.Log.Warning($"cannot send the heartbeat of {leased.Count} agents; retrying: {failure.Message}");
+            client.Log.Warning(
+                $"cannot send the heartbeat of {leased.Count} agents; retrying: {failure.Message}"
+            );
             return;
         }
         catch (Mq9Exception) // an older broker
@@ -161,7 +165,9 @@ internal sealed class Heartbeats(Mq9Client client)
         {
             if (agent.IsRunning)
             {
-                client.Log.Warning($"cannot send a heartbeat for the agent \"{agent.Name}\"; retrying: {failure.Message}");
+                client.Log.Warning(
+                    $"cannot send a heartbeat for the agent \"{agent.Name}\"; retrying: {failure.Message}"
+                );
             }
         }
         finally

@@ -21,7 +21,11 @@ internal sealed class Inbox(Mq9Client client, string mailAddress, string groupNa
     public bool IsReceiving => Volatile.Read(ref _isReceiving);
 
     /// <summary>The next message. It acknowledges the previous one first.</summary>
-    public async Task<Message> ReceiveAsync(TimeSpan? timeout, bool sealedOnly, CancellationToken cancellation)
+    public async Task<Message> ReceiveAsync(
+        TimeSpan? timeout,
+        bool sealedOnly,
+        CancellationToken cancellation
+    )
     {
         lock (_gate)
         {
@@ -29,14 +33,18 @@ internal sealed class Inbox(Mq9Client client, string mailAddress, string groupNa
             {
                 throw Errors.InvalidRequest(
                     $"another call receives from {Wire.PublicAddress(mailAddress)}; "
-                    + "to process several messages at the same time, use Work with Concurrency");
+                        + "to process several messages at the same time, use Work with Concurrency"
+                );
             }
             (_isReceiving, _sealedOnly) = (true, sealedOnly);
         }
         Message? message;
         try
         {
-            await WaitAsync(timeout is null ? TimeSpan.MaxValue : Clock.Now + Clock.Bounded(timeout.Value), cancellation)
+            await WaitAsync(
+                    timeout is null ? TimeSpan.MaxValue : Clock.Now + Clock.Bounded(timeout.Value),
+                    cancellation
+                )
                 .ConfigureAwait(false);
         }
         catch (OperationCanceledException) when (cancellation.IsCancellationRequested)
@@ -54,7 +62,11 @@ internal sealed class Inbox(Mq9Client client, string mailAddress, string groupNa
         {
             cancellation.ThrowIfCancellationRequested();
         }
-        return message ?? throw Errors.Timeout($"no message arrived in {Wire.PublicAddress(mailAddress)}", timeout!.Value);
+        return message
+            ?? throw Errors.Timeout(
+                $"no message arrived in {Wire.PublicAddress(mailAddress)}",
+                timeout!.Value
+            );
     }
 
     public async Task<bool> AckAsync(Message message, CancellationToken cancellation)
@@ -64,7 +76,8 @@ internal sealed class Inbox(Mq9Client client, string mailAddress, string groupNa
             await GiveBackAsync(message, new(), cancellation).ConfigureAwait(false);
             return message.IsAcknowledged = true;
         }
-        catch (RequestException failure) when (failure is DeliveryLostException or NotFoundException)
+        catch (RequestException failure)
+            when (failure is DeliveryLostException or NotFoundException)
         {
             return false;
         }
@@ -75,7 +88,10 @@ internal sealed class Inbox(Mq9Client client, string mailAddress, string groupNa
     {
         if (_message is { } message)
         {
-            await TryToReportAsync(message, isHandled ? new() : new() { Outcome = Outcome.Retry, Delay = TimeSpan.Zero })
+            await TryToReportAsync(
+                    message,
+                    isHandled ? new() : new() { Outcome = Outcome.Retry, Delay = TimeSpan.Zero }
+                )
                 .ConfigureAwait(false);
             if (isHandled && _message == message)
             {
@@ -97,33 +113,54 @@ internal sealed class Inbox(Mq9Client client, string mailAddress, string groupNa
                     await AckAsync(previous, cancellation).ConfigureAwait(false);
                     previous = null;
                 }
-                var rest = Clock.Max(TimeSpan.Zero, Clock.Min(Consumer.DefaultWait, end - Clock.Now));
+                var rest = Clock.Max(
+                    TimeSpan.Zero,
+                    Clock.Min(Consumer.DefaultWait, end - Clock.Now)
+                );
                 if (_fetching is { IsCompleted: false } earlier) // it may wait for longer than this call
                 {
-                    await earlier.EndsWithinAsync(rest).WaitAsync(cancellation).ConfigureAwait(false);
+                    await earlier
+                        .EndsWithinAsync(rest)
+                        .WaitAsync(cancellation)
+                        .ConfigureAwait(false);
                 }
                 else if (Volatile.Read(ref _arrived) is null)
                 {
-                    await (_fetching = FetchAsync(rest)).WaitAsync(cancellation).ConfigureAwait(false);
+                    await (_fetching = FetchAsync(rest))
+                        .WaitAsync(cancellation)
+                        .ConfigureAwait(false);
                 }
             }
             catch (Mq9Exception failure) when (failure.Retryable) // also if too many workers wait
             {
-                client.Log.Warning($"cannot receive from {mailAddress}; retrying: {failure.Message}");
+                client.Log.Warning(
+                    $"cannot receive from {mailAddress}; retrying: {failure.Message}"
+                );
                 await Task.Delay(pauses.Next(), cancellation).ConfigureAwait(false);
             }
-        }
-        while (Volatile.Read(ref _arrived) is null && Clock.Now < end);
+        } while (Volatile.Read(ref _arrived) is null && Clock.Now < end);
     }
 
     /// <summary>Gives the next message to the program if it still waits. Otherwise it returns the message to the group.</summary>
     private async Task FetchAsync(TimeSpan wait)
     {
-        var options = new FetchOptions { GroupName = groupName, NumMsgs = 1, MaxWait = wait, Hold = !_hasFailed, Fence = true };
+        var options = new FetchOptions
+        {
+            GroupName = groupName,
+            NumMsgs = 1,
+            MaxWait = wait,
+            Hold = !_hasFailed,
+            Fence = true,
+        };
         _hasFailed = true;
-        var fetched = await client.FetchLeasedAsync(mailAddress, options, CancellationToken.None).ConfigureAwait(false);
+        var fetched = await client
+            .FetchLeasedAsync(mailAddress, options, CancellationToken.None)
+            .ConfigureAwait(false);
         _hasFailed = false;
-        if (fetched.Messages is [var message, ..] && HandOver(message, fetched.Lease) is { } outcome)
+        if (
+            fetched.Messages is [var message, ..]
+            && HandOver(message, fetched.Lease) is { } outcome
+        )
         {
             await TryToReportAsync(message, outcome).ConfigureAwait(false);
         }
@@ -142,7 +179,10 @@ internal sealed class Inbox(Mq9Client client, string mailAddress, string groupNa
             {
                 return client.Sealer.Refuse(message, mailAddress, reason);
             }
-            _lease = new(mailAddress, groupName, message.Fence, length, OnLost) { Unfinished = { message.MsgId } };
+            _lease = new(mailAddress, groupName, message.Fence, length, OnLost)
+            {
+                Unfinished = { message.MsgId },
+            };
             _lease.Begin(Clock.Now, client.Connection.Generation);
             lock (client.Keeper.Gate)
             {
@@ -155,14 +195,21 @@ internal sealed class Inbox(Mq9Client client, string mailAddress, string groupNa
     }
 
     private void OnLost(long msgId, Mq9Exception reason) =>
-        client.Log.Warning($"the program should stop its work on message {msgId} of {mailAddress}: {reason.Message}");
+        client.Log.Warning(
+            $"the program should stop its work on message {msgId} of {mailAddress}: {reason.Message}"
+        );
 
     /// <summary>If this fails, the group gets the message when its lease expires.</summary>
     private async Task TryToReportAsync(Message message, AckOptions options) =>
-        await GiveBackAsync(message, options, CancellationToken.None).ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
+        await GiveBackAsync(message, options, CancellationToken.None)
+            .ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
 
     /// <summary>Tells the broker what has happened to the message. Once the broker has replied, this inbox has none.</summary>
-    public async Task GiveBackAsync(Message message, AckOptions options, CancellationToken cancellation)
+    public async Task GiveBackAsync(
+        Message message,
+        AckOptions options,
+        CancellationToken cancellation
+    )
     {
         if (message == _message)
         {
@@ -170,7 +217,17 @@ internal sealed class Inbox(Mq9Client client, string mailAddress, string groupNa
         }
         try
         {
-            await client.AckAsync(mailAddress, groupName, [message.MsgId], options with { Fence = message.Fence }, cancellation)
+            await client
+                .AckAsync(
+                    mailAddress,
+                    groupName,
+                    [message.MsgId],
+                    options with
+                    {
+                        Fence = message.Fence,
+                    },
+                    cancellation
+                )
                 .ConfigureAwait(false);
             Interlocked.CompareExchange(ref _message, null, message);
         }

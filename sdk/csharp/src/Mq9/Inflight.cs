@@ -42,7 +42,9 @@ internal sealed class InflightMessages(int limit, int workers)
 
     /// <summary>How many messages may be buffered or in progress.</summary>
     public int Window =>
-        IsUnbuffered ? Workers : Math.Max(Workers, (int)Math.Min(limit, Workers * SoonSeconds / _slowestSeconds));
+        IsUnbuffered
+            ? Workers
+            : Math.Max(Workers, (int)Math.Min(limit, Workers * SoonSeconds / _slowestSeconds));
 
     /// <summary>Whether a message has arrived that must not wait.</summary>
     public bool IsUnbuffered { get; private set; }
@@ -59,14 +61,22 @@ internal sealed class InflightMessages(int limit, int workers)
     public bool HasPendingAcks => _handled.Count > 0;
 
     /// <summary>The buffered messages and those in progress that have not arrived in this window.</summary>
-    public int CountOutside(Window window) => _buffer.Select(message => message.MsgId).Concat(_started.Keys)
-        .Count(msgId => LeaseOf(msgId) is { } lease && lease.Window != window);
+    public int CountOutside(Window window) =>
+        _buffer
+            .Select(message => message.MsgId)
+            .Concat(_started.Keys)
+            .Count(msgId => LeaseOf(msgId) is { } lease && lease.Window != window);
 
     /// <summary>How many messages to fetch: if the consumer fetches ahead, none until half of the window is free.</summary>
     public int FetchSize()
     {
         var free = Window - _buffer.Count - _started.Count;
-        return _handled.Count + _kept.Count < PendingAcksMax && free > 0 && (Window == Workers || 2 * free >= Window) ? free : 0;
+        return
+            _handled.Count + _kept.Count < PendingAcksMax
+            && free > 0
+            && (Window == Workers || 2 * free >= Window)
+            ? free
+            : 0;
     }
 
     /// <summary>Null if the message is lost or acknowledged.</summary>
@@ -74,15 +84,22 @@ internal sealed class InflightMessages(int limit, int workers)
 
     /// <summary>Whether the lease of a message belongs to a later attempt, which the end of this one must not change.</summary>
     public bool IsReplaced(Message message) =>
-        LeaseOf(message.MsgId) is { } lease && message.Fence.Length > 0 && message.Fence != lease.Fence
+        LeaseOf(message.MsgId) is { } lease
+        && message.Fence.Length > 0
+        && message.Fence != lease.Fence
         && message.Fence != _firstFences.GetValueOrDefault(message.MsgId);
 
     public bool IsInProgress(long msgId) => _started.ContainsKey(msgId);
 
     /// <summary>Whether a message has arrived again, while the program still has an attempt that the broker has ended.</summary>
     public bool IsNextAttempt(Message message, TimeSpan now) =>
-        IsUnbuffered && IsInProgress(message.MsgId) && LeaseOf(message.MsgId) is { } lease
-        && (!lease.Unfinished.Contains(message.MsgId) || now >= lease.Arrived + TimeLimits.Of(message) - TimeLimits.Earlier);
+        IsUnbuffered
+        && IsInProgress(message.MsgId)
+        && LeaseOf(message.MsgId) is { } lease
+        && (
+            !lease.Unfinished.Contains(message.MsgId)
+            || now >= lease.Arrived + TimeLimits.Of(message) - TimeLimits.Earlier
+        );
 
     /// <summary>The reply to this FETCH cannot contain messages that were acknowledged before.</summary>
     public void OnFetchSent() => _acknowledged.Clear();
@@ -174,8 +191,13 @@ internal sealed class InflightMessages(int limit, int workers)
     /// </summary>
     public string? Report(Message message, int generation, TimeSpan now)
     {
-        if (!IsInProgress(message.MsgId) || LeaseOf(message.MsgId) is not { Outcome.Length: > 0 } lease
-            || lease.Generation != generation || _reported.Count >= PendingAcksMax || IsReplaced(message))
+        if (
+            !IsInProgress(message.MsgId)
+            || LeaseOf(message.MsgId) is not { Outcome.Length: > 0 } lease
+            || lease.Generation != generation
+            || _reported.Count >= PendingAcksMax
+            || IsReplaced(message)
+        )
         {
             return null;
         }
@@ -185,7 +207,8 @@ internal sealed class InflightMessages(int limit, int workers)
     }
 
     /// <summary>The reported messages with their leases.</summary>
-    public (Message Message, Lease Lease)[] Confirmable() => [.. _reported.Values.Select(each => (each, _leases[each.MsgId]))];
+    public (Message Message, Lease Lease)[] Confirmable() =>
+        [.. _reported.Values.Select(each => (each, _leases[each.MsgId]))];
 
     /// <summary>If the message is reported, it needs an ordinary acknowledgement.</summary>
     public void Repeat(long msgId)
@@ -214,7 +237,8 @@ internal sealed class InflightMessages(int limit, int workers)
     }
 
     /// <summary>The messages that are handled and not acknowledged, by their leases.</summary>
-    public ILookup<Lease, Message> PendingAcks() => _handled.Values.ToLookup(message => _leases[message.MsgId]);
+    public ILookup<Lease, Message> PendingAcks() =>
+        _handled.Values.ToLookup(message => _leases[message.MsgId]);
 
     /// <summary>The acknowledgement is durable, or the broker has finally rejected it.</summary>
     public void OnAcknowledged(long msgId)

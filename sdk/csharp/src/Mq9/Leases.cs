@@ -9,7 +9,12 @@ namespace Mq9;
 /// </param>
 /// <param name="onLost">Gets each message that the program must not process any more, with the reason.</param>
 internal sealed class Lease(
-    string mailAddress, string groupName, string fence, TimeSpan? length, Action<long, Mq9Exception> onLost)
+    string mailAddress,
+    string groupName,
+    string fence,
+    TimeSpan? length,
+    Action<long, Mq9Exception> onLost
+)
 {
     public static readonly TimeSpan DefaultLength = TimeSpan.FromSeconds(30); // that of the broker
 
@@ -41,7 +46,8 @@ internal sealed class Lease(
     public void Begin(TimeSpan now, int generation) =>
         (Arrived, End, Generation) = (now, now + Length, length is null ? 0 : generation);
 
-    public void OnRenewed(TimeSpan start, int generation) => (End, Generation) = (start + Length, generation);
+    public void OnRenewed(TimeSpan start, int generation) =>
+        (End, Generation) = (start + Length, generation);
 
     public void OnLost(long msgId, Mq9Exception reason) => onLost(msgId, reason);
 }
@@ -91,7 +97,10 @@ internal sealed class LeaseKeeper(Mq9Client client)
                 {
                     return;
                 }
-                _pause = Clock.Max(TimeSpan.FromMilliseconds(1), Clock.Min(Tick, _leases.Min(lease => lease.Length) / 6));
+                _pause = Clock.Max(
+                    TimeSpan.FromMilliseconds(1),
+                    Clock.Min(Tick, _leases.Min(lease => lease.Length) / 6)
+                );
                 _hasShorterLease.Clear();
             }
             await _hasShorterLease.WaitAsync(_pause).ConfigureAwait(false);
@@ -104,21 +113,33 @@ internal sealed class LeaseKeeper(Mq9Client client)
         var (now, generation) = (Clock.Now, client.Connection.Generation);
         lock (Gate)
         {
-            return [.. _leases.Where(lease =>
-                lease.Unfinished.Count > 0 && (lease.Generation != generation || lease.End - now < lease.Length * 2 / 3))];
+            return
+            [
+                .. _leases.Where(lease =>
+                    lease.Unfinished.Count > 0
+                    && (lease.Generation != generation || lease.End - now < lease.Length * 2 / 3)
+                ),
+            ];
         }
     }
 
     /// <summary>Renews a lease for one unfinished message, and reports each message that it does not hold any more.</summary>
     private async Task RenewAsync(Lease lease)
     {
-        var options = new AckOptions { Outcome = Outcome.Working, Fence = lease.Fence, AckWait = lease.Length };
+        var options = new AckOptions
+        {
+            Outcome = Outcome.Working,
+            Fence = lease.Fence,
+            AckWait = lease.Length,
+        };
         while (OneUnfinished(lease) is { } msgId)
         {
             var (start, generation) = (Clock.Now, client.Connection.Generation);
             try
             {
-                await client.WithTimeout(RenewalTimeout).AckAsync(lease.MailAddress, lease.GroupName, [msgId], options)
+                await client
+                    .WithTimeout(RenewalTimeout)
+                    .AckAsync(lease.MailAddress, lease.GroupName, [msgId], options)
                     .ConfigureAwait(false);
                 lock (Gate)
                 {
@@ -126,7 +147,8 @@ internal sealed class LeaseKeeper(Mq9Client client)
                 }
                 return;
             }
-            catch (Mq9Exception failure) when (failure is DeliveryLostException or NotFoundException or TaskEndedException)
+            catch (Mq9Exception failure)
+                when (failure is DeliveryLostException or NotFoundException or TaskEndedException)
             {
                 if (Forget(lease, msgId))
                 {

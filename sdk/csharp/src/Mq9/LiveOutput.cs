@@ -33,7 +33,8 @@ public enum PartKind
 public sealed record TaskPart(PartKind Kind, object? Value, long Omitted)
 {
     /// <summary>The text that this item adds to the output; empty for other values, a restart and the result.</summary>
-    public string Text => Kind is PartKind.Part or PartKind.Summary && Value is string text ? text : "";
+    public string Text =>
+        Kind is PartKind.Part or PartKind.Summary && Value is string text ? text : "";
 
     /// <summary>The position behind this item, from which a stream can continue. An older broker has none.</summary>
     public string Cursor { get; init; } = "";
@@ -49,7 +50,8 @@ public sealed record TaskPart(PartKind Kind, object? Value, long Omitted)
 
     /// <summary>Compares the content, and not the cursor.</summary>
     public bool Equals(TaskPart? other) =>
-        other is not null && (Kind, Value, Omitted).Equals((other.Kind, other.Value, other.Omitted));
+        other is not null
+        && (Kind, Value, Omitted).Equals((other.Kind, other.Value, other.Omitted));
 
     /// <inheritdoc/>
     public override int GetHashCode() => HashCode.Combine(Kind, Value, Omitted);
@@ -57,7 +59,8 @@ public sealed record TaskPart(PartKind Kind, object? Value, long Omitted)
 
 internal sealed record WirePart(string? Kind, JsonElement? Value, long? Omitted, string? Cursor);
 
-internal sealed record PartsReply(WirePart[]? Parts, string? Next, bool Ended, string? MovedTo) : Reply;
+internal sealed record PartsReply(WirePart[]? Parts, string? Next, bool Ended, string? MovedTo)
+    : Reply;
 
 /// <summary>Sends the parts of one attempt in their order. docs/build/web.md has the rules.</summary>
 /// <remarks>
@@ -88,7 +91,10 @@ internal sealed class PartSender(TaskLink link)
         var bytes = Wire.Json(part).Length;
         if (bytes > PartBytesMax)
         {
-            throw Errors.Create("PAYLOAD_TOO_LARGE", $"the part has {bytes} bytes as JSON; the limit is {PartBytesMax}");
+            throw Errors.Create(
+                "PAYLOAD_TOO_LARGE",
+                $"the part has {bytes} bytes as JSON; the limit is {PartBytesMax}"
+            );
         }
         var hasDropped = false;
         lock (_unsent)
@@ -133,7 +139,9 @@ internal sealed class PartSender(TaskLink link)
         var time = link.LimitEnd is { } end
             ? Clock.Bounded(Clock.Max(TimeSpan.Zero, end - Clock.Now) / 2)
             : Timeout.InfiniteTimeSpan;
-        await sending.WaitAsync(time, cancellation).ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
+        await sending
+            .WaitAsync(time, cancellation)
+            .ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
         _isFlushing = false;
         if (!sending.IsCompleted && !cancellation.IsCancellationRequested)
         {
@@ -162,13 +170,21 @@ internal sealed class PartSender(TaskLink link)
                 return null;
             }
             var (number, before, parts) = (_number, _unsentBytes, new List<JsonNode?>());
-            while (parts.Count < RequestPartsMax && _unsent.TryPeek(out var next)
-                && before - _unsentBytes + next.Bytes <= RequestBytesMax)
+            while (
+                parts.Count < RequestPartsMax
+                && _unsent.TryPeek(out var next)
+                && before - _unsentBytes + next.Bytes <= RequestBytesMax
+            )
             {
                 parts.Add(TakeOldest());
             }
             _isRestartUnsent = false;
-            return new() { ["number"] = number, ["first"] = Wire.Optional(_first), ["parts"] = Wire.List(parts) ?? [] };
+            return new()
+            {
+                ["number"] = number,
+                ["first"] = Wire.Optional(_first),
+                ["parts"] = Wire.List(parts) ?? [],
+            };
         }
     }
 
@@ -188,11 +204,20 @@ internal sealed class PartSender(TaskLink link)
             body["fence"] = lease.Fence;
             try
             {
-                await link.Client.CallAsync(new("TASK.EMIT", body, lease.MailAddress, link.Name), link.Stopping)
+                await link
+                    .Client.CallAsync(
+                        new("TASK.EMIT", body, lease.MailAddress, link.Name),
+                        link.Stopping
+                    )
                     .ConfigureAwait(false);
                 return;
             }
-            catch (Exception failure) when (failure is DeliveryLostException or TaskEndedException or OperationCanceledException)
+            catch (Exception failure)
+                when (failure
+                        is DeliveryLostException
+                            or TaskEndedException
+                            or OperationCanceledException
+                )
             {
                 Close();
             }
@@ -203,7 +228,9 @@ internal sealed class PartSender(TaskLink link)
             }
             catch (UnavailableException failure)
             {
-                link.Client.Log.Verbose($"cannot send live output to {lease.MailAddress}; retrying: {failure.Message}");
+                link.Client.Log.Verbose(
+                    $"cannot send live output to {lease.MailAddress}; retrying: {failure.Message}"
+                );
             }
             catch (Mq9Exception failure) // the next parts may be accepted
             {

@@ -21,7 +21,8 @@ internal sealed partial class Log(Action<LogEntry>? write)
 
     public void Warning(string text) => Write(TraceLevel.Warning, text);
 
-    public void Error(string text, Exception? exception = null) => Write(TraceLevel.Error, text, exception);
+    public void Error(string text, Exception? exception = null) =>
+        Write(TraceLevel.Error, text, exception);
 
     private void Write(TraceLevel level, string text, Exception? exception = null)
     {
@@ -33,7 +34,9 @@ internal sealed partial class Log(Action<LogEntry>? write)
             }
             else if (level <= TraceLevel.Warning)
             {
-                Console.Error.WriteLine(HideTokens(exception is null ? $"mq9: {text}" : $"mq9: {text}\n{exception}"));
+                Console.Error.WriteLine(
+                    HideTokens(exception is null ? $"mq9: {text}" : $"mq9: {text}\n{exception}")
+                );
             }
         }
         catch (Exception failure) // a log that fails, for example because the program has disposed it, must not end a consumer

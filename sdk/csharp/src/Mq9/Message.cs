@@ -32,9 +32,7 @@ internal interface IMessageSource
 /// <summary>One stored message.</summary>
 public sealed class Message
 {
-    internal Message()
-    {
-    }
+    internal Message() { }
 
     /// <summary>Its number in the mailbox.</summary>
     public long MsgId { get; internal init; }
@@ -92,7 +90,11 @@ public sealed class Message
     public string SealError { get; internal set; } = "";
 
     /// <summary>The mailbox from which it was read, without the owner token.</summary>
-    public string MailAddress { get => Wire.PublicAddress(field); internal set; } = "";
+    public string MailAddress
+    {
+        get => Wire.PublicAddress(field);
+        internal set;
+    } = "";
 
     /// <summary>The payload as UTF-8 text. Invalid bytes are replaced.</summary>
     /// <remarks>For a large file, this, <see cref="Value"/> and <see cref="As{T}"/> throw PAYLOAD_TOO_LARGE.</remarks>
@@ -114,27 +116,33 @@ public sealed class Message
     /// <summary>That of the envelope, if the client has opened one.</summary>
     internal Head? Head { get; set; }
 
-    internal bool IsByReference => SealError.Length == 0 && (Headers.ContainsKey(Reference.Header) || IsPassedOn);
+    internal bool IsByReference =>
+        SealError.Length == 0 && (Headers.ContainsKey(Reference.Header) || IsPassedOn);
 
     /// <summary>Whether the whole content is a file of another task.</summary>
-    private bool IsPassedOn => Headers.ContainsKey(FileFields.Header) && !Headers.ContainsKey(Reference.Header)
+    private bool IsPassedOn =>
+        Headers.ContainsKey(FileFields.Header)
+        && !Headers.ContainsKey(Reference.Header)
         && Reference.Is(Values.TryParse(Payload.Span));
 
     /// <summary>Where the content is, if it is not the payload.</summary>
-    private Reference? Object => IsByReference ? Reference.From(Values.TryParse(Payload.Span)) : null;
+    private Reference? Object =>
+        IsByReference ? Reference.From(Values.TryParse(Payload.Span)) : null;
 
     private ReadOnlyMemory<byte> Content =>
         SealError.Length > 0 ? throw Errors.NotSealed(SealError)
         : !IsByReference ? Payload
         : throw Errors.TooLarge(
-            "the content of this message is a file: read it with Open() or SaveAsync(path), or in a worker with task.InputAsync");
+            "the content of this message is a file: read it with Open() or SaveAsync(path), or in a worker with task.InputAsync"
+        );
 
     /// <summary>What the sender has sent, in a type of the program.</summary>
     /// <exception cref="System.Text.Json.JsonException">The value does not have this type.</exception>
     public T As<T>() => Convert<T>(Content);
 
     /// <summary>The whole content as a file, for example to pass it on to a subtask.</summary>
-    public Mq9File AsFile() => Object is { } reference ? new(Client, reference) : new(Content.ToArray());
+    public Mq9File AsFile() =>
+        Object is { } reference ? new(Client, reference) : new(Content.ToArray());
 
     /// <summary>The content as a stream, also that of a large file, which disappears with its message.</summary>
     /// <remarks>
@@ -142,7 +150,9 @@ public sealed class Message
     /// have the size and the SHA-256 that the sender has stated; only the end of the stream can show this.
     /// </remarks>
     public Stream Open() =>
-        Object is { } reference ? new Download(Client, reference) : new MemoryStream(Content.ToArray(), writable: false);
+        Object is { } reference
+            ? new Download(Client, reference)
+            : new MemoryStream(Content.ToArray(), writable: false);
 
     /// <summary>Writes the content to a file, which is created or replaced only when the content is complete.</summary>
     public async Task SaveAsync(string path, CancellationToken cancellationToken = default)
@@ -154,37 +164,63 @@ public sealed class Message
     /// <summary>Acknowledges this message now, and returns once this is durable.</summary>
     /// <returns>False if the lease has ended. Then another worker has the message, or will get it.</returns>
     public async Task<bool> AckAsync(CancellationToken cancellationToken = default) =>
-        IsAcknowledged = IsAcknowledged || await LeasedBy().AckAsync(this, cancellationToken).ConfigureAwait(false);
+        IsAcknowledged =
+            IsAcknowledged
+            || await LeasedBy().AckAsync(this, cancellationToken).ConfigureAwait(false);
 
     /// <summary>Returns this message to the group.</summary>
     /// <param name="delay">The pause before the next delivery. By default, it grows with each delivery.</param>
     /// <param name="reason">Why the work has failed. The dead letter contains the last reason.</param>
     /// <param name="cancellationToken">Ends the call.</param>
-    public Task NackAsync(TimeSpan? delay = null, string? reason = null, CancellationToken cancellationToken = default) =>
+    public Task NackAsync(
+        TimeSpan? delay = null,
+        string? reason = null,
+        CancellationToken cancellationToken = default
+    ) =>
         IsAcknowledged
             ? throw Errors.InvalidRequest($"message {MsgId} is acknowledged already")
-            : LeasedBy().GiveBackAsync(
-                this, new() { Outcome = Outcome.Retry, Delay = delay, Reason = reason }, cancellationToken);
+            : LeasedBy()
+                .GiveBackAsync(
+                    this,
+                    new()
+                    {
+                        Outcome = Outcome.Retry,
+                        Delay = delay,
+                        Reason = reason,
+                    },
+                    cancellationToken
+                );
 
     /// <summary>The id and the size, without the content.</summary>
     public override string ToString() => $"message {MsgId} ({Payload.Length} bytes)";
 
     /// <summary>As <see cref="As{T}"/>, also for a large file.</summary>
-    internal async Task<T> LoadAsync<T>(CancellationToken cancellation) => typeof(T) == typeof(Mq9File)
-        ? (T)(object)AsFile()
-        : Convert<T>(Object is { } reference
-            ? await Download.LoadAsync(Client, reference, "Open() or SaveAsync(path)", cancellation).ConfigureAwait(false)
-            : Content);
+    internal async Task<T> LoadAsync<T>(CancellationToken cancellation) =>
+        typeof(T) == typeof(Mq9File)
+            ? (T)(object)AsFile()
+            : Convert<T>(
+                Object is { } reference
+                    ? await Download
+                        .LoadAsync(Client, reference, "Open() or SaveAsync(path)", cancellation)
+                        .ConfigureAwait(false)
+                    : Content
+            );
 
-    private object? Decode(ReadOnlyMemory<byte> content) => Headers.ContainsKey(FileFields.Header) && !IsPassedOn
-        ? FileFields.Attach(Client, Values.Decode(content, Headers))
-        : Values.Decode(content, Headers);
+    private object? Decode(ReadOnlyMemory<byte> content) =>
+        Headers.ContainsKey(FileFields.Header) && !IsPassedOn
+            ? FileFields.Attach(Client, Values.Decode(content, Headers))
+            : Values.Decode(content, Headers);
 
     private T Convert<T>(ReadOnlyMemory<byte> content) =>
-        typeof(T) == typeof(byte[]) ? (T)(object)content.ToArray() : Client.Values.Convert<T>(Decode(content));
+        typeof(T) == typeof(byte[])
+            ? (T)(object)content.ToArray()
+            : Client.Values.Convert<T>(Decode(content));
 
-    private IMessageSource LeasedBy() => Source ?? throw Errors.InvalidRequest(
-        "this message was read without a lease, so it cannot be acknowledged; use ReceiveAsync or Consume");
+    private IMessageSource LeasedBy() =>
+        Source
+        ?? throw Errors.InvalidRequest(
+            "this message was read without a lease, so it cannot be acknowledged; use ReceiveAsync or Consume"
+        );
 }
 
 /// <summary>A mailbox that the program has created. It converts to its address.</summary>
@@ -256,9 +292,25 @@ public sealed record GroupInfo(string Name, long Lag, long Unacked, DateTimeOffs
 /// <param name="GroupKeep">The time after which the broker removes a group that no client uses.</param>
 /// <param name="Agent">The name of the agent that it belongs to.</param>
 public sealed record MailboxInfo(
-    string MailAddress, TimeSpan? Ttl, DateTimeOffset? ExpiresAt, DateTimeOffset? CreatedAt, string Desc, bool Public,
-    string Storage, int MaxDeliver, string DeadLetter, long Messages, long Delayed, long Bytes, long LastMsgId,
-    IReadOnlyList<GroupInfo> Groups, long RemovedMsgId, string Retention, TimeSpan? GroupKeep, string Agent)
+    string MailAddress,
+    TimeSpan? Ttl,
+    DateTimeOffset? ExpiresAt,
+    DateTimeOffset? CreatedAt,
+    string Desc,
+    bool Public,
+    string Storage,
+    int MaxDeliver,
+    string DeadLetter,
+    long Messages,
+    long Delayed,
+    long Bytes,
+    long LastMsgId,
+    IReadOnlyList<GroupInfo> Groups,
+    long RemovedMsgId,
+    string Retention,
+    TimeSpan? GroupKeep,
+    string Agent
+)
 {
     /// <inheritdoc cref="MailboxSettings.KeyLimit"/>
     public int KeyLimit { get; init; }

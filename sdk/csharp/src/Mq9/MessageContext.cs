@@ -9,9 +9,23 @@ namespace Mq9;
 /// <param name="Text">Its words.</param>
 /// <param name="Cut">Whether the text is only the beginning.</param>
 /// <param name="Summary">Whether it is the summary of the session.</param>
-public sealed record EarlierMessage(long Id, DateTimeOffset Time, string To, string Text, bool Cut, bool Summary);
+public sealed record EarlierMessage(
+    long Id,
+    DateTimeOffset Time,
+    string To,
+    string Text,
+    bool Cut,
+    bool Summary
+);
 
-internal sealed record WireEarlier(long Id, long TimeMs, string? To, string? Text, bool Cut, bool Summary);
+internal sealed record WireEarlier(
+    long Id,
+    long TimeMs,
+    string? To,
+    string? Text,
+    bool Cut,
+    bool Summary
+);
 
 /// <summary>The header mq9-context of a delivered message.</summary>
 internal sealed record MessageContext(WireEarlier[]? Messages, int Omitted)
@@ -26,11 +40,22 @@ internal sealed record MessageContext(WireEarlier[]? Messages, int Omitted)
             return;
         }
         message.Headers = Wire.Without(message.Headers, Header);
-        if (Decode(text) is var (messages, omitted) && (messages ?? []).All(each => each is not null))
+        if (
+            Decode(text) is var (messages, omitted) && (messages ?? []).All(each => each is not null)
+        )
         {
             message.ContextOmitted = omitted;
-            message.Context = [.. (messages ?? []).Select(each =>
-                new EarlierMessage(each.Id, Reply.Time(each.TimeMs), each.To ?? "", each.Text ?? "", each.Cut, each.Summary))];
+            message.Context =
+            [
+                .. (messages ?? []).Select(each => new EarlierMessage(
+                    each.Id,
+                    Reply.Time(each.TimeMs),
+                    each.To ?? "",
+                    each.Text ?? "",
+                    each.Cut,
+                    each.Summary
+                )),
+            ];
         }
     }
 
@@ -40,9 +65,21 @@ internal sealed record MessageContext(WireEarlier[]? Messages, int Omitted)
         var headers = Wire.Without(message.Headers);
         if (message.Context.Count > 0 || message.ContextOmitted > 0)
         {
-            WireEarlier[] messages = [.. message.Context.Select(each =>
-                new WireEarlier(each.Id, each.Time.ToUnixTimeMilliseconds(), each.To, each.Text, each.Cut, each.Summary))];
-            headers[Header] = JsonSerializer.Serialize(new(messages, message.ContextOmitted), WireJson.Default.MessageContext);
+            WireEarlier[] messages =
+            [
+                .. message.Context.Select(each => new WireEarlier(
+                    each.Id,
+                    each.Time.ToUnixTimeMilliseconds(),
+                    each.To,
+                    each.Text,
+                    each.Cut,
+                    each.Summary
+                )),
+            ];
+            headers[Header] = JsonSerializer.Serialize(
+                new(messages, message.ContextOmitted),
+                WireJson.Default.MessageContext
+            );
         }
         return headers;
     }

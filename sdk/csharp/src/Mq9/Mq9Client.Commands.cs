@@ -39,6 +39,7 @@ internal sealed record Fetched(IReadOnlyList<Message> Messages, TimeSpan? Lease,
 public sealed partial class Mq9Client
 {
     private const int AckIdsMax = 1000; // in one request
+
     // A broker may first load its language model, so REGISTER and DISCOVER wait this many more deadlines.
     private const int ModelWaits = 3;
 
@@ -51,7 +52,10 @@ public sealed partial class Mq9Client
     /// </remarks>
     /// <exception cref="AlreadyExistsException">The mailbox exists, and the options do not permit this.</exception>
     public async Task<Mailbox> MailboxCreateAsync(
-        string? name = null, MailboxOptions? options = null, CancellationToken cancellationToken = default)
+        string? name = null,
+        MailboxOptions? options = null,
+        CancellationToken cancellationToken = default
+    )
     {
         options ??= new();
         var body = Wire.Settings(options);
@@ -65,7 +69,11 @@ public sealed partial class Mq9Client
         body["task_keep"] = Wire.Seconds(options.TaskKeep);
         body["group_keep"] = Wire.Seconds(options.GroupKeep);
         body["agent"] = options.Agent;
-        var reply = await CallAsync(new("MAILBOX.CREATE", body), WireJson.Default.MailboxReply, cancellationToken)
+        var reply = await CallAsync(
+                new("MAILBOX.CREATE", body),
+                WireJson.Default.MailboxReply,
+                cancellationToken
+            )
             .ConfigureAwait(false);
         if (reply is { IsAgentName: true, MailAddress: { } address })
         {
@@ -78,18 +86,41 @@ public sealed partial class Mq9Client
     /// Mailboxes whose address begins with the prefix, sorted: the public ones, or all if the server allows it.
     /// </summary>
     public async Task<MailboxPage> MailboxListAsync(
-        string? prefix = null, int? limit = null, string? after = null, CancellationToken cancellationToken = default)
+        string? prefix = null,
+        int? limit = null,
+        string? after = null,
+        CancellationToken cancellationToken = default
+    )
     {
-        var body = new JsonObject { ["prefix"] = Wire.Optional(prefix), ["limit"] = limit, ["after"] = after };
-        var reply = await CallAsync(new("MAILBOX.LS", body), WireJson.Default.MailboxesReply, cancellationToken)
+        var body = new JsonObject
+        {
+            ["prefix"] = Wire.Optional(prefix),
+            ["limit"] = limit,
+            ["after"] = after,
+        };
+        var reply = await CallAsync(
+                new("MAILBOX.LS", body),
+                WireJson.Default.MailboxesReply,
+                cancellationToken
+            )
             .ConfigureAwait(false);
-        return new([.. (reply.Mailboxes ?? []).Select(mailbox => mailbox.ToInfo())], Wire.Optional(reply.Next));
+        return new(
+            [.. (reply.Mailboxes ?? []).Select(mailbox => mailbox.ToInfo())],
+            Wire.Optional(reply.Next)
+        );
     }
 
     /// <summary>The settings, sizes and consumer groups of one mailbox.</summary>
-    public async Task<MailboxInfo> MailboxInfoAsync(string mailAddress, CancellationToken cancellationToken = default)
+    public async Task<MailboxInfo> MailboxInfoAsync(
+        string mailAddress,
+        CancellationToken cancellationToken = default
+    )
     {
-        var reply = await CallAsync(new("MAILBOX.INFO", [], mailAddress), WireJson.Default.MailboxReply, cancellationToken)
+        var reply = await CallAsync(
+                new("MAILBOX.INFO", [], mailAddress),
+                WireJson.Default.MailboxReply,
+                cancellationToken
+            )
             .ConfigureAwait(false);
         return reply.ToInfo();
     }
@@ -97,20 +128,33 @@ public sealed partial class Mq9Client
     /// <summary>Changes the settings of a mailbox that are not null, and keeps the others.</summary>
     /// <remarks>What <see cref="MailboxOptions"/> adds to <see cref="MailboxSettings"/> cannot change.</remarks>
     public async Task<MailboxInfo> MailboxUpdateAsync(
-        string mailAddress, MailboxSettings options, CancellationToken cancellationToken = default)
+        string mailAddress,
+        MailboxSettings options,
+        CancellationToken cancellationToken = default
+    )
     {
         var command = new Command("MAILBOX.UPDATE", Wire.Settings(options), mailAddress);
-        var reply = await CallAsync(command, WireJson.Default.MailboxReply, cancellationToken).ConfigureAwait(false);
+        var reply = await CallAsync(command, WireJson.Default.MailboxReply, cancellationToken)
+            .ConfigureAwait(false);
         return reply.ToInfo();
     }
 
     /// <summary>Removes a mailbox and all its messages.</summary>
-    public Task MailboxRemoveAsync(string mailAddress, CancellationToken cancellationToken = default) =>
-        CallAsync(new("MAILBOX.REMOVE", [], mailAddress), cancellationToken);
+    public Task MailboxRemoveAsync(
+        string mailAddress,
+        CancellationToken cancellationToken = default
+    ) => CallAsync(new("MAILBOX.REMOVE", [], mailAddress), cancellationToken);
 
     /// <summary>Removes an unused consumer group. The mailbox then stores no messages for it any more.</summary>
-    public Task GroupRemoveAsync(string mailAddress, string groupName, CancellationToken cancellationToken = default) =>
-        CallAsync(new("GROUP.REMOVE", new() { ["group_name"] = groupName }, mailAddress), cancellationToken);
+    public Task GroupRemoveAsync(
+        string mailAddress,
+        string groupName,
+        CancellationToken cancellationToken = default
+    ) =>
+        CallAsync(
+            new("GROUP.REMOVE", new() { ["group_name"] = groupName }, mailAddress),
+            cancellationToken
+        );
 
     /// <summary>Stores a message, and returns once it is durable. The payload is bytes, text, or a value for JSON.</summary>
     /// <remarks>
@@ -118,17 +162,27 @@ public sealed partial class Mq9Client
     /// set <see cref="SendOptions.MsgId"/>.
     /// </remarks>
     public async Task<Receipt> SendAsync(
-        string mailAddress, object? payload, SendOptions? options = null, CancellationToken cancellationToken = default)
+        string mailAddress,
+        object? payload,
+        SendOptions? options = null,
+        CancellationToken cancellationToken = default
+    )
     {
-        var reply = await PostAsync(Outgoing.To(mailAddress, payload, options), cancellationToken).ConfigureAwait(false);
+        var reply = await PostAsync(Outgoing.To(mailAddress, payload, options), cancellationToken)
+            .ConfigureAwait(false);
         return reply.ToReceipt();
     }
 
     /// <summary>Stores a message in the mailbox of the agent that can do this best.</summary>
     public async Task<Receipt> SendAsync(
-        Capability capability, object? payload, SendOptions? options = null, CancellationToken cancellationToken = default)
+        Capability capability,
+        object? payload,
+        SendOptions? options = null,
+        CancellationToken cancellationToken = default
+    )
     {
-        var reply = await PostAsync(Outgoing.To(capability, payload, options), cancellationToken).ConfigureAwait(false);
+        var reply = await PostAsync(Outgoing.To(capability, payload, options), cancellationToken)
+            .ConfigureAwait(false);
         return reply.ToReceipt();
     }
 
@@ -139,9 +193,13 @@ public sealed partial class Mq9Client
     /// With a group, the broker leases the messages to this connection until the client acknowledges or returns them.
     /// </remarks>
     public async Task<IReadOnlyList<Message>> FetchAsync(
-        string mailAddress, FetchOptions? options = null, CancellationToken cancellationToken = default)
+        string mailAddress,
+        FetchOptions? options = null,
+        CancellationToken cancellationToken = default
+    )
     {
-        var fetched = await FetchLeasedAsync(mailAddress, options ?? new(), cancellationToken).ConfigureAwait(false);
+        var fetched = await FetchLeasedAsync(mailAddress, options ?? new(), cancellationToken)
+            .ConfigureAwait(false);
         return fetched.Messages;
     }
 
@@ -149,14 +207,23 @@ public sealed partial class Mq9Client
     /// <remarks>Without options, this also acknowledges all messages before it in the same FETCH.</remarks>
     /// <exception cref="DeliveryLostException">The broker delivers the message again.</exception>
     public Task AckAsync(
-        string mailAddress, string groupName, long msgId, AckOptions? options = null,
-        CancellationToken cancellationToken = default)
+        string mailAddress,
+        string groupName,
+        long msgId,
+        AckOptions? options = null,
+        CancellationToken cancellationToken = default
+    )
     {
         if (options is not null && options != new AckOptions())
         {
             return AckAsync(mailAddress, groupName, [msgId], options, cancellationToken);
         }
-        var body = new JsonObject { ["group_name"] = groupName, ["mail_address"] = mailAddress, ["msg_id"] = msgId };
+        var body = new JsonObject
+        {
+            ["group_name"] = groupName,
+            ["mail_address"] = mailAddress,
+            ["msg_id"] = msgId,
+        };
         return CallAsync(new("MSG.ACK", body, mailAddress), cancellationToken);
     }
 
@@ -167,25 +234,46 @@ public sealed partial class Mq9Client
     /// The broker delivers some of the messages again. Without a fencing token, it has acknowledged the others.
     /// </exception>
     public async Task AckAsync(
-        string mailAddress, string groupName, IEnumerable<long> msgIds, AckOptions? options = null,
-        CancellationToken cancellationToken = default)
+        string mailAddress,
+        string groupName,
+        IEnumerable<long> msgIds,
+        AckOptions? options = null,
+        CancellationToken cancellationToken = default
+    )
     {
         var messages = (options?.Sends ?? []).Select(item => item.ToOutgoing());
         var sends = await EncodeAsync(messages, cancellationToken).ConfigureAwait(false);
-        await AckAsync(new(mailAddress, groupName, msgIds, options ?? new(), sends), cancellationToken).ConfigureAwait(false);
+        await AckAsync(
+                new(mailAddress, groupName, msgIds, options ?? new(), sends),
+                cancellationToken
+            )
+            .ConfigureAwait(false);
     }
 
     /// <summary>Returns messages to a group: the broker delivers them again, at once or after the delay.</summary>
     public Task NackAsync(
-        string mailAddress, string groupName, IEnumerable<long> msgIds, TimeSpan delay = default,
-        CancellationToken cancellationToken = default) =>
-        AckAsync(mailAddress, groupName, msgIds, new() { Outcome = Outcome.Retry, Delay = delay }, cancellationToken);
+        string mailAddress,
+        string groupName,
+        IEnumerable<long> msgIds,
+        TimeSpan delay = default,
+        CancellationToken cancellationToken = default
+    ) =>
+        AckAsync(
+            mailAddress,
+            groupName,
+            msgIds,
+            new() { Outcome = Outcome.Retry, Delay = delay },
+            cancellationToken
+        );
 
     /// <summary>
     /// The stored messages that match the options, in order of their ids. It leases nothing and changes no group.
     /// </summary>
     public async Task<IReadOnlyList<Message>> QueryAsync(
-        string mailAddress, QueryOptions? options = null, CancellationToken cancellationToken = default)
+        string mailAddress,
+        QueryOptions? options = null,
+        CancellationToken cancellationToken = default
+    )
     {
         var body = new JsonObject
         {
@@ -196,35 +284,59 @@ public sealed partial class Mq9Client
             ["encoding"] = "base64",
         };
         var command = new Command("MSG.QUERY", body, mailAddress);
-        var reply = await CallAsync(command, WireJson.Default.MessagesReply, cancellationToken).ConfigureAwait(false);
+        var reply = await CallAsync(command, WireJson.Default.MessagesReply, cancellationToken)
+            .ConfigureAwait(false);
         return MessagesOf(reply, KnownAddress(mailAddress), taskPrefix: "", hasGroup: false);
     }
 
     /// <summary>Deletes one message.</summary>
-    public Task DeleteAsync(string mailAddress, long msgId, CancellationToken cancellationToken = default) =>
-        CallAsync(new("MSG.DELETE", [], mailAddress, msgId.ToString(CultureInfo.InvariantCulture)), cancellationToken);
+    public Task DeleteAsync(
+        string mailAddress,
+        long msgId,
+        CancellationToken cancellationToken = default
+    ) =>
+        CallAsync(
+            new("MSG.DELETE", [], mailAddress, msgId.ToString(CultureInfo.InvariantCulture)),
+            cancellationToken
+        );
 
     /// <summary>
     /// Registers or replaces an agent. The card is an object with <c>name</c> or <c>mailbox</c>, and any other fields.
     /// </summary>
-    public Task AgentRegisterAsync(object agentCard, CancellationToken cancellationToken = default) =>
-        CallAsync(RegisterCommand(Values.ToObject(agentCard, "the card")), cancellationToken);
+    public Task AgentRegisterAsync(
+        object agentCard,
+        CancellationToken cancellationToken = default
+    ) => CallAsync(RegisterCommand(Values.ToObject(agentCard, "the card")), cancellationToken);
 
     /// <summary>
     /// Updates the status of an agent, selected by its <c>name</c> or <c>mailbox</c>. This also renews its TTL.
     /// </summary>
     public Task AgentReportAsync(object report, CancellationToken cancellationToken = default) =>
-        CallAsync(new("AGENT.REPORT", OwnAgents.WithOwner(Values.ToObject(report, "the report"))), cancellationToken);
+        CallAsync(
+            new("AGENT.REPORT", OwnAgents.WithOwner(Values.ToObject(report, "the report"))),
+            cancellationToken
+        );
 
     /// <summary>Removes an agent, selected by its mailbox or its name, from the registry.</summary>
     public Task AgentUnregisterAsync(
-        string? mailbox = null, string? name = null, CancellationToken cancellationToken = default) =>
+        string? mailbox = null,
+        string? name = null,
+        CancellationToken cancellationToken = default
+    ) =>
         CallAsync(
-            new("AGENT.UNREGISTER", OwnAgents.WithOwner(new() { ["mailbox"] = mailbox, ["name"] = name })), cancellationToken);
+            new(
+                "AGENT.UNREGISTER",
+                OwnAgents.WithOwner(new() { ["mailbox"] = mailbox, ["name"] = name })
+            ),
+            cancellationToken
+        );
 
     /// <summary>Agents that can do what the query describes, the best match first. Without a query: all, newest first.</summary>
     public async Task<AgentPage> AgentDiscoverAsync(
-        string? query = null, DiscoverOptions? options = null, CancellationToken cancellationToken = default)
+        string? query = null,
+        DiscoverOptions? options = null,
+        CancellationToken cancellationToken = default
+    )
     {
         options ??= new();
         var body = new JsonObject
@@ -241,10 +353,15 @@ public sealed partial class Mq9Client
             ["verified"] = Wire.Optional(options.Verified),
         };
         var command = ModelCommand("AGENT.DISCOVER", body.WithoutNulls());
-        var reply = (await CallAsync(command, WireJson.Default.OtherReply, cancellationToken).ConfigureAwait(false)).ToObject();
+        var reply = (
+            await CallAsync(command, WireJson.Default.OtherReply, cancellationToken)
+                .ConfigureAwait(false)
+        ).ToObject();
         JsonObject[] found = [.. (reply["agents"] as JsonArray ?? []).OfType<JsonObject>()];
         // Older brokers ignore the filter.
-        var agents = Array.FindAll(found, agent => !options.Verified || JsonNode.DeepEquals(agent["verified"], true));
+        var agents = Array.FindAll(found, agent =>
+            !options.Verified || JsonNode.DeepEquals(agent["verified"], true)
+        );
         var total = agents.Length < found.Length ? null : (int?)reply["total"];
         return new(agents, total ?? agents.Length) { Partial = (bool?)reply["partial"] ?? false };
     }
@@ -252,34 +369,61 @@ public sealed partial class Mq9Client
     /// <summary>The access document: the users and the grants, one in each line.</summary>
     public async Task<string> AccessGetAsync(CancellationToken cancellationToken = default)
     {
-        var reply = await CommandAsync("ACCESS.GET", [], null, cancellationToken).ConfigureAwait(false);
+        var reply = await CommandAsync("ACCESS.GET", [], null, cancellationToken)
+            .ConfigureAwait(false);
         return (string?)reply["document"] ?? "";
     }
 
     /// <summary>Replaces the access document. The previous one is what <see cref="AccessGetAsync"/> has returned.</summary>
     /// <exception cref="UnavailableException">Somebody else has changed it meanwhile. Read it, and repeat the change.</exception>
-    public Task AccessSetAsync(string document, string previous, CancellationToken cancellationToken = default) => CallAsync(
-        new("ACCESS.SET", new() { ["document"] = document, ["previous"] = previous }) { Retries = false }, cancellationToken);
+    public Task AccessSetAsync(
+        string document,
+        string previous,
+        CancellationToken cancellationToken = default
+    ) =>
+        CallAsync(
+            new("ACCESS.SET", new() { ["document"] = document, ["previous"] = previous })
+            {
+                Retries = false,
+            },
+            cancellationToken
+        );
 
     /// <summary>Sends a command that has no method, for example <c>CommandAsync("TASK.DELETE", [address, id])</c>.</summary>
     /// <returns>The fields of the reply.</returns>
     public async Task<JsonObject> CommandAsync(
-        string name, IEnumerable<string>? tokens = null, object? fields = null, CancellationToken cancellationToken = default)
+        string name,
+        IEnumerable<string>? tokens = null,
+        object? fields = null,
+        CancellationToken cancellationToken = default
+    )
     {
-        var command = new Command(name, Values.ToObject(fields, "the fields").WithoutNulls(), [.. tokens ?? []]);
-        var reply = await CallAsync(command, WireJson.Default.OtherReply, cancellationToken).ConfigureAwait(false);
+        var command = new Command(
+            name,
+            Values.ToObject(fields, "the fields").WithoutNulls(),
+            [.. tokens ?? []]
+        );
+        var reply = await CallAsync(command, WireJson.Default.OtherReply, cancellationToken)
+            .ConfigureAwait(false);
         return reply.ToObject();
     }
 
     /// <summary>Messages for the field <c>sends</c> of a request.</summary>
-    internal async Task<JsonObject[]> EncodeAsync(IEnumerable<Outgoing> messages, CancellationToken cancellation)
+    internal async Task<JsonObject[]> EncodeAsync(
+        IEnumerable<Outgoing> messages,
+        CancellationToken cancellation
+    )
     {
         List<JsonObject> items = [];
         foreach (var message in messages)
         {
             var address = await VerifyAsync(message.Address, cancellation).ConfigureAwait(false);
-            var session = await ResolveAsync(message.Options.Session ?? "", cancellation).ConfigureAwait(false);
-            var (payload, headers) = message.At(address).InSession(session).Encode(Values, Sealer, msgId: null);
+            var session = await ResolveAsync(message.Options.Session ?? "", cancellation)
+                .ConfigureAwait(false);
+            var (payload, headers) = message
+                .At(address)
+                .InSession(session)
+                .Encode(Values, Sealer, msgId: null);
             items.Add(Wire.SendItem(address, payload.Span, headers));
         }
         return [.. items];
@@ -289,23 +433,37 @@ public sealed partial class Mq9Client
     internal Task<SentReply> PostAsync(Outgoing message, CancellationToken cancellation)
     {
         var session = message.Options.Session ?? "";
-        message = NeedsLookup(message.Address) || NeedsLookup(session) ? message.Frozen(Values) : message;
+        message =
+            NeedsLookup(message.Address) || NeedsLookup(session) ? message.Frozen(Values) : message;
         return AtMailboxAsync(message.Address, ToAsync, cancellation);
 
-        Task<SentReply> ToAsync(string address) => session.Length == 0
-            ? SendAsync(message.At(address))
-            : InTurnAsync(session, resolved => SendAsync(message.At(address).InSession(resolved)), cancellation);
+        Task<SentReply> ToAsync(string address) =>
+            session.Length == 0
+                ? SendAsync(message.At(address))
+                : InTurnAsync(
+                    session,
+                    resolved => SendAsync(message.At(address).InSession(resolved)),
+                    cancellation
+                );
 
         Task<SentReply> SendAsync(Outgoing resolved)
         {
             var (payload, headers) = resolved.Encode(Values, Sealer, Ids.Next());
             var request = new Request(resolved.Subject, payload, headers);
             var wait = resolved.IsCapability ? ModelWaits * Timeout : default;
-            return RequestAsync(NewAttempts(wait, retries: true, cancellation), () => request, WireJson.Default.SentReply);
+            return RequestAsync(
+                NewAttempts(wait, retries: true, cancellation),
+                () => request,
+                WireJson.Default.SentReply
+            );
         }
     }
 
-    internal async Task<Fetched> FetchLeasedAsync(string mailAddress, FetchOptions options, CancellationToken cancellation)
+    internal async Task<Fetched> FetchLeasedAsync(
+        string mailAddress,
+        FetchOptions options,
+        CancellationToken cancellation
+    )
     {
         var wait = Clock.Bounded(options.MaxWait);
         var config = new JsonObject
@@ -320,8 +478,10 @@ public sealed partial class Mq9Client
             ["version"] = options.Version,
             ["journal"] = options.Version is null ? null : Journal.Format,
         };
-        var start = options.FromId is not null ? Deliver.FromId
-            : options.FromTime is not null ? Deliver.FromTime : Deliver.Earliest;
+        var start =
+            options.FromId is not null ? Deliver.FromId
+            : options.FromTime is not null ? Deliver.FromTime
+            : Deliver.Earliest;
         var body = new JsonObject
         {
             ["group_name"] = Wire.Optional(options.GroupName),
@@ -334,10 +494,23 @@ public sealed partial class Mq9Client
             ["config"] = config.WithoutNulls(),
         };
         // A lost response may have leased messages to this connection. Without `hold`, the reply contains them again.
-        var command = new Command("MSG.FETCH", body, mailAddress) { Wait = wait, OnResponseLost = () => config.Remove("hold") };
-        var reply = await CallAsync(command, WireJson.Default.MessagesReply, cancellation).ConfigureAwait(false);
-        var messages = FetchedMessages(reply, KnownAddress(mailAddress), !string.IsNullOrEmpty(options.GroupName));
-        return new(messages, options.AckWait ?? Reply.Duration(reply.AckWaitMs / 1000.0), reply.Size);
+        var command = new Command("MSG.FETCH", body, mailAddress)
+        {
+            Wait = wait,
+            OnResponseLost = () => config.Remove("hold"),
+        };
+        var reply = await CallAsync(command, WireJson.Default.MessagesReply, cancellation)
+            .ConfigureAwait(false);
+        var messages = FetchedMessages(
+            reply,
+            KnownAddress(mailAddress),
+            !string.IsNullOrEmpty(options.GroupName)
+        );
+        return new(
+            messages,
+            options.AckWait ?? Reply.Duration(reply.AckWaitMs / 1000.0),
+            reply.Size
+        );
     }
 
     /// <summary>The messages of a FETCH, with the complete ids of their tasks.</summary>
@@ -375,7 +548,9 @@ public sealed partial class Mq9Client
             body["msg_ids"] = Wire.List(batch.Select(JsonNode? (msgId) => msgId));
             try
             {
-                await (needsId ? _ackIds.WithIdAsync(body, Ids.Next(), SendAsync) : SendAsync(null)).ConfigureAwait(false);
+                await (
+                    needsId ? _ackIds.WithIdAsync(body, Ids.Next(), SendAsync) : SendAsync(null)
+                ).ConfigureAwait(false);
             }
             catch (DeliveryLostException failure)
             {
@@ -387,27 +562,42 @@ public sealed partial class Mq9Client
             throw lost;
         }
 
-        Task SendAsync(string? msgId) => CallAsync(new("MSG.ACK", body, ack.MailAddress) { MsgId = msgId }, cancellation);
+        Task SendAsync(string? msgId) =>
+            CallAsync(new("MSG.ACK", body, ack.MailAddress) { MsgId = msgId }, cancellation);
     }
 
-    private Command ModelCommand(string name, JsonObject body) => new(name, body) { Wait = ModelWaits * Timeout };
+    private Command ModelCommand(string name, JsonObject body) =>
+        new(name, body) { Wait = ModelWaits * Timeout };
 
-    internal Command RegisterCommand(JsonObject card) => ModelCommand("AGENT.REGISTER", OwnAgents.WithOwner(card));
+    internal Command RegisterCommand(JsonObject card) =>
+        ModelCommand("AGENT.REGISTER", OwnAgents.WithOwner(card));
 
     internal Task<Reply> CallAsync(Command command, CancellationToken cancellation) =>
         CallAsync(command, WireJson.Default.Reply, cancellation);
 
     /// <summary>Sends a command for the mailbox that an address or the name of an agent means.</summary>
-    internal Task<T> CallAsync<T>(Command command, JsonTypeInfo<T> type, CancellationToken cancellation) where T : Reply =>
+    internal Task<T> CallAsync<T>(
+        Command command,
+        JsonTypeInfo<T> type,
+        CancellationToken cancellation
+    )
+        where T : Reply =>
         command.Tokens is [{ } text, .. var rest]
             ? AtMailboxAsync(
-                text, to => CallWithKeyAsync(command with { Tokens = [to, .. rest] }, type, cancellation), cancellation)
+                text,
+                to => CallWithKeyAsync(command with { Tokens = [to, .. rest] }, type, cancellation),
+                cancellation
+            )
             : CallWithKeyAsync(command, type, cancellation);
 
     /// <summary>
     /// Sends a command. A mailbox that does not seem to exist may belong to an agent of another program of this user.
     /// </summary>
-    private async Task<T> CallWithKeyAsync<T>(Command command, JsonTypeInfo<T> type, CancellationToken cancellation)
+    private async Task<T> CallWithKeyAsync<T>(
+        Command command,
+        JsonTypeInfo<T> type,
+        CancellationToken cancellation
+    )
         where T : Reply
     {
         if (command.Tokens.Length > 0 || command.Name == "MAILBOX.CREATE") // the fields of other commands can be a card
@@ -418,7 +608,8 @@ public sealed partial class Mq9Client
         {
             return await CallExactlyAsync(command, type, cancellation).ConfigureAwait(false);
         }
-        catch (NotFoundException missing) when (missing.Code == "MAILBOX_NOT_FOUND" && command.Tokens is [var address, ..])
+        catch (NotFoundException missing)
+            when (missing.Code == "MAILBOX_NOT_FOUND" && command.Tokens is [var address, ..])
         {
             ForgetRecipients(command.Body);
             if (!await OpenWithKeyAsync(address, cancellation).ConfigureAwait(false))
@@ -430,11 +621,18 @@ public sealed partial class Mq9Client
     }
 
     /// <summary>Null if the mailbox does not exist, or is not for this client. This does not try the agent key.</summary>
-    internal async Task<MailboxInfo?> FindMailboxAsync(string address, CancellationToken cancellation)
+    internal async Task<MailboxInfo?> FindMailboxAsync(
+        string address,
+        CancellationToken cancellation
+    )
     {
         try
         {
-            var reply = await CallExactlyAsync(new("MAILBOX.INFO", [], address), WireJson.Default.MailboxReply, cancellation)
+            var reply = await CallExactlyAsync(
+                    new("MAILBOX.INFO", [], address),
+                    WireJson.Default.MailboxReply,
+                    cancellation
+                )
                 .ConfigureAwait(false);
             return reply.ToInfo();
         }
@@ -445,10 +643,15 @@ public sealed partial class Mq9Client
     }
 
     /// <summary>The messages for the program: opened, and with their context.</summary>
-    private Message[] MessagesOf(MessagesReply reply, string address, string taskPrefix, bool hasGroup) =>
-        Array.ConvertAll(reply.Messages ?? [], each =>
+    private Message[] MessagesOf(
+        MessagesReply reply,
+        string address,
+        string taskPrefix,
+        bool hasGroup
+    ) => Array.ConvertAll(reply.Messages ?? [], each =>
         {
-            var message = each?.ToMessage(this, taskPrefix)
+            var message =
+                each?.ToMessage(this, taskPrefix)
                 ?? throw Errors.InvalidRequest("the reply contains an empty message");
             message.MailAddress = address;
             Sealer.OpenMessage(message, address, hasGroup);
@@ -472,12 +675,22 @@ public sealed partial class Mq9Client
         return true;
     }
 
-    private async Task<T> CallExactlyAsync<T>(Command command, JsonTypeInfo<T> type, CancellationToken cancellation)
+    private async Task<T> CallExactlyAsync<T>(
+        Command command,
+        JsonTypeInfo<T> type,
+        CancellationToken cancellation
+    )
         where T : Reply
     {
         var subject = Wire.Subject(
-            command.Name, command.Tokens is [{ } first, .. var rest] ? [OwnAgents.Complete(first), .. rest] : command.Tokens);
-        var headers = command.MsgId is null ? null : new Dictionary<string, string> { [Wire.MsgIdHeader] = command.MsgId };
+            command.Name,
+            command.Tokens is [{ } first, .. var rest]
+                ? [OwnAgents.Complete(first), .. rest]
+                : command.Tokens
+        );
+        var headers = command.MsgId is null
+            ? null
+            : new Dictionary<string, string> { [Wire.MsgIdHeader] = command.MsgId };
         if (command.Object is { } reference)
         {
             (headers ??= [])[Reference.Header] = reference.HeaderValue;
@@ -492,17 +705,25 @@ public sealed partial class Mq9Client
         }
         var attempts = NewAttempts(command.Wait, command.Retries, cancellation);
         // Not MSG.CANCEL: the broker remembers a cancellation, so "not found" for a repeated one means that it was too late.
-        var isRemoval = command.Name is "MAILBOX.REMOVE" or "GROUP.REMOVE" or "MSG.DELETE" or "AGENT.UNREGISTER"
-            or "SCHEDULE.REMOVE" or "WEBHOOK.REMOVE";
+        var isRemoval =
+            command.Name
+            is "MAILBOX.REMOVE"
+                or "GROUP.REMOVE"
+                or "MSG.DELETE"
+                or "AGENT.UNREGISTER"
+                or "SCHEDULE.REMOVE"
+                or "WEBHOOK.REMOVE";
         try
         {
             return await RequestAsync(attempts, NextRequest, type).ConfigureAwait(false);
         }
-        catch (NotFoundException missing) when (attempts.HasLostResponse && isRemoval && missing.Code != "MAILBOX_NOT_FOUND")
+        catch (NotFoundException missing)
+            when (attempts.HasLostResponse && isRemoval && missing.Code != "MAILBOX_NOT_FOUND")
         {
             return Reply.Decode("{}"u8, type); // an earlier attempt has removed the object
         }
-        catch (NotFoundException) when (attempts.HasLostResponse && command.Name == "MAILBOX.REMOVE")
+        catch (NotFoundException)
+            when (attempts.HasLostResponse && command.Name == "MAILBOX.REMOVE")
         {
             return await OpenWithKeyAsync(command.Tokens[0], cancellation).ConfigureAwait(false)
                 ? await CallExactlyAsync(command, type, cancellation).ConfigureAwait(false) // no attempt had the complete address
@@ -512,7 +733,8 @@ public sealed partial class Mq9Client
         {
             throw new AlreadyExistsException(
                 exists.Code,
-                $"{exists.Text}; the response of an earlier attempt was lost, and that attempt may have created the mailbox");
+                $"{exists.Text}; the response of an earlier attempt was lost, and that attempt may have created the mailbox"
+            );
         }
 
         Request NextRequest()
@@ -525,14 +747,24 @@ public sealed partial class Mq9Client
         }
     }
 
-    private Attempts NewAttempts(TimeSpan wait, bool retries, CancellationToken cancellation) => _isClosing.IsSet
-        ? throw Errors.InvalidRequest("the client is closed")
-        : new(_timeout + wait, cancellation) { Retries = retries };
+    private Attempts NewAttempts(TimeSpan wait, bool retries, CancellationToken cancellation) =>
+        _isClosing.IsSet
+            ? throw Errors.InvalidRequest("the client is closed")
+            : new(_timeout + wait, cancellation) { Retries = retries };
 
-    private Task<T> RequestAsync<T>(Attempts attempts, Func<Request> request, JsonTypeInfo<T> type) where T : Reply =>
-        attempts.RunAsync(() => Connection.RequestAsync(attempts, request()), reply => Reply.Decode(reply.Span, type));
+    private Task<T> RequestAsync<T>(Attempts attempts, Func<Request> request, JsonTypeInfo<T> type)
+        where T : Reply =>
+        attempts.RunAsync(
+            () => Connection.RequestAsync(attempts, request()),
+            reply => Reply.Decode(reply.Span, type)
+        );
 }
 
 /// <summary>An ACK for exactly these messages, with encoded messages that the broker stores in the same commit.</summary>
 internal sealed record Acknowledgement(
-    string MailAddress, string GroupName, IEnumerable<long> MsgIds, AckOptions Options, IReadOnlyList<JsonObject> Sends);
+    string MailAddress,
+    string GroupName,
+    IEnumerable<long> MsgIds,
+    AckOptions Options,
+    IReadOnlyList<JsonObject> Sends
+);

@@ -72,7 +72,10 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
     /// <exception cref="ForbiddenException">A server rejects the credentials.</exception>
     [OverloadResolutionPriority(1)]
     public static async Task<Mq9Client> ConnectAsync(
-        string? servers = null, ConnectOptions? options = null, CancellationToken cancellationToken = default)
+        string? servers = null,
+        ConnectOptions? options = null,
+        CancellationToken cancellationToken = default
+    )
     {
         var client = new Mq9Client(servers, options);
         await client.OpenAsync(cancellationToken).ConfigureAwait(false);
@@ -81,11 +84,14 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
 
     /// <summary>Connects to one of several servers.</summary>
     public static Task<Mq9Client> ConnectAsync(
-        IEnumerable<string> servers, ConnectOptions? options = null, CancellationToken cancellationToken = default) =>
-        ConnectAsync(string.Join(',', servers), options, cancellationToken);
+        IEnumerable<string> servers,
+        ConnectOptions? options = null,
+        CancellationToken cancellationToken = default
+    ) => ConnectAsync(string.Join(',', servers), options, cancellationToken);
 
     /// <summary>Connects a client that the constructor has made. A connected client stays as it is.</summary>
-    public Task OpenAsync(CancellationToken cancellationToken = default) => Connection.OpenAsync(cancellationToken);
+    public Task OpenAsync(CancellationToken cancellationToken = default) =>
+        Connection.OpenAsync(cancellationToken);
 
     /// <summary>The same client, with another deadline for its calls.</summary>
     public Mq9Client WithTimeout(TimeSpan timeout)
@@ -102,17 +108,25 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
     /// </remarks>
     /// <exception cref="RequestTimeoutException">No message has arrived within the timeout.</exception>
     public async Task<Message> ReceiveAsync(
-        string mailAddress, string groupName = Consumer.DefaultGroup, TimeSpan? timeout = null, bool sealedOnly = false,
-        CancellationToken cancellationToken = default)
+        string mailAddress,
+        string groupName = Consumer.DefaultGroup,
+        TimeSpan? timeout = null,
+        bool sealedOnly = false,
+        CancellationToken cancellationToken = default
+    )
     {
         Sealer.CheckReader(sealedOnly);
-        Inbox? inbox, oldest = null;
+        Inbox? inbox,
+            oldest = null;
         lock (_gate)
         {
             _inboxes.Remove((mailAddress, groupName), out inbox);
             _inboxes.Add((mailAddress, groupName), inbox ??= new(this, mailAddress, groupName));
-            if (_inboxes.Count > InboxesMax && _inboxes.FirstOrDefault(each => !each.Value.IsReceiving) is (var key, { } idle)
-                && idle != inbox)
+            if (
+                _inboxes.Count > InboxesMax
+                && _inboxes.FirstOrDefault(each => !each.Value.IsReceiving) is (var key, { } idle)
+                && idle != inbox
+            )
             {
                 _inboxes.Remove(key, out oldest);
             }
@@ -121,19 +135,27 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
         {
             await oldest.CloseAsync(isHandled: true).ConfigureAwait(false);
         }
-        return await inbox.ReceiveAsync(timeout, sealedOnly, cancellationToken).ConfigureAwait(false);
+        return await inbox
+            .ReceiveAsync(timeout, sealedOnly, cancellationToken)
+            .ConfigureAwait(false);
     }
 
     /// <summary>Sends a message that opens a task. <see cref="SendOptions.Ttl"/> is the deadline of the task.</summary>
     /// <remarks>With the same <see cref="SendOptions.MsgId"/>, a restarted caller gets its task again, for one day.</remarks>
     public Task<Mq9Task> SubmitAsync(
-        string mailAddress, object? payload, SendOptions? options = null, CancellationToken cancellationToken = default) =>
-        SubmitAsync(Outgoing.To(mailAddress, payload, options), cancellationToken);
+        string mailAddress,
+        object? payload,
+        SendOptions? options = null,
+        CancellationToken cancellationToken = default
+    ) => SubmitAsync(Outgoing.To(mailAddress, payload, options), cancellationToken);
 
     /// <summary>Opens a task for the agent that can do this best.</summary>
     public Task<Mq9Task> SubmitAsync(
-        Capability capability, object? payload, SendOptions? options = null, CancellationToken cancellationToken = default) =>
-        SubmitAsync(Outgoing.To(capability, payload, options), cancellationToken);
+        Capability capability,
+        object? payload,
+        SendOptions? options = null,
+        CancellationToken cancellationToken = default
+    ) => SubmitAsync(Outgoing.To(capability, payload, options), cancellationToken);
 
     /// <summary>The task with this id, for example one that another process has submitted.</summary>
     public Mq9Task GetTask(string id) => new(this, id);
@@ -145,18 +167,33 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
     /// deadline.
     /// </remarks>
     public async Task<TaskGroup> SubmitManyAsync<T>(
-        string mailAddress, IEnumerable<T> payloads, SendOptions? options = null, CancellationToken cancellationToken = default)
+        string mailAddress,
+        IEnumerable<T> payloads,
+        SendOptions? options = null,
+        CancellationToken cancellationToken = default
+    )
     {
-        var sender = new GroupSender(this, Outgoing.To(mailAddress, null, options), GroupSender.PayloadsOf(payloads));
+        var sender = new GroupSender(
+            this,
+            Outgoing.To(mailAddress, null, options),
+            GroupSender.PayloadsOf(payloads)
+        );
         return await sender.SubmitAsync(cancellationToken).ConfigureAwait(false);
     }
 
     /// <summary>The same for a capability. One agent gets the whole group.</summary>
     public async Task<TaskGroup> SubmitManyAsync<T>(
-        Capability capability, IEnumerable<T> payloads, SendOptions? options = null,
-        CancellationToken cancellationToken = default)
+        Capability capability,
+        IEnumerable<T> payloads,
+        SendOptions? options = null,
+        CancellationToken cancellationToken = default
+    )
     {
-        var sender = new GroupSender(this, Outgoing.To(capability, null, options), GroupSender.PayloadsOf(payloads));
+        var sender = new GroupSender(
+            this,
+            Outgoing.To(capability, null, options),
+            GroupSender.PayloadsOf(payloads)
+        );
         return await sender.SubmitAsync(cancellationToken).ConfigureAwait(false);
     }
 
@@ -165,7 +202,8 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
 
     /// <summary>Reads a mailbox in a loop: <c>await foreach (var message in client.Consume(address))</c>.</summary>
     /// <remarks>With a pattern such as <c>jobs.*</c>, the matching mailboxes take turns, also new ones.</remarks>
-    public Consumer Consume(string mailAddress, ConsumeOptions? options = null) => new(this, mailAddress, options ?? new(), null);
+    public Consumer Consume(string mailAddress, ConsumeOptions? options = null) =>
+        new(this, mailAddress, options ?? new(), null);
 
     /// <summary>Runs the function for each message, in the background. What it returns is the result of a task.</summary>
     /// <remarks>
@@ -176,29 +214,44 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
     /// </remarks>
     /// <returns>The worker. Its <see cref="Consumer.WaitAsync"/> says when and why it has ended.</returns>
     public Consumer Work<TResult>(
-        string mailAddress, Func<RunningTask, CancellationToken, Task<TResult>> function, ConsumeOptions? options = null)
+        string mailAddress,
+        Func<RunningTask, CancellationToken, Task<TResult>> function,
+        ConsumeOptions? options = null
+    )
     {
-        var worker = new Consumer(
-            this, mailAddress, options ?? new(), async (task, stop) => await function(task, stop).ConfigureAwait(false));
+        var worker = new Consumer(this, mailAddress, options ?? new(), async (task, stop) =>
+            await function(task, stop).ConfigureAwait(false)
+        );
         worker.Start();
         return worker;
     }
 
     /// <summary>The same for a function without a result.</summary>
     public Consumer Work(
-        string mailAddress, Func<RunningTask, CancellationToken, Task> function, ConsumeOptions? options = null) =>
-        Work(mailAddress, (task, stop) => function(task, stop).WithoutResultAsync(), options);
+        string mailAddress,
+        Func<RunningTask, CancellationToken, Task> function,
+        ConsumeOptions? options = null
+    ) => Work(mailAddress, (task, stop) => function(task, stop).WithoutResultAsync(), options);
 
     /// <summary>All messages of a mailbox in the order of their ids, and then new ones as they arrive.</summary>
     /// <remarks>This belongs to no group: it acknowledges nothing, and each reader gets all messages.</remarks>
     public async IAsyncEnumerable<Message> WatchAsync(
-        string mailAddress, StartOptions? options = null, [EnumeratorCancellation] CancellationToken cancellationToken = default)
+        string mailAddress,
+        StartOptions? options = null,
+        [EnumeratorCancellation] CancellationToken cancellationToken = default
+    )
     {
         var tail = new Tail(this, mailAddress, options ?? new());
         while (true)
         {
-            var messages = await Backoff.OutlastAsync(
-                () => tail.ReadAsync(cancellationToken), Log, $"read {mailAddress}", cancellationToken).ConfigureAwait(false);
+            var messages = await Backoff
+                .OutlastAsync(
+                    () => tail.ReadAsync(cancellationToken),
+                    Log,
+                    $"read {mailAddress}",
+                    cancellationToken
+                )
+                .ConfigureAwait(false);
             foreach (var message in messages)
             {
                 yield return message;
@@ -212,7 +265,11 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
     /// <c>payment.agent.6ukutjwg</c> for "Payment Agent". The agent is unregistered when it or the client closes.
     /// </remarks>
     public async Task<Agent> AgentAsync(
-        string name, string description = "", AgentOptions? options = null, CancellationToken cancellationToken = default)
+        string name,
+        string description = "",
+        AgentOptions? options = null,
+        CancellationToken cancellationToken = default
+    )
     {
         var agent = new Agent(this, name, description, options ?? new());
         await agent.StartAsync(cancellationToken).ConfigureAwait(false);
@@ -243,7 +300,8 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
 
         async Task StopAsync()
         {
-            await Task.WhenAll(Consumers().Select(consumer => consumer.StopAsync())).ConfigureAwait(false);
+            await Task.WhenAll(Consumers().Select(consumer => consumer.StopAsync()))
+                .ConfigureAwait(false);
             await CloseReadersAsync(isHandled: false).ConfigureAwait(false);
         }
     }
@@ -277,7 +335,8 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
     private async Task<Mq9Task> SubmitAsync(Outgoing message, CancellationToken cancellation)
     {
         var input = await InputOfAsync(message, cancellation).ConfigureAwait(false);
-        var reply = await PostAsync(input.WithHeader("mq9-task", "new"), cancellation).ConfigureAwait(false);
+        var reply = await PostAsync(input.WithHeader("mq9-task", "new"), cancellation)
+            .ConfigureAwait(false);
         return Submitted(input.At(KnownAddress(input.Address)), reply.Task, reply.MailAddress);
     }
 
@@ -288,7 +347,8 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
 
         async Task FinishAsync()
         {
-            await Task.WhenAll(Consumers().Select(consumer => consumer.FinishAsync())).ConfigureAwait(false);
+            await Task.WhenAll(Consumers().Select(consumer => consumer.FinishAsync()))
+                .ConfigureAwait(false);
             await CloseReadersAsync(isHandled: true).ConfigureAwait(false);
             _isClosing.Set();
             await Connection.WaitIdleAsync().ConfigureAwait(false);
@@ -315,8 +375,13 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
             inboxes = [.. _inboxes.Values];
             _inboxes.Clear();
         }
-        await Task.WhenAll(inboxes.Select(
-            inbox => inbox.CloseAsync(isHandled)).Concat(agents.Select(agent => agent.CloseAsync()))).ConfigureAwait(false);
-        await Task.WhenAll(Consumers().Select(consumer => consumer.CloseAsync())).ConfigureAwait(false);
+        await Task.WhenAll(
+                inboxes
+                    .Select(inbox => inbox.CloseAsync(isHandled))
+                    .Concat(agents.Select(agent => agent.CloseAsync()))
+            )
+            .ConfigureAwait(false);
+        await Task.WhenAll(Consumers().Select(consumer => consumer.CloseAsync()))
+            .ConfigureAwait(false);
     }
 }

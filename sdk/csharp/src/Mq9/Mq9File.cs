@@ -14,10 +14,12 @@ public sealed record Mq9File
     private readonly Func<Stream> _open;
 
     /// <summary>A local file with its name. The client reads it when it sends the value.</summary>
-    public Mq9File(string path) => (_open, Name) = (() => File.OpenRead(path), Path.GetFileName(path));
+    public Mq9File(string path) =>
+        (_open, Name) = (() => File.OpenRead(path), Path.GetFileName(path));
 
     /// <summary>A file with this content.</summary>
-    public Mq9File(byte[] content) => (_open, Size) = (() => new MemoryStream(content, writable: false), content.Length);
+    public Mq9File(byte[] content) =>
+        (_open, Size) = (() => new MemoryStream(content, writable: false), content.Length);
 
     /// <summary>A stream from its current position. It can be sent once, and the client then disposes it.</summary>
     public Mq9File(Stream content) => _open = () => content;
@@ -64,11 +66,25 @@ public sealed record Mq9File
     public sealed class Converter : JsonConverter<Mq9File>
     {
         /// <inheritdoc/>
-        public override Mq9File Read(ref Utf8JsonReader reader, Type typeToConvert, JsonSerializerOptions options) =>
-            FileFields.Current?.Find(JsonElement.ParseValue(ref reader)) ?? throw new JsonException("The value is no file.");
+        public override Mq9File Read(
+            ref Utf8JsonReader reader,
+            Type typeToConvert,
+            JsonSerializerOptions options
+        ) =>
+            FileFields.Current?.Find(JsonElement.ParseValue(ref reader))
+            ?? throw new JsonException("The value is no file.");
 
         /// <inheritdoc/>
-        public override void Write(Utf8JsonWriter writer, Mq9File value, JsonSerializerOptions options) => writer.WriteRawValue(
-            FileFields.Current?.Add(value) ?? throw new JsonException("only the input and result of a task can contain a file"));
+        public override void Write(
+            Utf8JsonWriter writer,
+            Mq9File value,
+            JsonSerializerOptions options
+        ) =>
+            writer.WriteRawValue(
+                FileFields.Current?.Add(value)
+                    ?? throw new JsonException(
+                        "only the input and result of a task can contain a file"
+                    )
+            );
     }
 }

@@ -46,7 +46,13 @@ public enum TaskState
 /// <param name="Time">When it has happened.</param>
 /// <param name="Value">What the worker reported or asked, or what the caller sent, as in <see cref="Message.Value"/>.</param>
 /// <param name="Reason">Why the task has failed, or waits.</param>
-public sealed record TaskEvent(long Generation, TaskState State, DateTimeOffset Time, object? Value, string Reason)
+public sealed record TaskEvent(
+    long Generation,
+    TaskState State,
+    DateTimeOffset Time,
+    object? Value,
+    string Reason
+)
 {
     internal Values Values { get; init; } = Values.Default;
 
@@ -67,8 +73,17 @@ public sealed record TaskEvent(long Generation, TaskState State, DateTimeOffset 
 /// <param name="Session">The address of its session, or an empty text.</param>
 /// <param name="Result">What the function has returned, as in <see cref="Message.Value"/>.</param>
 public sealed record Mq9TaskStatus(
-    string Id, TaskState State, long Generation, int Attempt, DateTimeOffset Created, DateTimeOffset Updated,
-    DateTimeOffset? Deadline, string Reason, string Session, object? Result)
+    string Id,
+    TaskState State,
+    long Generation,
+    int Attempt,
+    DateTimeOffset Created,
+    DateTimeOffset Updated,
+    DateTimeOffset? Deadline,
+    string Reason,
+    string Session,
+    object? Result
+)
 {
     /// <summary>When a delayed task becomes due.</summary>
     public DateTimeOffset? Due { get; init; }
@@ -110,7 +125,12 @@ public sealed record Mq9TaskStatus(
     internal bool ResultFiles { get; init; }
 
     /// <summary>Whether the task has ended. Only <see cref="Mq9Task.RetryAsync(CancellationToken)"/> changes it then.</summary>
-    public bool HasEnded => State is TaskState.Completed or TaskState.Failed or TaskState.Rejected or TaskState.Canceled;
+    public bool HasEnded =>
+        State
+            is TaskState.Completed
+                or TaskState.Failed
+                or TaskState.Rejected
+                or TaskState.Canceled;
 }
 
 /// <summary>One page of tasks.</summary>
@@ -144,7 +164,9 @@ public sealed partial class Mq9Task
         var (address, name, keyId, firstId) = TaskId.Parse(id, "a task: ADDRESS/TASK");
         (_client, Id, _name) = (client, id, name);
         _address = _firstAddress = address;
-        _seal = keyId is null ? null : new(Wire.PublicAddress(address), firstId, client.Sealer.NameOf(keyId));
+        _seal = keyId is null
+            ? null
+            : new(Wire.PublicAddress(address), firstId, client.Sealer.NameOf(keyId));
     }
 
     /// <summary>A secret: who knows it can read the task, answer its questions, and cancel it.</summary>
@@ -168,7 +190,12 @@ public sealed partial class Mq9Task
     /// <summary>The state of the task now.</summary>
     public async Task<Mq9TaskStatus> StatusAsync(CancellationToken cancellationToken = default)
     {
-        var reply = await GetAsync(new() { ["limit"] = 0, ["why"] = true }, default, cancellationToken).ConfigureAwait(false);
+        var reply = await GetAsync(
+                new() { ["limit"] = 0, ["why"] = true },
+                default,
+                cancellationToken
+            )
+            .ConfigureAwait(false);
         return StatusOf(reply);
     }
 
@@ -177,22 +204,34 @@ public sealed partial class Mq9Task
     /// <exception cref="TaskFailedException">The task has ended without a result.</exception>
     /// <exception cref="RequestTimeoutException">The task has not ended within the timeout. It continues.</exception>
     /// <exception cref="System.Text.Json.JsonException">The result does not have this type.</exception>
-    public async Task<T> ResultAsync<T>(TimeSpan? timeout = null, CancellationToken cancellationToken = default)
+    public async Task<T> ResultAsync<T>(
+        TimeSpan? timeout = null,
+        CancellationToken cancellationToken = default
+    )
     {
         var status = await WaitCompletedAsync(timeout, cancellationToken).ConfigureAwait(false);
-        var value = !status.ResultObject ? status.Result
+        var value =
+            !status.ResultObject ? status.Result
             : typeof(T) == typeof(Mq9File) ? new Mq9File(_client, Reference.From(status.Result))
-            : await LoadAsync(Reference.From(status.Result), cancellationToken).ConfigureAwait(false);
-        return _client.Values.Convert<T>(status.ResultFiles ? FileFields.Attach(_client, value) : value);
+            : await LoadAsync(Reference.From(status.Result), cancellationToken)
+                .ConfigureAwait(false);
+        return _client.Values.Convert<T>(
+            status.ResultFiles ? FileFields.Attach(_client, value) : value
+        );
     }
 
     /// <summary>The same, for a result of any type, as in <see cref="Message.Value"/>.</summary>
-    public Task<object?> ResultAsync(TimeSpan? timeout = null, CancellationToken cancellationToken = default) =>
-        ResultAsync<object?>(timeout, cancellationToken);
+    public Task<object?> ResultAsync(
+        TimeSpan? timeout = null,
+        CancellationToken cancellationToken = default
+    ) => ResultAsync<object?>(timeout, cancellationToken);
 
     /// <summary>Waits like <c>ResultAsync</c>, and returns the result as a stream: a file, text as UTF-8, or JSON.</summary>
     /// <remarks><see cref="Message.Open"/> describes the errors of the stream.</remarks>
-    public async Task<Stream> OpenResultAsync(TimeSpan? timeout = null, CancellationToken cancellationToken = default)
+    public async Task<Stream> OpenResultAsync(
+        TimeSpan? timeout = null,
+        CancellationToken cancellationToken = default
+    )
     {
         var status = await WaitCompletedAsync(timeout, cancellationToken).ConfigureAwait(false);
         return status.ResultObject
@@ -202,7 +241,11 @@ public sealed partial class Mq9Task
 
     /// <summary>Writes the result to a file, which is created or replaced only when the content is complete.</summary>
     /// <seealso cref="OpenResultAsync"/>
-    public async Task SaveResultAsync(string path, TimeSpan? timeout = null, CancellationToken cancellationToken = default)
+    public async Task SaveResultAsync(
+        string path,
+        TimeSpan? timeout = null,
+        CancellationToken cancellationToken = default
+    )
     {
         using var content = await OpenResultAsync(timeout, cancellationToken).ConfigureAwait(false);
         await Download.SaveAsync(content, path, cancellationToken).ConfigureAwait(false);
@@ -213,15 +256,28 @@ public sealed partial class Mq9Task
     /// <param name="follow">If this is false, the loop ends after the events that exist now.</param>
     /// <param name="cancellationToken">Ends the loop, and not the task.</param>
     public async IAsyncEnumerable<TaskEvent> EventsAsync(
-        long after = 0, bool follow = true, [EnumeratorCancellation] CancellationToken cancellationToken = default)
+        long after = 0,
+        bool follow = true,
+        [EnumeratorCancellation] CancellationToken cancellationToken = default
+    )
     {
         for (var address = _firstAddress; ;)
         {
             var wait = follow ? Wait : TimeSpan.Zero;
-            var body = new JsonObject { ["after"] = after, ["limit"] = EventsMax, ["max_wait_ms"] = Wire.Milliseconds(wait) };
+            var body = new JsonObject
+            {
+                ["after"] = after,
+                ["limit"] = EventsMax,
+                ["max_wait_ms"] = Wire.Milliseconds(wait),
+            };
             Task<TaskReply> GetEventsAsync() => GetAtAsync(address, body, wait, cancellationToken);
             var getting = follow
-                ? Backoff.OutlastAsync(GetEventsAsync, _client.Log, $"follow a task of {address}", cancellationToken)
+                ? Backoff.OutlastAsync(
+                    GetEventsAsync,
+                    _client.Log,
+                    $"follow a task of {address}",
+                    cancellationToken
+                )
                 : GetEventsAsync();
             var reply = await getting.ConfigureAwait(false);
             var movedTo = Wire.Optional(reply.MovedTo);
@@ -231,7 +287,10 @@ public sealed partial class Mq9Task
                 if (after != reply.Generation || movedTo is null) // the last event before a move is only a reference
                 {
                     _lastEvent = each;
-                    _knowsOwnQuestion |= Words.ToState(each.State) is TaskState.InputRequired or TaskState.AuthRequired;
+                    _knowsOwnQuestion |=
+                        Words.ToState(each.State)
+                            is TaskState.InputRequired
+                                or TaskState.AuthRequired;
                     yield return EventOf(each);
                 }
             }
@@ -258,16 +317,29 @@ public sealed partial class Mq9Task
     /// <param name="questions">The stream also has the open questions of the task and its subtasks.</param>
     /// <param name="cancellationToken">Ends the loop, and not the task.</param>
     public async IAsyncEnumerable<TaskPart> StreamAsync(
-        string? after = null, bool questions = false, [EnumeratorCancellation] CancellationToken cancellationToken = default)
+        string? after = null,
+        bool questions = false,
+        [EnumeratorCancellation] CancellationToken cancellationToken = default
+    )
     {
-        var body = new JsonObject { ["after"] = Wire.Optional(after), [questions ? "questions" : "cursors"] = true };
+        var body = new JsonObject
+        {
+            ["after"] = Wire.Optional(after),
+            [questions ? "questions" : "cursors"] = true,
+        };
         await foreach (var part in PartsAsync(body, cancellationToken).ConfigureAwait(false))
         {
-            _knowsOwnQuestion = part.Question is { } asked ? asked.Id.StartsWith('.') : _knowsOwnQuestion;
+            _knowsOwnQuestion = part.Question is { } asked
+                ? asked.Id.StartsWith('.')
+                : _knowsOwnQuestion;
             yield return part;
         }
         var result = await ResultAsync(null, cancellationToken).ConfigureAwait(false);
-        yield return new(PartKind.Result, result, 0) { Values = _client.Values, Cursor = $"{body["after"]}" };
+        yield return new(PartKind.Result, result, 0)
+        {
+            Values = _client.Values,
+            Cursor = $"{body["after"]}",
+        };
     }
 
     /// <summary>
@@ -282,11 +354,19 @@ public sealed partial class Mq9Task
         AnswerAsync(payload, null, cancellationToken);
 
     /// <summary>The same for the question with this <see cref="TaskQuestion.Id"/>, which can be that of a subtask.</summary>
-    public async Task<bool> AnswerAsync(object? payload, string? question, CancellationToken cancellationToken = default)
+    public async Task<bool> AnswerAsync(
+        object? payload,
+        string? question,
+        CancellationToken cancellationToken = default
+    )
     {
         var status = (await CurrentAsync(cancellationToken).ConfigureAwait(false)).ToStatus(Id);
         question = Wire.Optional(question) ?? _questionId;
-        if (question is null && status is { State: TaskState.Working, QuestionId: null } && !_knowsOwnQuestion)
+        if (
+            question is null
+            && status is { State: TaskState.Working, QuestionId: null }
+            && !_knowsOwnQuestion
+        )
         {
             question = await OnlyQuestionOfSubtaskAsync(cancellationToken).ConfigureAwait(false);
         }
@@ -295,17 +375,33 @@ public sealed partial class Mq9Task
             if (question is null or ['.', ..])
             {
                 var isNamed = question is not null;
-                return (!isNamed || question == $".{status.Generation}" || question == $".{status.QuestionId}")
-                    && await AnswerOwnAsync(payload, status, isNamed ? null : _lastEvent, cancellationToken)
+                return (
+                        !isNamed
+                        || question == $".{status.Generation}"
+                        || question == $".{status.QuestionId}"
+                    )
+                    && await AnswerOwnAsync(
+                            payload,
+                            status,
+                            isNamed ? null : _lastEvent,
+                            cancellationToken
+                        )
                         .ConfigureAwait(false);
             }
             var body = _seal is null
-                ? new JsonObject { ["id"] = question, ["answer"] = Wire.Raw(_client.Values.ToJson(payload, "answer")) }
-                : throw Errors.InvalidRequest("the answer to a subtask of a sealed task would not be sealed");
+                ? new JsonObject
+                {
+                    ["id"] = question,
+                    ["answer"] = Wire.Raw(_client.Values.ToJson(payload, "answer")),
+                }
+                : throw Errors.InvalidRequest(
+                    "the answer to a subtask of a sealed task would not be sealed"
+                );
             await ChangeAsync("TASK.ANSWER", body, cancellationToken).ConfigureAwait(false);
             return true;
         }
-        catch (RequestException failure) when (failure is TaskChangedException or TaskEndedException)
+        catch (RequestException failure)
+            when (failure is TaskChangedException or TaskEndedException)
         {
             return false;
         }
@@ -313,22 +409,33 @@ public sealed partial class Mq9Task
 
     /// <summary>Cancels the task. Its worker stops within a second.</summary>
     /// <exception cref="TaskEndedException">The task has ended otherwise.</exception>
-    public async Task CancelAsync(string? reason = null, CancellationToken cancellationToken = default)
+    public async Task CancelAsync(
+        string? reason = null,
+        CancellationToken cancellationToken = default
+    )
     {
         await CurrentAsync(cancellationToken).ConfigureAwait(false);
-        await _client.CallAsync(new(
-            "TASK.CANCEL", new() { ["reason"] = Wire.Reason(reason) }, _address, _name), cancellationToken).ConfigureAwait(false);
+        await _client
+            .CallAsync(
+                new("TASK.CANCEL", new() { ["reason"] = Wire.Reason(reason) }, _address, _name),
+                cancellationToken
+            )
+            .ConfigureAwait(false);
     }
 
     /// <summary>Runs a failed, rejected or canceled task again, with its id, its input and its steps.</summary>
     /// <exception cref="TaskChangedException">The task has not ended.</exception>
     /// <exception cref="TaskEndedException">The task is completed.</exception>
     [OverloadResolutionPriority(1)]
-    public Task RetryAsync(CancellationToken cancellationToken = default) => RetryAsync(null, cancellationToken);
+    public Task RetryAsync(CancellationToken cancellationToken = default) =>
+        RetryAsync(null, cancellationToken);
 
     /// <summary>The same, but the task forgets the first step with this name and all later ones; with "", all steps.</summary>
     public Task RetryAsync(string? fromStep, CancellationToken cancellationToken = default) =>
-        RetryFromAsync(string.IsNullOrEmpty(fromStep) ? fromStep : CallNames.StoredName(_seal?.Id, fromStep), cancellationToken);
+        RetryFromAsync(
+            string.IsNullOrEmpty(fromStep) ? fromStep : CallNames.StoredName(_seal?.Id, fromStep),
+            cancellationToken
+        );
 
     /// <summary>The same from the step with this <see cref="TaskStep.Number"/>.</summary>
     [OverloadResolutionPriority(-1)]
@@ -340,7 +447,11 @@ public sealed partial class Mq9Task
     {
         await CurrentAsync(cancellationToken).ConfigureAwait(false);
         var command = new Command("TASK.RESUME", [], _address, _name);
-        return (await _client.CallAsync(command, WireJson.Default.TaskReply, cancellationToken).ConfigureAwait(false)).Resumed;
+        return (
+            await _client
+                .CallAsync(command, WireJson.Default.TaskReply, cancellationToken)
+                .ConfigureAwait(false)
+        ).Resumed;
     }
 
     /// <summary>Deletes a task that has ended, with its subtasks, steps, files, dead letters and conversation copies.</summary>
@@ -348,7 +459,11 @@ public sealed partial class Mq9Task
     {
         await CurrentAsync(cancellationToken).ConfigureAwait(false);
         var address = Wire.PublicAddress(GivenAddress) == _address ? GivenAddress : _address;
-        await _client.CallAsync(new("TASK.DELETE", [], address, _name) { MsgId = _client.Ids.Next() }, cancellationToken)
+        await _client
+            .CallAsync(
+                new("TASK.DELETE", [], address, _name) { MsgId = _client.Ids.Next() },
+                cancellationToken
+            )
             .ConfigureAwait(false);
     }
 
@@ -356,15 +471,28 @@ public sealed partial class Mq9Task
     /// <param name="ttl">How long it is valid.</param>
     /// <param name="mayAnswer">The page can also answer the questions of the task.</param>
     /// <param name="cancellationToken">Ends the call.</param>
-    public async Task<string> TokenAsync(TimeSpan ttl, bool mayAnswer = false, CancellationToken cancellationToken = default)
+    public async Task<string> TokenAsync(
+        TimeSpan ttl,
+        bool mayAnswer = false,
+        CancellationToken cancellationToken = default
+    )
     {
         if (_seal is not null)
         {
-            throw Errors.InvalidRequest("a sealed task has no token, because a page could not decrypt it");
+            throw Errors.InvalidRequest(
+                "a sealed task has no token, because a page could not decrypt it"
+            );
         }
         await CurrentAsync(cancellationToken).ConfigureAwait(false);
-        JsonObject body = new() { ["ttl_ms"] = (long)ttl.TotalMilliseconds, ["may_answer"] = mayAnswer };
-        return (await ChangeAsync("TASK.TOKEN", body, cancellationToken).ConfigureAwait(false)).Token ?? "";
+        JsonObject body = new()
+        {
+            ["ttl_ms"] = (long)ttl.TotalMilliseconds,
+            ["may_answer"] = mayAnswer,
+        };
+        return (
+                await ChangeAsync("TASK.TOKEN", body, cancellationToken).ConfigureAwait(false)
+            ).Token
+            ?? "";
     }
 
     /// <summary>Makes a delayed task due after a delay from now, or at a time. Pass exactly one of them.</summary>
@@ -372,23 +500,40 @@ public sealed partial class Mq9Task
     /// <exception cref="TaskChangedException">The task is not delayed any more.</exception>
     /// <exception cref="TaskEndedException">The task has ended.</exception>
     public Task<DateTimeOffset> MoveAsync(
-        TimeSpan? delay = null, DateTimeOffset? at = null, CancellationToken cancellationToken = default) =>
-        _client.MoveAsync("TASK.MOVE", [_address, _name], delay, at, cancellationToken);
+        TimeSpan? delay = null,
+        DateTimeOffset? at = null,
+        CancellationToken cancellationToken = default
+    ) => _client.MoveAsync("TASK.MOVE", [_address, _name], delay, at, cancellationToken);
 
     /// <summary>
     /// The body of a TASK.GET that waits for the end of the task, because it requests an event that never comes.
     /// </summary>
     internal static JsonObject WaitForEnd(TimeSpan wait) =>
-        new() { ["after"] = GenerationMax, ["limit"] = 0, ["max_wait_ms"] = Wire.Milliseconds(wait) };
+        new()
+        {
+            ["after"] = GenerationMax,
+            ["limit"] = 0,
+            ["max_wait_ms"] = Wire.Milliseconds(wait),
+        };
 
     /// <summary>Reads the question in this event. False: the task does not wait for its answer any more.</summary>
     internal async Task<bool> ReadQuestionAsync(long generation, CancellationToken cancellation)
     {
         try
         {
-            var reply = await Backoff.OutlastAsync(
-                () => GetAsync(new() { ["after"] = generation - 1, ["limit"] = 1 }, TimeSpan.Zero, cancellation), _client.Log,
-                $"follow a task of {_address}", cancellation).ConfigureAwait(false);
+            var reply = await Backoff
+                .OutlastAsync(
+                    () =>
+                        GetAsync(
+                            new() { ["after"] = generation - 1, ["limit"] = 1 },
+                            TimeSpan.Zero,
+                            cancellation
+                        ),
+                    _client.Log,
+                    $"follow a task of {_address}",
+                    cancellation
+                )
+                .ConfigureAwait(false);
             if (reply.Generation != generation || reply.Events is not [var asked])
             {
                 return false;
@@ -411,14 +556,24 @@ public sealed partial class Mq9Task
     }
 
     /// <summary>The live output without the result. This changes the cursor in the body of the request.</summary>
-    internal async IAsyncEnumerable<TaskPart> PartsAsync(JsonObject body, [EnumeratorCancellation] CancellationToken cancellation)
+    internal async IAsyncEnumerable<TaskPart> PartsAsync(
+        JsonObject body,
+        [EnumeratorCancellation] CancellationToken cancellation
+    )
     {
         body["max_wait_ms"] = Wire.Milliseconds(Wait);
         for (var (address, hasMore) = (_address, AsChild?.HasOutput ?? true); hasMore;)
         {
-            var reply = await ReadPartsAsync(new("TASK.STREAM", body, address, _name) { Wait = Wait }, cancellation)
+            var reply = await ReadPartsAsync(
+                    new("TASK.STREAM", body, address, _name) { Wait = Wait },
+                    cancellation
+                )
                 .ConfigureAwait(false);
-            foreach (var part in (reply.Parts ?? []).Select(PartOf).Where(each => each is not (PartKind.Question, null, _)))
+            foreach (
+                var part in (reply.Parts ?? [])
+                    .Select(PartOf)
+                    .Where(each => each is not (PartKind.Question, null, _))
+            )
             {
                 yield return part;
             }
@@ -434,16 +589,24 @@ public sealed partial class Mq9Task
     private async Task RetryFromAsync(JsonNode? step, CancellationToken cancellation)
     {
         await CurrentAsync(cancellation).ConfigureAwait(false);
-        await ChangeAsync("TASK.RETRY", new() { ["from_step"] = step }, cancellation).ConfigureAwait(false);
+        await ChangeAsync("TASK.RETRY", new() { ["from_step"] = step }, cancellation)
+            .ConfigureAwait(false);
         _lastEvent = null;
     }
 
     private async Task<PartsReply> ReadPartsAsync(Command command, CancellationToken cancellation)
     {
-        using var work = AsChild is null ? null : await AsChild.BeginReadingAsync().ConfigureAwait(false);
-        return await Backoff.OutlastAsync(
-            () => _client.CallAsync(command, WireJson.Default.PartsReply, cancellation), _client.Log,
-            $"follow a task of {command.Tokens[0]}", cancellation).ConfigureAwait(false);
+        using var work = AsChild is null
+            ? null
+            : await AsChild.BeginReadingAsync().ConfigureAwait(false);
+        return await Backoff
+            .OutlastAsync(
+                () => _client.CallAsync(command, WireJson.Default.PartsReply, cancellation),
+                _client.Log,
+                $"follow a task of {command.Tokens[0]}",
+                cancellation
+            )
+            .ConfigureAwait(false);
     }
 
     private async Task<string?> OnlyQuestionOfSubtaskAsync(CancellationToken cancellation)
@@ -451,21 +614,37 @@ public sealed partial class Mq9Task
         TaskNode[] asking;
         try
         {
-            asking = [.. (await TreeAsync(cancellation).ConfigureAwait(false)).Skip(1).Where(node => node.Question is not null)];
+            asking =
+            [
+                .. (await TreeAsync(cancellation).ConfigureAwait(false))
+                    .Skip(1)
+                    .Where(node => node.Question is not null),
+            ];
         }
-        catch (RequestException failure) when (failure.Code is "UNKNOWN_COMMAND" or "INVALID_REQUEST")
+        catch (RequestException failure)
+            when (failure.Code is "UNKNOWN_COMMAND" or "INVALID_REQUEST")
         {
             return null; // the broker has no subtasks
         }
-        return asking.Length <= 1 ? asking.FirstOrDefault()?.Question?.Id : throw Errors.InvalidRequest(
-            $"{asking.Length} subtasks ask, so the answer needs the id of a question from StreamAsync or TreeAsync");
+        return asking.Length <= 1
+            ? asking.FirstOrDefault()?.Question?.Id
+            : throw Errors.InvalidRequest(
+                $"{asking.Length} subtasks ask, so the answer needs the id of a question from StreamAsync or TreeAsync"
+            );
     }
 
-    private Task<Mq9TaskStatus> WaitCompletedAsync(TimeSpan? timeout, CancellationToken cancellation) =>
-        AsChild?.WaitCompletedAsync(this, timeout, cancellation) ?? FollowAsync(timeout, cancellation);
+    private Task<Mq9TaskStatus> WaitCompletedAsync(
+        TimeSpan? timeout,
+        CancellationToken cancellation
+    ) =>
+        AsChild?.WaitCompletedAsync(this, timeout, cancellation)
+        ?? FollowAsync(timeout, cancellation);
 
     /// <summary>Waits until the task has ended. Throws a <see cref="TaskFailedException"/> if it has no result.</summary>
-    internal async Task<Mq9TaskStatus> FollowAsync(TimeSpan? timeout, CancellationToken cancellation)
+    internal async Task<Mq9TaskStatus> FollowAsync(
+        TimeSpan? timeout,
+        CancellationToken cancellation
+    )
     {
         var end = timeout is null ? TimeSpan.MaxValue : Clock.Now + Clock.Bounded(timeout.Value);
         var (pauses, isQuestionLogged) = (new Backoff(), false);
@@ -474,7 +653,8 @@ public sealed partial class Mq9Task
             try
             {
                 var wait = Clock.Max(TimeSpan.Zero, Clock.Min(Wait, end - Clock.Now));
-                var reply = await GetAsync(WaitForEnd(wait), wait, cancellation).ConfigureAwait(false);
+                var reply = await GetAsync(WaitForEnd(wait), wait, cancellation)
+                    .ConfigureAwait(false);
                 var status = StatusOf(reply);
                 if (status.HasEnded)
                 {
@@ -485,46 +665,66 @@ public sealed partial class Mq9Task
                 if (status.State == TaskState.InputRequired && !isQuestionLogged)
                 {
                     _client.Log.Warning(
-                        $"a task of {_address} waits for an answer: use EventsAsync and AnswerAsync, or `mq9 task answer`");
+                        $"a task of {_address} waits for an answer: use EventsAsync and AnswerAsync, or `mq9 task answer`"
+                    );
                     isQuestionLogged = true;
                 }
             }
             catch (UnavailableException failure) when (failure.Retryable && Clock.Now < end)
             {
-                _client.Log.Warning($"cannot follow a task of {_address}; retrying: {failure.Message}");
+                _client.Log.Warning(
+                    $"cannot follow a task of {_address}; retrying: {failure.Message}"
+                );
                 await Task.Delay(pauses.Next(), cancellation).ConfigureAwait(false);
             }
-        }
-        while (Clock.Now < end);
+        } while (Clock.Now < end);
         var late = Errors.Timeout("the task has not ended", timeout!.Value);
-        throw new RequestTimeoutException(late.Code, late.Text + await WhyLateAsync(cancellation).ConfigureAwait(false));
+        throw new RequestTimeoutException(
+            late.Code,
+            late.Text + await WhyLateAsync(cancellation).ConfigureAwait(false)
+        );
     }
 
     private async Task<object?> LoadAsync(Reference reference, CancellationToken cancellation)
     {
-        using var work = AsChild is null ? null : await AsChild.BeginReadingAsync().ConfigureAwait(false);
-        var content = await Download.LoadAsync(_client, reference, "OpenResultAsync or SaveResultAsync", cancellation)
+        using var work = AsChild is null
+            ? null
+            : await AsChild.BeginReadingAsync().ConfigureAwait(false);
+        var content = await Download
+            .LoadAsync(_client, reference, "OpenResultAsync or SaveResultAsync", cancellation)
             .ConfigureAwait(false);
         return reference.Type switch
         {
-            "json" => Values.FromJson(Values.TryParse(content) ?? throw Reference.Damaged("it is not JSON")),
+            "json" => Values.FromJson(
+                Values.TryParse(content) ?? throw Reference.Damaged("it is not JSON")
+            ),
             "text" => Encoding.UTF8.GetString(content),
             _ => content,
         };
     }
 
     private async Task<bool> AnswerOwnAsync(
-        object? payload, Mq9TaskStatus status, WireEvent? asked, CancellationToken cancellation)
+        object? payload,
+        Mq9TaskStatus status,
+        WireEvent? asked,
+        CancellationToken cancellation
+    )
     {
         var generation = status.QuestionId ?? status.Generation;
-        var isOpen = status.QuestionId is not null || status.State is TaskState.InputRequired or TaskState.AuthRequired;
+        var isOpen =
+            status.QuestionId is not null
+            || status.State is TaskState.InputRequired or TaskState.AuthRequired;
         if (!isOpen || asked?.Generation < generation)
         {
             return false;
         }
         if (asked is null)
         {
-            var latest = await GetAsync(new() { ["after"] = generation - 1, ["limit"] = 1 }, TimeSpan.Zero, cancellation)
+            var latest = await GetAsync(
+                    new() { ["after"] = generation - 1, ["limit"] = 1 },
+                    TimeSpan.Zero,
+                    cancellation
+                )
                 .ConfigureAwait(false);
             asked = latest.Events?.FirstOrDefault();
         }
@@ -541,7 +741,9 @@ public sealed partial class Mq9Task
         if (_seal is null)
         {
             return Sealer.IsSealed(question)
-                ? throw Errors.NoKey("the task is sealed: an answer needs the complete id that SubmitAsync has returned")
+                ? throw Errors.NoKey(
+                    "the task is sealed: an answer needs the complete id that SubmitAsync has returned"
+                )
                 : Outgoing.To(_address, payload, null);
         }
         var asked = _client.Sealer.OpenValue(question, "event", _seal).Head;
@@ -554,27 +756,48 @@ public sealed partial class Mq9Task
         Values.FromJson(_seal is null ? value : _client.Sealer.OpenValue(value, kind, _seal).Value);
 
     /// <summary>Of a sealed task, the field for the result can also contain the reason for a failure.</summary>
-    private Mq9TaskStatus StatusOf(TaskReply reply) => reply.ToStatus(Id) switch
-    {
-        var status when _seal is null => status,
-        { State: TaskState.Completed } when _client.Sealer.OpenValue(reply.Result, "result", _seal) is var (value, head) =>
-            (reply with { Result = value, ResultObject = head.Object, ResultFiles = head.Files }).ToStatus(Id),
-        var status when reply.Result is null => status with { ResultObject = false },
-        var status => status with { Result = null, ResultObject = false, Reason = $"{ValueOf(reply.Result, "reason")}" },
-    };
+    private Mq9TaskStatus StatusOf(TaskReply reply) =>
+        reply.ToStatus(Id) switch
+        {
+            var status when _seal is null => status,
+            { State: TaskState.Completed }
+                when _client.Sealer.OpenValue(reply.Result, "result", _seal) is var (value, head) =>
+                (
+                    reply with
+                    {
+                        Result = value,
+                        ResultObject = head.Object,
+                        ResultFiles = head.Files,
+                    }
+                ).ToStatus(Id),
+            var status when reply.Result is null => status with { ResultObject = false },
+            var status => status with
+            {
+                Result = null,
+                ResultObject = false,
+                Reason = $"{ValueOf(reply.Result, "reason")}",
+            },
+        };
 
     /// <summary>Of a sealed task, only values that its agent has sealed: the broker could invent all others.</summary>
     private TaskPart PartOf(WirePart each)
     {
         var (kind, value) = Words.To<PartKind>(each.Kind) switch
         {
-            PartKind.Question => (PartKind.Question, QuestionOf(each.Value?.Deserialize(WireJson.Default.WireQuestion))),
+            PartKind.Question => (
+                PartKind.Question,
+                QuestionOf(each.Value?.Deserialize(WireJson.Default.WireQuestion))
+            ),
             var plain when _seal is null => (plain, Values.FromJson(each.Value)),
             PartKind.Summary => (PartKind.Summary, ""),
             PartKind.Restart => (PartKind.Restart, null),
             _ => (PartKind.Part, ValueOf(each.Value, "part")),
         };
-        return new(kind, value, each.Omitted ?? 0) { Values = _client.Values, Cursor = each.Cursor ?? "" };
+        return new(kind, value, each.Omitted ?? 0)
+        {
+            Values = _client.Values,
+            Cursor = each.Cursor ?? "",
+        };
     }
 
     /// <summary>A sealed message has no value here, because only the worker can open it. Nor has a file.</summary>
@@ -583,29 +806,55 @@ public sealed partial class Mq9Task
         var value = each.Message switch
         {
             null => each.Event is null ? null : ValueOf(each.Event, "event"),
-            var message when _seal is not null || message.SenderHeaders().ContainsKey(Sealer.Header) => null,
+            var message
+                when _seal is not null || message.SenderHeaders().ContainsKey(Sealer.Header) =>
+                null,
             var message when message.SenderHeaders().ContainsKey(Reference.Header) => null,
             var message => Values.Decode(message.DecodePayload(), message.SenderHeaders()),
         };
-        return new(each.Generation, Words.ToState(each.State), Reply.Time(each.TimeMs), value, each.Reason ?? "")
+        return new(
+            each.Generation,
+            Words.ToState(each.State),
+            Reply.Time(each.TimeMs),
+            value,
+            each.Reason ?? ""
+        )
         {
             Values = _client.Values,
         };
     }
 
     /// <summary>Of a sealed task, only its own questions: the broker could invent all others.</summary>
-    private TaskQuestion? QuestionOf(WireQuestion? asked) => _seal is null ? asked?.ToQuestion()
+    private TaskQuestion? QuestionOf(WireQuestion? asked) =>
+        _seal is null ? asked?.ToQuestion()
         : asked?.Id is not ['.', ..] ? null
-        : asked.ToQuestion() with { Value = ValueOf(asked.Question, "event"), Choices = [], Type = "", Default = null };
+        : asked.ToQuestion() with
+        {
+            Value = ValueOf(asked.Question, "event"),
+            Choices = [],
+            Type = "",
+            Default = null,
+        };
 
     /// <summary>The state of the task as the broker has it. This also finds its current address.</summary>
     internal Task<TaskReply> CurrentAsync(CancellationToken cancellation) =>
         GetAsync(new() { ["limit"] = 0 }, TimeSpan.Zero, cancellation);
 
-    private Task<Reply> ChangeAsync(string command, JsonObject body, CancellationToken cancellation) =>
-        _client.CallAsync(new(command, body, _address, _name) { MsgId = _client.Ids.Next() }, cancellation);
+    private Task<Reply> ChangeAsync(
+        string command,
+        JsonObject body,
+        CancellationToken cancellation
+    ) =>
+        _client.CallAsync(
+            new(command, body, _address, _name) { MsgId = _client.Ids.Next() },
+            cancellation
+        );
 
-    private async Task<TaskReply> GetAsync(JsonObject body, TimeSpan wait, CancellationToken cancellation)
+    private async Task<TaskReply> GetAsync(
+        JsonObject body,
+        TimeSpan wait,
+        CancellationToken cancellation
+    )
     {
         while (true)
         {
@@ -618,6 +867,15 @@ public sealed partial class Mq9Task
         }
     }
 
-    private Task<TaskReply> GetAtAsync(string address, JsonObject body, TimeSpan wait, CancellationToken cancellation) =>
-        _client.CallAsync(new("TASK.GET", body, address, _name) { Wait = wait }, WireJson.Default.TaskReply, cancellation);
+    private Task<TaskReply> GetAtAsync(
+        string address,
+        JsonObject body,
+        TimeSpan wait,
+        CancellationToken cancellation
+    ) =>
+        _client.CallAsync(
+            new("TASK.GET", body, address, _name) { Wait = wait },
+            WireJson.Default.TaskReply,
+            cancellation
+        );
 }

@@ -9,7 +9,9 @@ public sealed partial class Mq9Client
 {
     private const int KnownNamesMax = 1024;
 
-    private static readonly SearchValues<char> AddressCharacters = SearchValues.Create("abcdefghijklmnopqrstuvwxyz0123456789.");
+    private static readonly SearchValues<char> AddressCharacters = SearchValues.Create(
+        "abcdefghijklmnopqrstuvwxyz0123456789."
+    );
     private static readonly string[] AddressFields = ["mail_address", "dead_letter", "session"];
 
     private readonly ConcurrentDictionary<string, string> _addresses = [];
@@ -20,17 +22,25 @@ public sealed partial class Mq9Client
 
     /// <summary>The address for a request that cannot be repeated with another one: this asks about each new text.</summary>
     internal Task<string> VerifyAsync(string text, CancellationToken cancellation) =>
-        MayBeName(text) && !_addresses.ContainsKey(text) ? LookUpAsync(text, cancellation) : Task.FromResult(KnownAddress(text));
+        MayBeName(text) && !_addresses.ContainsKey(text)
+            ? LookUpAsync(text, cancellation)
+            : Task.FromResult(KnownAddress(text));
 
     /// <summary>Runs a request for a mailbox. If that seems to be missing, repeats it for the agent with this name.</summary>
-    internal async Task<T> AtMailboxAsync<T>(string text, Func<string, Task<T>> request, CancellationToken cancellation)
+    internal async Task<T> AtMailboxAsync<T>(
+        string text,
+        Func<string, Task<T>> request,
+        CancellationToken cancellation
+    )
     {
         var (used, isFresh) = (text, NeedsLookup(text) && !_addresses.ContainsKey(text));
         try
         {
-            return await InTurnAsync(text, address => request(used = address), cancellation).ConfigureAwait(false);
+            return await InTurnAsync(text, address => request(used = address), cancellation)
+                .ConfigureAwait(false);
         }
-        catch (RequestException failure) when (failure.Code is "MAILBOX_NOT_FOUND" or "FORBIDDEN" && MayBeName(text) && !isFresh)
+        catch (RequestException failure)
+            when (failure.Code is "MAILBOX_NOT_FOUND" or "FORBIDDEN" && MayBeName(text) && !isFresh)
         {
             var other = await LookUpAsync(text, cancellation).ConfigureAwait(false);
             if (other == used || other == text)
@@ -41,10 +51,12 @@ public sealed partial class Mq9Client
         }
     }
 
-    private static bool MayBeName(string text) => text is [not '$', ..] && !text.AsSpan().ContainsAny('~', '@');
+    private static bool MayBeName(string text) =>
+        text is [not '$', ..] && !text.AsSpan().ContainsAny('~', '@');
 
     /// <summary>A text that looks like an address costs no request.</summary>
-    private static bool NeedsLookup(string text) => text.AsSpan().ContainsAnyExcept(AddressCharacters) && MayBeName(text);
+    private static bool NeedsLookup(string text) =>
+        text.AsSpan().ContainsAnyExcept(AddressCharacters) && MayBeName(text);
 
     private Task<string> ResolveAsync(string text, CancellationToken cancellation) =>
         InTurnAsync(text, Task.FromResult, cancellation);
@@ -64,7 +76,9 @@ public sealed partial class Mq9Client
     /// <summary>A mailbox of this request is missing. The agent of one of its messages may have another one.</summary>
     private void ForgetRecipients(JsonObject body)
     {
-        var recipients = (body["sends"] as JsonArray ?? []).Select(item => $"{item?["to"]}").ToHashSet();
+        var recipients = (body["sends"] as JsonArray ?? [])
+            .Select(item => $"{item?["to"]}")
+            .ToHashSet();
         foreach (var entry in _addresses.Where(each => recipients.Contains(each.Value)))
         {
             _addresses.TryRemove(entry);
@@ -72,7 +86,11 @@ public sealed partial class Mq9Client
     }
 
     /// <summary>Starts a request when its address is known. Calls share one lookup, and start in their order.</summary>
-    private Task<T> InTurnAsync<T>(string text, Func<string, Task<T>> request, CancellationToken cancellation)
+    private Task<T> InTurnAsync<T>(
+        string text,
+        Func<string, Task<T>> request,
+        CancellationToken cancellation
+    )
     {
         if (NeedsLookup(text))
         {
@@ -82,7 +100,9 @@ public sealed partial class Mq9Client
                 {
                     var turn = new TaskCompletionSource<string>();
                     _turns[text] = turn.Task;
-                    return AfterAsync(before ?? LookUpAsync(text, CancellationToken.None), turn).Unwrap().WaitAsync(cancellation);
+                    return AfterAsync(before ?? LookUpAsync(text, CancellationToken.None), turn)
+                        .Unwrap()
+                        .WaitAsync(cancellation);
                 }
             }
         }
@@ -117,7 +137,8 @@ public sealed partial class Mq9Client
         try
         {
             var command = new Command("AGENT.RESOLVE", new() { ["name"] = text });
-            var reply = await CallExactlyAsync(command, WireJson.Default.SentReply, cancellation).ConfigureAwait(false);
+            var reply = await CallExactlyAsync(command, WireJson.Default.SentReply, cancellation)
+                .ConfigureAwait(false);
             address = reply.MailAddress ?? text;
         }
         catch (RequestException older) when (older.Code == "UNKNOWN_COMMAND")

@@ -23,10 +23,18 @@ public sealed record ConnectOptions
     public TimeSpan Timeout { get; init; } = TimeSpan.FromSeconds(5);
 
     /// <summary>The deadline for the first connection: 5 s.</summary>
-    public TimeSpan ConnectTimeout { get; init => field = Clock.Bounded(value); } = TimeSpan.FromSeconds(5);
+    public TimeSpan ConnectTimeout
+    {
+        get;
+        init => field = Clock.Bounded(value);
+    } = TimeSpan.FromSeconds(5);
 
     /// <summary>The attempts for each address after the connection is lost; unlimited by default, and if negative.</summary>
-    public int? ReconnectAttempts { get; init => field = value < 0 ? null : value; }
+    public int? ReconnectAttempts
+    {
+        get;
+        init => field = value < 0 ? null : value;
+    }
 
     /// <summary>The pause between these attempts: 250 ms.</summary>
     public TimeSpan ReconnectDelay { get; init; } = TimeSpan.FromMilliseconds(250);
@@ -84,13 +92,17 @@ public sealed record ConnectOptions
     public string? Tenant { get; init; }
 
     /// <summary>The beginning of the reply subjects. It tells the broker the tenant.</summary>
-    internal string ReplyPrefix() => Tenant switch
-    {
-        null or "" => InboxPrefix,
-        { Length: <= 32 } when Tenant.All(each => each is (>= 'a' and <= 'z') or (>= '0' and <= '9')) =>
-            $"_INBOX_TENANT.{Tenant}",
-        _ => throw Errors.InvalidRequest("the name of a tenant has 1 to 32 lowercase letters or digits"),
-    };
+    internal string ReplyPrefix() =>
+        Tenant switch
+        {
+            null or "" => InboxPrefix,
+            { Length: <= 32 }
+                when Tenant.All(each => each is (>= 'a' and <= 'z') or (>= '0' and <= '9')) =>
+                $"_INBOX_TENANT.{Tenant}",
+            _ => throw Errors.InvalidRequest(
+                "the name of a tenant has 1 to 32 lowercase letters or digits"
+            ),
+        };
 
     /// <summary>How the values of the program become JSON, for example the <c>Options</c> of a generated context.</summary>
     /// <remarks>By default with reflection: names in camel case, enums as text, and with fields.</remarks>
@@ -190,13 +202,10 @@ public abstract record AttemptOptions
 public sealed record SendOptions : AttemptOptions
 {
     /// <summary>The default options.</summary>
-    public SendOptions()
-    {
-    }
+    public SendOptions() { }
 
-    internal SendOptions(AttemptOptions attempts) : base(attempts)
-    {
-    }
+    internal SendOptions(AttemptOptions attempts)
+        : base(attempts) { }
 
     /// <summary>The broker delivers more urgent messages first.</summary>
     public Priority Priority { get; init; }
@@ -271,13 +280,10 @@ public record StartOptions
 public sealed record FetchOptions : StartOptions
 {
     /// <summary>The default options.</summary>
-    public FetchOptions()
-    {
-    }
+    public FetchOptions() { }
 
-    internal FetchOptions(StartOptions start) : base(start)
-    {
-    }
+    internal FetchOptions(StartOptions start)
+        : base(start) { }
 
     /// <summary>The broker leases the messages to this group. Without it, the broker records nothing.</summary>
     public string? GroupName { get; init; }
@@ -333,14 +339,22 @@ public sealed record ConsumeOptions : StartOptions
     public int NumMsgs { get; init; } = 250;
 
     /// <summary>How long one FETCH waits for messages: 5 s, or 500 ms with <see cref="UntilEmpty"/>.</summary>
-    public TimeSpan MaxWait { get => _maxWait ?? (UntilEmpty ? EmptyWait : Consumer.DefaultWait); init => _maxWait = value; }
+    public TimeSpan MaxWait
+    {
+        get => _maxWait ?? (UntilEmpty ? EmptyWait : Consumer.DefaultWait);
+        init => _maxWait = value;
+    }
 
     /// <summary>Messages that are not sealed become dead letters, like those that the client cannot open.</summary>
     public bool SealedOnly { get; init; }
 
     /// <summary>How many calls of a function run at the same time: 1.</summary>
     /// <remarks>Unless the program sets it, a parent does not count while its subtasks are blocked, as by a question.</remarks>
-    public int Concurrency { get => ConcurrencyLimit ?? 1; init => ConcurrencyLimit = value; }
+    public int Concurrency
+    {
+        get => ConcurrencyLimit ?? 1;
+        init => ConcurrencyLimit = value;
+    }
 
     internal int? ConcurrencyLimit { get; private init; }
 
@@ -409,11 +423,16 @@ public sealed record SendItem(string To, object? Payload, SendOptions? Options =
     private Capability? Capability { get; init; }
 
     /// <summary>A message for an agent that can do this.</summary>
-    public static SendItem For(Capability capability, object? payload, SendOptions? options = null) =>
-        new("", payload, options) { Capability = capability };
+    public static SendItem For(
+        Capability capability,
+        object? payload,
+        SendOptions? options = null
+    ) => new("", payload, options) { Capability = capability };
 
     internal Outgoing ToOutgoing() =>
-        Capability is not null && To == "" ? Outgoing.To(Capability, Payload, Options) : Outgoing.To(To, Payload, Options);
+        Capability is not null && To == ""
+            ? Outgoing.To(Capability, Payload, Options)
+            : Outgoing.To(To, Payload, Options);
 }
 
 /// <summary>The filters of a QUERY. A message must match all of them.</summary>

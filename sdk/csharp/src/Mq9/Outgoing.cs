@@ -9,7 +9,13 @@ namespace Mq9;
 /// <param name="Options">Those of the program.</param>
 /// <param name="Head">What its envelope says, if it is sealed.</param>
 /// <param name="Protocol">Headers that the client adds.</param>
-internal sealed record Outgoing(string Address, object? Value, SendOptions Options, Head? Head, (string, string?)[] Protocol)
+internal sealed record Outgoing(
+    string Address,
+    object? Value,
+    SendOptions Options,
+    Head? Head,
+    (string, string?)[] Protocol
+)
 {
     /// <summary>The running task that submits this message as a subtask.</summary>
     public TaskLink? Parent { get; init; }
@@ -24,43 +30,78 @@ internal sealed record Outgoing(string Address, object? Value, SendOptions Optio
     /// <inheritdoc cref="Capability.Selection"/>
     public string Selection => Capability?.Selection ?? "";
 
-    public string Subject => IsCapability ? Wire.Subject("AGENT.SEND") : Wire.Subject("MSG.SEND", Address);
+    public string Subject =>
+        IsCapability ? Wire.Subject("AGENT.SEND") : Wire.Subject("MSG.SEND", Address);
 
-    public static Outgoing To(string address, object? value, SendOptions? options) => string.IsNullOrEmpty(address)
-        ? throw Errors.InvalidAddress("it is empty")
-        : new(address, value, options ?? new(), HeadFor(address, options), []);
+    public static Outgoing To(string address, object? value, SendOptions? options) =>
+        string.IsNullOrEmpty(address)
+            ? throw Errors.InvalidAddress("it is empty")
+            : new(address, value, options ?? new(), HeadFor(address, options), []);
 
     /// <summary>The broker selects the agent.</summary>
-    public static Outgoing To(Capability capability, object? value, SendOptions? options) => options?.SealFor is null
-        ? new("", value, options ?? new(), Head: null, capability.Headers()) { Capability = capability }
-        : throw Errors.InvalidRequest("SealFor and Capability exclude each other");
+    public static Outgoing To(Capability capability, object? value, SendOptions? options) =>
+        options?.SealFor is null
+            ? new("", value, options ?? new(), Head: null, capability.Headers())
+            {
+                Capability = capability,
+            }
+            : throw Errors.InvalidRequest("SealFor and Capability exclude each other");
 
-    public Outgoing WithHeader(string name, string? value) => this with { Protocol = [.. Protocol, (name, value)] };
+    public Outgoing WithHeader(string name, string? value) =>
+        this with
+        {
+            Protocol = [.. Protocol, (name, value)],
+        };
 
     /// <summary>The message for the address that its name means.</summary>
-    public Outgoing At(string address) => address == Address
-        ? this
-        : this with { Address = address, Head = Head is null ? null : Head with { To = Head.SignedAddress(address) } };
+    public Outgoing At(string address) =>
+        address == Address
+            ? this
+            : this with
+            {
+                Address = address,
+                Head = Head is null ? null : Head with { To = Head.SignedAddress(address) },
+            };
 
-    public Outgoing InSession(string session) => this with { Options = Options with { Session = session } };
+    public Outgoing InSession(string session) =>
+        this with
+        {
+            Options = Options with { Session = session },
+        };
 
     /// <summary>With its value as bytes of its own, because the program may change it before the message is sent.</summary>
     public Outgoing Frozen(Values values)
     {
         Dictionary<string, string> headers = [];
         var frozen = this with { Value = values.Encode(Value, headers).ToArray() };
-        return frozen.WithHeader(Values.TypeHeader, headers.GetValueOrDefault(Values.TypeHeader)) with
+        return frozen.WithHeader(
+            Values.TypeHeader,
+            headers.GetValueOrDefault(Values.TypeHeader)
+        ) with
         {
-            Options = Options with { Headers = Options.Headers?.ToDictionary(), Tags = Options.Tags?.ToArray() },
+            Options = Options with
+            {
+                Headers = Options.Headers?.ToDictionary(),
+                Tags = Options.Tags?.ToArray(),
+            },
         };
     }
 
     /// <summary>The payload and the headers for the broker. The id of the program replaces this one.</summary>
-    public (ReadOnlyMemory<byte> Payload, Dictionary<string, string> Headers) Encode(Values values, Sealer sealer, string? msgId)
+    public (ReadOnlyMemory<byte> Payload, Dictionary<string, string> Headers) Encode(
+        Values values,
+        Sealer sealer,
+        string? msgId
+    )
     {
         var headers = Wire.SendHeaders(Options, [(Wire.MsgIdHeader, msgId), .. Protocol]);
         var payload = values.Encode(Value, headers);
-        return (Options.SealFor is { } name ? sealer.SealMessage(name, Head!, payload.Span, headers) : payload, headers);
+        return (
+            Options.SealFor is { } name
+                ? sealer.SealMessage(name, Head!, payload.Span, headers)
+                : payload,
+            headers
+        );
     }
 
     private static Head? HeadFor(string address, SendOptions? options) =>

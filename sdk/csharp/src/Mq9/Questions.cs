@@ -22,26 +22,35 @@ public sealed record AskOptions
     public TimeSpan? Timeout { get; init; }
 
     /// <summary>The answer after the timeout. It can be set to null. A sealed task cannot have one.</summary>
-    public object? Default { get; init => (field, _hasDefault) = (value, true); }
+    public object? Default
+    {
+        get;
+        init => (field, _hasDefault) = (value, true);
+    }
 
     /// <summary>With the type that the function expects.</summary>
-    internal AskOptions Expecting<T>() => Type is not null || Choices is not null ? this : this with
-    {
-        Type = default(T) switch
-        {
-            bool => "boolean",
-            int or long => "integer",
-            float or double or decimal => "number",
-            _ => typeof(T) == typeof(string) ? "string" : null,
-        },
-    };
+    internal AskOptions Expecting<T>() =>
+        Type is not null || Choices is not null
+            ? this
+            : this with
+            {
+                Type = default(T) switch
+                {
+                    bool => "boolean",
+                    int or long => "integer",
+                    float or double or decimal => "number",
+                    _ => typeof(T) == typeof(string) ? "string" : null,
+                },
+            };
 
     /// <summary>What the broker gets, or null. Of a sealed task, it may know only the time.</summary>
     internal JsonObject? ForBroker(Values values, bool isSealed)
     {
         if (_hasDefault && (isSealed || Timeout is null))
         {
-            throw Errors.InvalidRequest("a default answer needs a timeout, and a task that is not sealed");
+            throw Errors.InvalidRequest(
+                "a default answer needs a timeout, and a task that is not sealed"
+            );
         }
         var choices = Choices?.Select(each => Wire.Raw(values.ToJson(each, "choice")));
         var fields = new JsonObject
@@ -62,13 +71,19 @@ public sealed record AskOptions
             return value.Default || (Type is null && Choices is null);
         }
         var answer = value.Result;
-        var hasType = Type is null || answer.ValueKind switch
-        {
-            JsonValueKind.True or JsonValueKind.False => Type == "boolean",
-            JsonValueKind.Number when Type == "integer" => double.IsInteger(answer.GetDouble()),
-            var kind => Type == Words.Of(kind),
-        };
-        return hasType && (Choices?.Any(each => JsonElement.DeepEquals(values.ToJson(each, "choice"), answer)) ?? true);
+        var hasType =
+            Type is null
+            || answer.ValueKind switch
+            {
+                JsonValueKind.True or JsonValueKind.False => Type == "boolean",
+                JsonValueKind.Number when Type == "integer" => double.IsInteger(answer.GetDouble()),
+                var kind => Type == Words.Of(kind),
+            };
+        return hasType
+            && (
+                Choices?.Any(each => JsonElement.DeepEquals(values.ToJson(each, "choice"), answer))
+                ?? true
+            );
     }
 }
 
@@ -81,14 +96,33 @@ public sealed record AskOptions
 /// <param name="Default">The answer at the deadline.</param>
 /// <param name="Deadline">When the question ends.</param>
 public sealed record TaskQuestion(
-    string Id, object? Value, string Agent, IReadOnlyList<object?> Choices, string Type, object? Default,
-    DateTimeOffset? Deadline);
+    string Id,
+    object? Value,
+    string Agent,
+    IReadOnlyList<object?> Choices,
+    string Type,
+    object? Default,
+    DateTimeOffset? Deadline
+);
 
 internal sealed record WireQuestion(
-    string? Id, JsonElement? Question, string? Agent, JsonElement?[]? Choices, string? Type, JsonElement? Default,
-    long? DeadlineMs)
+    string? Id,
+    JsonElement? Question,
+    string? Agent,
+    JsonElement?[]? Choices,
+    string? Type,
+    JsonElement? Default,
+    long? DeadlineMs
+)
 {
-    public TaskQuestion ToQuestion() => new(
-        Id ?? "", Values.FromJson(Question), Agent ?? "", [.. (Choices ?? []).Select(Values.FromJson)], Type ?? "",
-        Values.FromJson(Default), Reply.OptionalTime(DeadlineMs));
+    public TaskQuestion ToQuestion() =>
+        new(
+            Id ?? "",
+            Values.FromJson(Question),
+            Agent ?? "",
+            [.. (Choices ?? []).Select(Values.FromJson)],
+            Type ?? "",
+            Values.FromJson(Default),
+            Reply.OptionalTime(DeadlineMs)
+        );
 }

@@ -16,18 +16,31 @@ public sealed partial class Mq9Client
     /// <returns>A report for each task with steps.</returns>
     /// <seealso cref="ConsumeOptions.Strict"/>
     public async Task<IReadOnlyList<ReplayReport>> CheckReplayAsync(
-        string mailAddress, Func<RunningTask, CancellationToken, Task> function, bool strict = false,
-        CancellationToken cancellationToken = default)
+        string mailAddress,
+        Func<RunningTask, CancellationToken, Task> function,
+        bool strict = false,
+        CancellationToken cancellationToken = default
+    )
     {
         var address = await VerifyAsync(mailAddress, cancellationToken).ConfigureAwait(false);
         await OpenWithKeyAsync(address, cancellationToken).ConfigureAwait(false);
-        var check = new ReplayCheck(this, address, (task, stop) => function(task, stop).WithoutResultAsync(), strict);
+        var check = new ReplayCheck(
+            this,
+            address,
+            (task, stop) => function(task, stop).WithoutResultAsync(),
+            strict
+        );
         return await check.RunAsync(cancellationToken).ConfigureAwait(false);
     }
 }
 
 /// <summary>Stands for the worker of the tasks that it replays.</summary>
-internal sealed class ReplayCheck(Mq9Client client, string address, WorkFunction function, bool isStrict) : IWorkplace
+internal sealed class ReplayCheck(
+    Mq9Client client,
+    string address,
+    WorkFunction function,
+    bool isStrict
+) : IWorkplace
 {
     private const int Concurrency = 16;
 
@@ -45,15 +58,12 @@ internal sealed class ReplayCheck(Mq9Client client, string address, WorkFunction
 
     public bool IsStrict => isStrict;
 
-    public Lease? LeaseOf(Message message) => new(address, Consumer.DefaultGroup, "", null, (_, _) => { });
+    public Lease? LeaseOf(Message message) =>
+        new(address, Consumer.DefaultGroup, "", null, (_, _) => { });
 
-    public void MakeRoom()
-    {
-    }
+    public void MakeRoom() { }
 
-    public void OnSuspended(Message message)
-    {
-    }
+    public void OnSuspended(Message message) { }
 
     public async Task<List<ReplayReport>> RunAsync(CancellationToken cancellation)
     {
@@ -61,16 +71,17 @@ internal sealed class ReplayCheck(Mq9Client client, string address, WorkFunction
         string? after = null;
         do
         {
-            var page = await client.TaskListAsync(address, new() { Open = true, After = after }, cancellation)
+            var page = await client
+                .TaskListAsync(address, new() { Open = true, After = after }, cancellation)
                 .ConfigureAwait(false);
             ids.AddRange(page.Tasks.Select(each => each.Id));
             after = page.Next;
-        }
-        while (after is not null);
+        } while (after is not null);
         List<ReplayReport> reports = [];
         foreach (var batch in ids.Distinct().Chunk(Concurrency))
         {
-            var found = await Task.WhenAll(batch.Select(id => CheckAsync(id, cancellation))).ConfigureAwait(false);
+            var found = await Task.WhenAll(batch.Select(id => CheckAsync(id, cancellation)))
+                .ConfigureAwait(false);
             reports.AddRange(found.OfType<ReplayReport>());
         }
         return reports;
@@ -82,9 +93,19 @@ internal sealed class ReplayCheck(Mq9Client client, string address, WorkFunction
         var name = TaskId.Parse(id, "a task").Name;
         try
         {
-            var command = new Command("TASK.GET", new() { ["limit"] = 0, ["details"] = true }, address, name);
-            var details = await client.CallAsync(command, WireJson.Default.TaskReply, cancellation).ConfigureAwait(false);
-            if (details is not { Steps: > 0, Input: { } input } || input.SenderHeaders().ContainsKey(Cleanup.Header))
+            var command = new Command(
+                "TASK.GET",
+                new() { ["limit"] = 0, ["details"] = true },
+                address,
+                name
+            );
+            var details = await client
+                .CallAsync(command, WireJson.Default.TaskReply, cancellation)
+                .ConfigureAwait(false);
+            if (
+                details is not { Steps: > 0, Input: { } input }
+                || input.SenderHeaders().ContainsKey(Cleanup.Header)
+            )
             {
                 return null;
             }
@@ -108,18 +129,32 @@ internal sealed class ReplayCheck(Mq9Client client, string address, WorkFunction
         var store = await new StepStore(link, link.Name).LoadAsync().ConfigureAwait(false);
         if (store.Rows.TrueForAll(row => row is { Label.Key: "", Order: [] }))
         {
-            throw Errors.InvalidRequest("a replay needs the values of steps: use the agent key, or the grant `receive`");
+            throw Errors.InvalidRequest(
+                "a replay needs the values of steps: use the agent key, or the grant `receive`"
+            );
         }
         var command = new Command("TASK.STEPS", new() { ["limit"] = 1, ["snapshot"] = true });
-        var reply = await link.ReadAsync(command, link.Name, RunJson.Default.StepsReply, cancellation).ConfigureAwait(false);
-        await task.Stored.LoadAsync(reply.Snapshot, reply.SnapshotObject, isContinued: true).ConfigureAwait(false);
+        var reply = await link.ReadAsync(
+                command,
+                link.Name,
+                RunJson.Default.StepsReply,
+                cancellation
+            )
+            .ConfigureAwait(false);
+        await task
+            .Stored.LoadAsync(reply.Snapshot, reply.SnapshotObject, isContinued: true)
+            .ConfigureAwait(false);
         task.Stored.ForgetAnswersIn(store);
         var replay = new Cleanup(task, store, task.Stored.Floor);
         try
         {
             var checking = Task.Run(() => task.CheckAsync(replay, function), cancellation);
             var mismatch = await checking.WaitAsync(ReplayMax, cancellation).ConfigureAwait(false);
-            return new(task.Id, mismatch?.Message + mismatch?.Detail, [.. replay.Collecting.Dispatcher.Warnings]);
+            return new(
+                task.Id,
+                mismatch?.Message + mismatch?.Detail,
+                [.. replay.Collecting.Dispatcher.Warnings]
+            );
         }
         catch (TimeoutException)
         {

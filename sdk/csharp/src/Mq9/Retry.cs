@@ -20,9 +20,18 @@ internal sealed class Backoff(Func<double>? random = null)
     public void Reset() => _step = First;
 
     /// <summary>Repeats a call while no broker is available, for example because it restarts.</summary>
-    public static async Task<T> OutlastAsync<T>(Func<Task<T>> call, Log log, string action, CancellationToken cancellation)
+    public static async Task<T> OutlastAsync<T>(
+        Func<Task<T>> call,
+        Log log,
+        string action,
+        CancellationToken cancellation
+    )
     {
-        for (var pauses = new Backoff(); ; await Task.Delay(pauses.Next(), cancellation).ConfigureAwait(false))
+        for (
+            var pauses = new Backoff();
+            ;
+            await Task.Delay(pauses.Next(), cancellation).ConfigureAwait(false)
+        )
         {
             try
             {
@@ -85,7 +94,10 @@ internal sealed class Attempts(TimeSpan timeout, CancellationToken caller)
 
     /// <summary>The decoded reply of the first successful attempt. Throws the first error that a retry cannot fix.</summary>
     /// <remarks>At the deadline, the error is TIMEOUT if the client waited for a response, otherwise what prevented it.</remarks>
-    public async Task<T> RunAsync<T>(Func<Task<ReadOnlyMemory<byte>>> attempt, Func<ReadOnlyMemory<byte>, T> decode)
+    public async Task<T> RunAsync<T>(
+        Func<Task<ReadOnlyMemory<byte>>> attempt,
+        Func<ReadOnlyMemory<byte>, T> decode
+    )
     {
         using var deadline = CancellationTokenSource.CreateLinkedTokenSource(caller);
         var limit = Clock.Bounded(timeout);
@@ -95,7 +107,11 @@ internal sealed class Attempts(TimeSpan timeout, CancellationToken caller)
         UnavailableException? last = null;
         try
         {
-            for (var pauses = new Backoff(); ; await Task.Delay(pauses.Next(), Cancellation).ConfigureAwait(false))
+            for (
+                var pauses = new Backoff();
+                ;
+                await Task.Delay(pauses.Next(), Cancellation).ConfigureAwait(false)
+            )
             {
                 caller.ThrowIfCancellationRequested();
                 if (last is not null && Clock.Now > latestRetry)
@@ -119,7 +135,9 @@ internal sealed class Attempts(TimeSpan timeout, CancellationToken caller)
         catch (OperationCanceledException) when (deadline.IsCancellationRequested)
         {
             caller.ThrowIfCancellationRequested();
-            throw BlockedBy is null ? last ?? Errors.Timeout("no reply", timeout) : Errors.Unavailable(BlockedBy);
+            throw BlockedBy is null
+                ? last ?? Errors.Timeout("no reply", timeout)
+                : Errors.Unavailable(BlockedBy);
         }
     }
 }

@@ -21,7 +21,11 @@ public sealed record Capability(string Description)
     public bool Verified { get; init; }
 
     /// <summary>Only agents that have all these tags.</summary>
-    public IReadOnlyList<string>? Tags { get; init => field = value?.ToArray(); }
+    public IReadOnlyList<string>? Tags
+    {
+        get;
+        init => field = value?.ToArray();
+    }
 
     /// <summary>From 0 to 1. If no agent fits so well, the call fails with NO_AGENT. 0 accepts any similar agent.</summary>
     public double? MinConfidence { get; init; }
@@ -30,14 +34,17 @@ public sealed record Capability(string Description)
     public bool WaitForOffline { get; init; }
 
     /// <summary>What stands for the address in rows and keys.</summary>
-    internal string RowName => Encoding.UTF8.GetByteCount(Words) <= NameBytesMax ? Words : Digest(Words);
+    internal string RowName =>
+        Encoding.UTF8.GetByteCount(Words) <= NameBytesMax ? Words : Digest(Words);
 
     /// <summary>What distinguishes it from others with this description, because it selects other agents. Often empty.</summary>
-    internal string Selection => Filter(Tags?.Order(StringComparer.Ordinal).ToArray()) is { Count: > 0 } filter
-        ? $".{Digest(filter.ToJsonString())}"
-        : "";
+    internal string Selection =>
+        Filter(Tags?.Order(StringComparer.Ordinal).ToArray()) is { Count: > 0 } filter
+            ? $".{Digest(filter.ToJsonString())}"
+            : "";
 
-    private string Words => string.Join(' ', Description.Split((char[]?)null, StringSplitOptions.RemoveEmptyEntries));
+    private string Words =>
+        string.Join(' ', Description.Split((char[]?)null, StringSplitOptions.RemoveEmptyEntries));
 
     /// <summary>The headers that replace the address.</summary>
     internal (string, string?)[] Headers()
@@ -48,21 +55,30 @@ public sealed record Capability(string Description)
         }
         if (MinConfidence is < 0 or > 1 or double.NaN)
         {
-            throw Errors.InvalidRequest($"MinConfidence must be a number from 0 to 1; it is {MinConfidence}");
+            throw Errors.InvalidRequest(
+                $"MinConfidence must be a number from 0 to 1; it is {MinConfidence}"
+            );
         }
         var filter = Filter(Tags);
         filter["min_confidence"] = MinConfidence;
         filter["wait_for_offline"] = Wire.Optional(WaitForOffline);
         filter = filter.WithoutNulls();
-        return [(Header, Words), ("mq9-agent-filter", filter.Count > 0 ? filter.ToJsonString() : null)];
+        return
+        [
+            (Header, Words),
+            ("mq9-agent-filter", filter.Count > 0 ? filter.ToJsonString() : null),
+        ];
     }
 
-    private JsonObject Filter(IReadOnlyList<string>? tags) => new JsonObject
-    {
-        ["owner"] = Wire.Optional(Owner),
-        ["verified"] = Wire.Optional(Verified),
-        ["tags"] = tags is { Count: > 0 } ? new JsonArray([.. tags.Select(tag => (JsonNode)tag)]) : null,
-    }.WithoutNulls();
+    private JsonObject Filter(IReadOnlyList<string>? tags) =>
+        new JsonObject
+        {
+            ["owner"] = Wire.Optional(Owner),
+            ["verified"] = Wire.Optional(Verified),
+            ["tags"] = tags is { Count: > 0 }
+                ? new JsonArray([.. tags.Select(tag => (JsonNode)tag)])
+                : null,
+        }.WithoutNulls();
 
     private static string Digest(string text) =>
         Convert.ToHexStringLower(SHA256.HashData(Encoding.UTF8.GetBytes(text)), 0, DigestBytes);
@@ -77,8 +93,14 @@ public sealed record Capability(string Description)
 /// <param name="Reason">For example <c>best_fit</c>, <c>least_backlog</c> or <c>conversation</c>.</param>
 /// <param name="Candidates">The chosen agent, then the nearest ones.</param>
 public sealed record Routing(
-    string Capability, double MinConfidence, string Agent, string MailAddress, double Confidence, string Reason,
-    IReadOnlyList<RoutingCandidate> Candidates);
+    string Capability,
+    double MinConfidence,
+    string Agent,
+    string MailAddress,
+    double Confidence,
+    string Reason,
+    IReadOnlyList<RoutingCandidate> Candidates
+);
 
 /// <summary>An agent that the broker has considered for a capability.</summary>
 /// <param name="Agent">Its name.</param>
@@ -86,7 +108,13 @@ public sealed record Routing(
 /// <param name="Confidence">How well it fits, from 0 to 1.</param>
 /// <param name="Verdict"><c>chosen</c>, or why not: for example <c>below_threshold</c> or <c>offline</c>.</param>
 /// <param name="Backlog">Its unfinished messages, if the broker has counted them.</param>
-public sealed record RoutingCandidate(string Agent, string MailAddress, double Confidence, string Verdict, long? Backlog);
+public sealed record RoutingCandidate(
+    string Agent,
+    string MailAddress,
+    double Confidence,
+    string Verdict,
+    long? Backlog
+);
 
 // Asks the broker for its choice. docs/design/routing.md#clients has the contract.
 public sealed partial class Mq9Client
@@ -94,28 +122,50 @@ public sealed partial class Mq9Client
     /// <summary>A dry run: the agent that would get a request for this capability now, and why.</summary>
     /// <exception cref="NotFoundException">There is none: NO_AGENT.</exception>
     public Task<Routing> AgentRouteAsync(
-        Capability capability, string? session = null, CancellationToken cancellationToken = default) =>
-        RouteAsync(capability.Headers(), session, cancellationToken);
+        Capability capability,
+        string? session = null,
+        CancellationToken cancellationToken = default
+    ) => RouteAsync(capability.Headers(), session, cancellationToken);
 
     /// <summary>The mailbox for files or a group. For a capability, the returned message goes to this one too.</summary>
-    internal async Task<(string Address, Outgoing Message)> PinAsync(Outgoing message, string? id, CancellationToken cancellation)
+    internal async Task<(string Address, Outgoing Message)> PinAsync(
+        Outgoing message,
+        string? id,
+        CancellationToken cancellation
+    )
     {
         if (message.Capability is not { } capability)
         {
             return (message.Address, message);
         }
         var (header, routeId) = ("mq9-route-id", Wire.Optional(id) ?? Ids.Next());
-        var routing = await RouteAsync([.. capability.Headers(), (header, routeId)], message.Options.Session, cancellation)
+        var routing = await RouteAsync(
+                [.. capability.Headers(), (header, routeId)],
+                message.Options.Session,
+                cancellation
+            )
             .ConfigureAwait(false);
         return (routing.MailAddress, message.WithHeader(header, routeId));
     }
 
-    private async Task<Routing> RouteAsync((string, string?)[] headers, string? session, CancellationToken cancellation)
+    private async Task<Routing> RouteAsync(
+        (string, string?)[] headers,
+        string? session,
+        CancellationToken cancellation
+    )
     {
-        var options = new SendOptions { Session = await ResolveAsync(session ?? "", cancellation).ConfigureAwait(false) };
-        var request = new Request(Wire.Subject("AGENT.ROUTE"), Wire.Body([]), Wire.SendHeaders(options, headers));
+        var options = new SendOptions
+        {
+            Session = await ResolveAsync(session ?? "", cancellation).ConfigureAwait(false),
+        };
+        var request = new Request(
+            Wire.Subject("AGENT.ROUTE"),
+            Wire.Body([]),
+            Wire.SendHeaders(options, headers)
+        );
         var attempts = NewAttempts(ModelWaits * Timeout, retries: true, cancellation);
-        var reply = await RequestAsync(attempts, () => request, WireJson.Default.RoutingReply).ConfigureAwait(false);
+        var reply = await RequestAsync(attempts, () => request, WireJson.Default.RoutingReply)
+            .ConfigureAwait(false);
         return reply.ToRouting();
     }
 }

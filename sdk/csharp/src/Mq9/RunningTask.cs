@@ -34,7 +34,8 @@ public sealed class RunningTask
     public static RunningTask? Current => Scope.Current?.Task;
 
     /// <summary>The id of the task, or an empty text for an ordinary message.</summary>
-    public string Id => _collecting is null ? Link.Current.TaskId : $"{Link.Address}/{_collecting.Store.Name}";
+    public string Id =>
+        _collecting is null ? Link.Current.TaskId : $"{Link.Address}/{_collecting.Store.Name}";
 
     /// <summary>The first message of the task.</summary>
     public Message Message => Link.First;
@@ -43,8 +44,11 @@ public sealed class RunningTask
     public bool HasSnapshot => ReadSnapshot() is not null;
 
     /// <summary>Names the running step for other systems, as their idempotency key: the same in each try and each run.</summary>
-    public string StepKey => Scope.KeysOf(this)?.Own
-        ?? throw Link.OnCallFailed(Errors.InvalidRequest("only the function of a step of a task has a StepKey"));
+    public string StepKey =>
+        Scope.KeysOf(this)?.Own
+        ?? throw Link.OnCallFailed(
+            Errors.InvalidRequest("only the function of a step of a task has a StepKey")
+        );
 
     internal TaskLink Link { get; }
 
@@ -54,7 +58,8 @@ public sealed class RunningTask
     internal Task<object?>? Function { get; private set; }
 
     /// <summary>Whether a thread beside the caller runs in the context of the function, outside steps.</summary>
-    internal bool RunsElsewhere => Volatile.Read(ref _threadCount) > (Scope.Current?.OutsideSteps == this ? 1 : 0);
+    internal bool RunsElsewhere =>
+        Volatile.Read(ref _threadCount) > (Scope.Current?.OutsideSteps == this ? 1 : 0);
 
     internal TimeSpan Started { get; private set; }
 
@@ -74,18 +79,23 @@ public sealed class RunningTask
     /// <summary>The message and the snapshot belong together, so the function may run.</summary>
     internal bool IsLoaded { get; private set; }
 
-    internal Run OwnRun => LazyInitializer.EnsureInitialized(ref _run, ref _runGate, () => NewRun(new(Link, Link.Name)));
+    internal Run OwnRun =>
+        LazyInitializer.EnsureInitialized(ref _run, ref _runGate, () =>
+            NewRun(new(Link, Link.Name))
+        );
 
     private Mq9Client Client => Link.Client;
 
     /// <summary>In a clean-up, only its steps may do something new. Branches that the function has left may not.</summary>
-    private Run? CollectingRun => _collecting is not null && Scope.StepOf(this) is null ? _collecting : null;
+    private Run? CollectingRun =>
+        _collecting is not null && Scope.StepOf(this) is null ? _collecting : null;
 
     private Run RunOfCaller => CollectingRun ?? OwnRun;
 
     /// <summary>The first message, as in <see cref="Message.As{T}"/>. This also loads a file of up to 256 MiB.</summary>
     /// <exception cref="System.Text.Json.JsonException">The value does not have this type.</exception>
-    public Task<T> InputAsync<T>(CancellationToken cancellationToken = default) => Message.LoadAsync<T>(cancellationToken);
+    public Task<T> InputAsync<T>(CancellationToken cancellationToken = default) =>
+        Message.LoadAsync<T>(cancellationToken);
 
     /// <summary>What this or an earlier run has saved, or the default of the type.</summary>
     public T? Snapshot<T>() => HasSnapshot ? Client.Values.Convert<T>(ReadSnapshot()) : default;
@@ -97,58 +107,94 @@ public sealed class RunningTask
     /// </remarks>
     /// <example><c>var draft = await task.StepAsync("draft", stop => WriteAsync(topic, stop));</c></example>
     public async Task<T> StepAsync<T>(
-        string name, Func<CancellationToken, Task<T>> function, StepOptions? options = null,
-        CancellationToken cancellationToken = default)
+        string name,
+        Func<CancellationToken, Task<T>> function,
+        StepOptions? options = null,
+        CancellationToken cancellationToken = default
+    )
     {
-        var plan = Checked(
-            () => StepPlan.Of(Client.Values, name, async stop => await function(stop).ConfigureAwait(false), options));
-        return await new Step<T>(RunOfCaller, plan, cancellationToken).ResultAsync().ConfigureAwait(false);
+        var plan = Checked(() =>
+            StepPlan.Of(
+                Client.Values,
+                name,
+                async stop => await function(stop).ConfigureAwait(false),
+                options
+            )
+        );
+        return await new Step<T>(RunOfCaller, plan, cancellationToken)
+            .ResultAsync()
+            .ConfigureAwait(false);
     }
 
     /// <summary>The same for a step without a result.</summary>
     public Task StepAsync(
-        string name, Func<CancellationToken, Task> function, StepOptions? options = null,
-        CancellationToken cancellationToken = default) =>
-        StepAsync(name, stop => function(stop).WithoutResultAsync(), options, cancellationToken);
+        string name,
+        Func<CancellationToken, Task> function,
+        StepOptions? options = null,
+        CancellationToken cancellationToken = default
+    ) => StepAsync(name, stop => function(stop).WithoutResultAsync(), options, cancellationToken);
 
     /// <summary>Tells the calls in a block from equal ones of other branches. The name must be the same in each run.</summary>
     /// <example><c>using var branch = task.Branch(customer);</c></example>
-    public IDisposable Branch(string name) => Checked(() =>
-    {
-        CallNames.CheckName(name, "a branch");
-        var path = Scope.PathOf(this) is { } outer ? $"{outer}/{name}" : name;
-        return new Scope(this, Scope.StepOf(this), Scope.KeysOf(this), path).Enter();
-    });
+    public IDisposable Branch(string name) =>
+        Checked(() =>
+        {
+            CallNames.CheckName(name, "a branch");
+            var path = Scope.PathOf(this) is { } outer ? $"{outer}/{name}" : name;
+            return new Scope(this, Scope.StepOf(this), Scope.KeysOf(this), path).Enter();
+        });
 
     /// <summary>Waits until one of the tasks has ended, and returns its index. Each replay gets the same one.</summary>
     /// <remarks>The others continue. Unlike <c>Task.WhenAny</c>, this also suits tasks that work outside steps.</remarks>
-    public Task<int> FirstAsync(string name, IEnumerable<Task> tasks, CancellationToken cancellationToken = default) =>
-        CheckedAsync(() => Races.FirstAsync(RunOfCaller, name, [.. tasks], cancellationToken));
+    public Task<int> FirstAsync(
+        string name,
+        IEnumerable<Task> tasks,
+        CancellationToken cancellationToken = default
+    ) => CheckedAsync(() => Races.FirstAsync(RunOfCaller, name, [.. tasks], cancellationToken));
 
     /// <summary>Marks a deliberate change of the function. False if the task has passed here without this marker.</summary>
-    public bool Patched(string name) => Checked(() =>
-    {
-        CallNames.CheckName(name, "a patch");
-        var run = RunOfCaller;
-        return run.Step is not null || run.Dispatcher.With(replay => replay.Patched(CallNames.StoredName(run.Secret, name)));
-    });
+    public bool Patched(string name) =>
+        Checked(() =>
+        {
+            CallNames.CheckName(name, "a patch");
+            var run = RunOfCaller;
+            return run.Step is not null
+                || run.Dispatcher.With(replay =>
+                    replay.Patched(CallNames.StoredName(run.Secret, name))
+                );
+        });
 
     /// <summary>Waits for up to a year without a worker: the run ends here, and in the next one this call returns.</summary>
-    public Task SleepAsync(string name, TimeSpan duration, CancellationToken cancellationToken = default) =>
-        CheckedAsync(() => Sleeps.SleepAsync(RunOfCaller, name, duration, cancellationToken));
+    public Task SleepAsync(
+        string name,
+        TimeSpan duration,
+        CancellationToken cancellationToken = default
+    ) => CheckedAsync(() => Sleeps.SleepAsync(RunOfCaller, name, duration, cancellationToken));
 
     /// <summary>The same until a time.</summary>
-    public Task SleepAsync(string name, DateTimeOffset end, CancellationToken cancellationToken = default) =>
-        CheckedAsync(() => Sleeps.SleepAsync(RunOfCaller, name, end, cancellationToken));
+    public Task SleepAsync(
+        string name,
+        DateTimeOffset end,
+        CancellationToken cancellationToken = default
+    ) => CheckedAsync(() => Sleeps.SleepAsync(RunOfCaller, name, end, cancellationToken));
 
     /// <summary>The value of the next signal with this name, from <see cref="Mq9Task.SignalAsync"/>.</summary>
     /// <remarks>The task waits for it without a worker, and ignores values that do not have the type.</remarks>
     public Task<T> WaitForAsync<T>(string name, CancellationToken cancellationToken = default) =>
-        CheckedAsync(() => RunOfCaller.Signals.WaitForAsync<T>(name, timeout: null, default!, cancellationToken));
+        CheckedAsync(() =>
+            RunOfCaller.Signals.WaitForAsync<T>(name, timeout: null, default!, cancellationToken)
+        );
 
     /// <summary>The same with a deadline, after which it returns the given value. With zero, it only looks.</summary>
-    public Task<T> WaitForAsync<T>(string name, TimeSpan timeout, T otherwise, CancellationToken cancellationToken = default) =>
-        CheckedAsync(() => RunOfCaller.Signals.WaitForAsync(name, timeout, otherwise, cancellationToken));
+    public Task<T> WaitForAsync<T>(
+        string name,
+        TimeSpan timeout,
+        T otherwise,
+        CancellationToken cancellationToken = default
+    ) =>
+        CheckedAsync(() =>
+            RunOfCaller.Signals.WaitForAsync(name, timeout, otherwise, cancellationToken)
+        );
 
     /// <summary>Asks the caller, and returns the answer.</summary>
     /// <remarks>
@@ -160,19 +206,35 @@ public sealed class RunningTask
         AskAsync<T>(question, null, cancellationToken);
 
     /// <summary>The same with a name, choices or a deadline. The question stays open after an answer that does not fit.</summary>
-    public Task<T> AskAsync<T>(object? question, AskOptions? options, CancellationToken cancellationToken = default) =>
-        CheckedAsync(
-            () => new Asking<T>(RunOfCaller, question, options?.Expecting<T>() ?? new()).AskAsync(cancellationToken));
+    public Task<T> AskAsync<T>(
+        object? question,
+        AskOptions? options,
+        CancellationToken cancellationToken = default
+    ) =>
+        CheckedAsync(() =>
+            new Asking<T>(RunOfCaller, question, options?.Expecting<T>() ?? new()).AskAsync(
+                cancellationToken
+            )
+        );
 
     /// <summary>Adds a step that runs only if the task is canceled or fails, also while it waits.</summary>
     /// <remarks>The last one runs first. Call this before the step that it undoes: the task can end during that step.</remarks>
     public Task OnAbortAsync(
-        string name, Func<CancellationToken, Task> function, StepOptions? options = null,
-        CancellationToken cancellationToken = default) => CheckedAsync(() =>
-    {
-        var plan = StepPlan.Of(Client.Values, name, stop => function(stop).WithoutResultAsync(), options);
-        return Cleanup.AddAsync(RunOfCaller, plan, cancellationToken);
-    });
+        string name,
+        Func<CancellationToken, Task> function,
+        StepOptions? options = null,
+        CancellationToken cancellationToken = default
+    ) =>
+        CheckedAsync(() =>
+        {
+            var plan = StepPlan.Of(
+                Client.Values,
+                name,
+                stop => function(stop).WithoutResultAsync(),
+                options
+            );
+            return Cleanup.AddAsync(RunOfCaller, plan, cancellationToken);
+        });
 
     /// <summary>Opens a subtask, which the broker cancels when this task ends.</summary>
     /// <remarks>
@@ -180,34 +242,74 @@ public sealed class RunningTask
     /// <see cref="SendOptions.Name"/>. With a name, or after a step, the task waits for the result without a worker.
     /// </remarks>
     public Task<Mq9Task> SubmitAsync(
-        string mailAddress, object? payload, SendOptions? options = null, CancellationToken cancellationToken = default) =>
-        CheckedAsync(() => RunOfCaller.Subtasks.SubmitAsync(Outgoing.To(mailAddress, payload, options), cancellationToken));
+        string mailAddress,
+        object? payload,
+        SendOptions? options = null,
+        CancellationToken cancellationToken = default
+    ) =>
+        CheckedAsync(() =>
+            RunOfCaller.Subtasks.SubmitAsync(
+                Outgoing.To(mailAddress, payload, options),
+                cancellationToken
+            )
+        );
 
     /// <summary>The same for an agent that can do this. A later run gets the same subtask, or NO_AGENT again.</summary>
     public Task<Mq9Task> SubmitAsync(
-        Capability capability, object? payload, SendOptions? options = null, CancellationToken cancellationToken = default) =>
-        CheckedAsync(() => RunOfCaller.Subtasks.SubmitAsync(Outgoing.To(capability, payload, options), cancellationToken));
+        Capability capability,
+        object? payload,
+        SendOptions? options = null,
+        CancellationToken cancellationToken = default
+    ) =>
+        CheckedAsync(() =>
+            RunOfCaller.Subtasks.SubmitAsync(
+                Outgoing.To(capability, payload, options),
+                cancellationToken
+            )
+        );
 
     /// <summary>Opens a subtask, and waits for its result.</summary>
     /// <exception cref="TaskFailedException">It has no result. Unless the function catches this, its task fails too.</exception>
     public async Task<T> CallAsync<T>(
-        string mailAddress, object? payload, SendOptions? options = null, CancellationToken cancellationToken = default)
+        string mailAddress,
+        object? payload,
+        SendOptions? options = null,
+        CancellationToken cancellationToken = default
+    )
     {
-        var child = await SubmitAsync(mailAddress, payload, options, cancellationToken).ConfigureAwait(false);
+        var child = await SubmitAsync(mailAddress, payload, options, cancellationToken)
+            .ConfigureAwait(false);
         return await ResultOfAsync<T>(child, mailAddress, cancellationToken).ConfigureAwait(false);
     }
 
     /// <summary>The same for an agent that can do this.</summary>
     public async Task<T> CallAsync<T>(
-        Capability capability, object? payload, SendOptions? options = null, CancellationToken cancellationToken = default)
+        Capability capability,
+        object? payload,
+        SendOptions? options = null,
+        CancellationToken cancellationToken = default
+    )
     {
-        var child = await SubmitAsync(capability, payload, options, cancellationToken).ConfigureAwait(false);
-        return await ResultOfAsync<T>(child, TaskId.Parse(child.Id, "a task").Address, cancellationToken).ConfigureAwait(false);
+        var child = await SubmitAsync(capability, payload, options, cancellationToken)
+            .ConfigureAwait(false);
+        return await ResultOfAsync<T>(
+                child,
+                TaskId.Parse(child.Id, "a task").Address,
+                cancellationToken
+            )
+            .ConfigureAwait(false);
     }
 
-    private async Task<T> ResultOfAsync<T>(Mq9Task child, string mailAddress, CancellationToken cancellationToken)
+    private async Task<T> ResultOfAsync<T>(
+        Mq9Task child,
+        string mailAddress,
+        CancellationToken cancellationToken
+    )
     {
-        using var ending = CancellationTokenSource.CreateLinkedTokenSource(Link.Stopping, cancellationToken);
+        using var ending = CancellationTokenSource.CreateLinkedTokenSource(
+            Link.Stopping,
+            cancellationToken
+        );
         try
         {
             return await child.ResultAsync<T>(null, ending.Token).ConfigureAwait(false);
@@ -222,7 +324,10 @@ public sealed class RunningTask
     /// <inheritdoc cref="CallAsync{T}(string, object, SendOptions, CancellationToken)" path="/exception"/>
     public async Task<T> RelayAsync<T>(Mq9Task child, CancellationToken cancellationToken = default)
     {
-        using var ending = CancellationTokenSource.CreateLinkedTokenSource(Link.Stopping, cancellationToken);
+        using var ending = CancellationTokenSource.CreateLinkedTokenSource(
+            Link.Stopping,
+            cancellationToken
+        );
         var attempt = new OutputSource(Scope.StepOf(this)?.Output);
         try
         {
@@ -271,24 +376,31 @@ public sealed class RunningTask
 
     /// <summary>Stores the state of the work, which JSON can represent. After a crash, the next run gets it.</summary>
     /// <remarks>For a run that has read it, it replaces and frees the steps before it. So continue from there.</remarks>
-    public Task SaveAsync(object? snapshot, CancellationToken cancellationToken = default) => CheckedAsync(() =>
-    {
-        _snapshot.Value = Client.Values.ToJson(snapshot, "snapshot");
-        return Link.HasTask ? _snapshot.SaveAsync(RunOfCaller, cancellationToken) : Task.CompletedTask;
-    });
+    public Task SaveAsync(object? snapshot, CancellationToken cancellationToken = default) =>
+        CheckedAsync(() =>
+        {
+            _snapshot.Value = Client.Values.ToJson(snapshot, "snapshot");
+            return Link.HasTask
+                ? _snapshot.SaveAsync(RunOfCaller, cancellationToken)
+                : Task.CompletedTask;
+        });
 
     /// <summary>Tells everyone who watches the task how far it is. The value is anything that JSON can represent.</summary>
-    public Task ProgressAsync(object? value, CancellationToken cancellationToken = default) => CheckedAsync(async () =>
-    {
-        var (progress, run) = (Client.Values.ToJson(value, "progress"), CollectingRun ?? _run);
-        if (Link.HasTask && run is not { IsRepeating: true })
+    public Task ProgressAsync(object? value, CancellationToken cancellationToken = default) =>
+        CheckedAsync(async () =>
         {
-            await (run is { Step: null } ? run.Dispatcher.HoldingAsync(SendAsync) : SendAsync()).ConfigureAwait(false);
-        }
+            var (progress, run) = (Client.Values.ToJson(value, "progress"), CollectingRun ?? _run);
+            if (Link.HasTask && run is not { IsRepeating: true })
+            {
+                await (
+                    run is { Step: null } ? run.Dispatcher.HoldingAsync(SendAsync) : SendAsync()
+                ).ConfigureAwait(false);
+            }
 
-        Task<object?> SendAsync() =>
-            Link.UpdateAsync(new() { ["event"] = Wire.Raw(progress) }, cancellationToken).WithoutResultAsync();
-    });
+            Task<object?> SendAsync() =>
+                Link.UpdateAsync(new() { ["event"] = Wire.Raw(progress) }, cancellationToken)
+                    .WithoutResultAsync();
+        });
 
     /// <summary>Adds a part to the live output of the task, for example some words of a model.</summary>
     /// <remarks>
@@ -307,8 +419,10 @@ public sealed class RunningTask
         Exception? failure = null;
         try
         {
-            var running = !Link.HasTask ? function(this, Link.Stopping)
-                : Link.Current.Headers.TryGetValue(Cleanup.Header, out var aborted) ? CleanUpAsync(function, aborted)
+            var running =
+                !Link.HasTask ? function(this, Link.Stopping)
+                : Link.Current.Headers.TryGetValue(Cleanup.Header, out var aborted)
+                    ? CleanUpAsync(function, aborted)
                 : StartAsync(() => function(this, Link.Stopping));
             return await running.ConfigureAwait(false);
         }
@@ -319,7 +433,9 @@ public sealed class RunningTask
         }
         finally
         {
-            await (_run is null ? Task.CompletedTask : FinishAsync(_run, failure)).ConfigureAwait(false);
+            await (_run is null ? Task.CompletedTask : FinishAsync(_run, failure)).ConfigureAwait(
+                false
+            );
         }
     }
 
@@ -349,24 +465,34 @@ public sealed class RunningTask
     /// </summary>
     internal async Task WatchAsync(TimeSpan pause, CancellationToken cancellation)
     {
-        await Task.Delay(pause, cancellation).ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
+        await Task.Delay(pause, cancellation)
+            .ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
         try
         {
             while (!cancellation.IsCancellationRequested && !IsSuspended)
             {
                 var body = Mq9Task.WaitForEnd(Mq9Task.Wait);
                 body["objects"] = true;
-                await Link.CommandAsync(new("TASK.GET", body) { Wait = Mq9Task.Wait }, cancellation).ConfigureAwait(false);
+                await Link.CommandAsync(new("TASK.GET", body) { Wait = Mq9Task.Wait }, cancellation)
+                    .ConfigureAwait(false);
             }
         }
         catch (Mq9Exception failure) // if the function must stop for another reason, the renewal of its lease finds it
         {
-            Client.Log.Verbose($"the worker does not watch a task of {Link.Place.MailAddress} any more: {failure.Message}");
+            Client.Log.Verbose(
+                $"the worker does not watch a task of {Link.Place.MailAddress} any more: {failure.Message}"
+            );
         }
     }
 
-    private static TaskFailedException FailureOfChild(string mailAddress, TaskFailedException end) =>
-        new($"subtask of {Wire.PublicAddress(mailAddress)} is {Words.Of(end.State)}: {end.Text}") { Origin = end };
+    private static TaskFailedException FailureOfChild(
+        string mailAddress,
+        TaskFailedException end
+    ) =>
+        new($"subtask of {Wire.PublicAddress(mailAddress)} is {Words.Of(end.State)}: {end.Text}")
+        {
+            Origin = end,
+        };
 
     private object? ReadSnapshot()
     {
@@ -378,19 +504,32 @@ public sealed class RunningTask
     private async Task FinishAsync(Run run, Exception? failure)
     {
         var isCutOff = run.Waits.IsOver;
-        var isLastRun = failure is null || (Link.Deciding(failure) is TaskFailedException && run.Cleanups.IsEmpty);
+        var isLastRun =
+            failure is null
+            || (Link.Deciding(failure) is TaskFailedException && run.Cleanups.IsEmpty);
         var time = isLastRun || !run.Waits.IsDurable ? TimeSpan.Zero : FinishTime;
         var end = Clock.Now + time;
         await run.Waits.FinishAsync(time).ConfigureAwait(false);
-        if (isCutOff || !run.Waits.IsDurable || IsSuspended || Link.Stopping.IsCancellationRequested)
+        if (
+            isCutOff
+            || !run.Waits.IsDurable
+            || IsSuspended
+            || Link.Stopping.IsCancellationRequested
+        )
         {
             return;
         }
         await Cleanup.WaitForStepsAsync(run, end).ConfigureAwait(false);
         await run.Ending.CloseJournalAsync(failure).ConfigureAwait(false);
-        if (failure is null && !IsSuspended && _snapshot.Answered.Exists(each => !each.IsUsed && !each.IsSaved))
+        if (
+            failure is null
+            && !IsSuspended
+            && _snapshot.Answered.Exists(each => !each.IsUsed && !each.IsSaved)
+        )
         {
-            Client.Log.Warning("a task ends without using all of its answers: its questions have changed");
+            Client.Log.Warning(
+                "a task ends without using all of its answers: its questions have changed"
+            );
         }
     }
 
@@ -456,11 +595,12 @@ public sealed class RunningTask
         }
     }
 
-    private Task<T> CheckedAsync<T>(Func<Task<T>> body, [CallerMemberName] string call = "") => Link.OwnCallAsync(() =>
-    {
-        CheckRunning(call);
-        return body();
-    });
+    private Task<T> CheckedAsync<T>(Func<Task<T>> body, [CallerMemberName] string call = "") =>
+        Link.OwnCallAsync(() =>
+        {
+            CheckRunning(call);
+            return body();
+        });
 
     private Task<object?> CheckedAsync(Func<Task> body, [CallerMemberName] string call = "") =>
         CheckedAsync(() => body().WithoutResultAsync(), call);
@@ -470,7 +610,9 @@ public sealed class RunningTask
     {
         if (Link.HasEnded)
         {
-            throw Errors.InvalidRequest($"{call} was called after the end of the function, which must await all that it starts");
+            throw Errors.InvalidRequest(
+                $"{call} was called after the end of the function, which must await all that it starts"
+            );
         }
     }
 }

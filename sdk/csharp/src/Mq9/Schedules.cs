@@ -45,7 +45,15 @@ public sealed record ScheduleOptions : AttemptOptions
     /// <inheritdoc cref="SendOptions.Headers"/>
     public IReadOnlyDictionary<string, string>? Headers { get; init; }
 
-    internal SendOptions ForMessage() => new(this) { Priority = Priority, Key = Key, Ttl = Ttl, Tags = Tags, Headers = Headers };
+    internal SendOptions ForMessage() =>
+        new(this)
+        {
+            Priority = Priority,
+            Key = Key,
+            Ttl = Ttl,
+            Tags = Tags,
+            Headers = Headers,
+        };
 }
 
 /// <summary>When the broker sends a message to a mailbox. It has one of a cron text, an interval, and a time.</summary>
@@ -61,22 +69,57 @@ public sealed record ScheduleOptions : AttemptOptions
 /// <param name="Runs">The number of its runs.</param>
 /// <param name="Problem">Why the last run has stored nothing, or an empty text.</param>
 public sealed record Schedule(
-    string Name, string Cron, TimeSpan? Every, DateTimeOffset? At, string Timezone, MissedRuns Missed, bool Paused,
-    DateTimeOffset? Next, DateTimeOffset? Last, long Runs, string Problem)
+    string Name,
+    string Cron,
+    TimeSpan? Every,
+    DateTimeOffset? At,
+    string Timezone,
+    MissedRuns Missed,
+    bool Paused,
+    DateTimeOffset? Next,
+    DateTimeOffset? Last,
+    long Runs,
+    string Problem
+)
 {
     internal const string DefaultName = "default";
 }
 
 internal sealed record WireSchedule(
-    string? Name, string? Cron, double? Every, double? At, string? Timezone, string? Missed, bool Paused, long? NextMs,
-    long? LastMs, long Runs, string? Problem)
+    string? Name,
+    string? Cron,
+    double? Every,
+    double? At,
+    string? Timezone,
+    string? Missed,
+    bool Paused,
+    long? NextMs,
+    long? LastMs,
+    long Runs,
+    string? Problem
+)
 {
-    public Schedule ToSchedule() => new(
-        Name ?? "", Cron ?? "", Reply.Duration(Every), Reply.OptionalTime(Math.Round((At ?? 0) * 1000)), Timezone ?? "",
-        Words.To<MissedRuns>(Missed), Paused, Reply.OptionalTime(NextMs), Reply.OptionalTime(LastMs), Runs, Problem ?? "");
+    public Schedule ToSchedule() =>
+        new(
+            Name ?? "",
+            Cron ?? "",
+            Reply.Duration(Every),
+            Reply.OptionalTime(Math.Round((At ?? 0) * 1000)),
+            Timezone ?? "",
+            Words.To<MissedRuns>(Missed),
+            Paused,
+            Reply.OptionalTime(NextMs),
+            Reply.OptionalTime(LastMs),
+            Runs,
+            Problem ?? ""
+        );
 }
 
-internal sealed record SchedulesReply(WireSchedule? Schedule, WireSchedule[]? Schedules, string? Next) : Reply;
+internal sealed record SchedulesReply(
+    WireSchedule? Schedule,
+    WireSchedule[]? Schedules,
+    string? Next
+) : Reply;
 
 // The commands for schedules. They need the address of the owner of the mailbox. docs/reference/scheduling.md has the rules.
 public sealed partial class Mq9Client
@@ -87,76 +130,151 @@ public sealed partial class Mq9Client
     /// program can call this at each start.
     /// </remarks>
     public Task<Schedule> ScheduleAsync(
-        string mailAddress, string cron, object? payload, ScheduleOptions? options = null,
-        CancellationToken cancellationToken = default) =>
-        SetScheduleAsync(mailAddress, new() { ["cron"] = cron }, payload, options ?? new(), cancellationToken);
+        string mailAddress,
+        string cron,
+        object? payload,
+        ScheduleOptions? options = null,
+        CancellationToken cancellationToken = default
+    ) =>
+        SetScheduleAsync(
+            mailAddress,
+            new() { ["cron"] = cron },
+            payload,
+            options ?? new(),
+            cancellationToken
+        );
 
     /// <summary>The same, with a fixed time between the runs.</summary>
     public Task<Schedule> ScheduleAsync(
-        string mailAddress, TimeSpan every, object? payload, ScheduleOptions? options = null,
-        CancellationToken cancellationToken = default) => every > TimeSpan.Zero
-        ? SetScheduleAsync(mailAddress, new() { ["every"] = Wire.Seconds(every) }, payload, options ?? new(), cancellationToken)
-        : Task.FromException<Schedule>(Errors.InvalidRequest($"the time between two runs must be above 0; it is {every}"));
+        string mailAddress,
+        TimeSpan every,
+        object? payload,
+        ScheduleOptions? options = null,
+        CancellationToken cancellationToken = default
+    ) =>
+        every > TimeSpan.Zero
+            ? SetScheduleAsync(
+                mailAddress,
+                new() { ["every"] = Wire.Seconds(every) },
+                payload,
+                options ?? new(),
+                cancellationToken
+            )
+            : Task.FromException<Schedule>(
+                Errors.InvalidRequest($"the time between two runs must be above 0; it is {every}")
+            );
 
     /// <summary>The same, for one run.</summary>
     public Task<Schedule> ScheduleAsync(
-        string mailAddress, DateTimeOffset at, object? payload, ScheduleOptions? options = null,
-        CancellationToken cancellationToken = default) =>
-        SetScheduleAsync(mailAddress, new() { ["at"] = Wire.Moment(at) }, payload, options ?? new(), cancellationToken);
+        string mailAddress,
+        DateTimeOffset at,
+        object? payload,
+        ScheduleOptions? options = null,
+        CancellationToken cancellationToken = default
+    ) =>
+        SetScheduleAsync(
+            mailAddress,
+            new() { ["at"] = Wire.Moment(at) },
+            payload,
+            options ?? new(),
+            cancellationToken
+        );
 
     /// <summary>All schedules of a mailbox.</summary>
     public async Task<IReadOnlyList<Schedule>> ScheduleListAsync(
-        string mailAddress, CancellationToken cancellationToken = default)
+        string mailAddress,
+        CancellationToken cancellationToken = default
+    )
     {
         List<Schedule> schedules = [];
         string? after = null;
         do
         {
             var command = new Command("SCHEDULE.LIST", new() { ["after"] = after }, mailAddress);
-            var reply = await CallAsync(command, WireJson.Default.SchedulesReply, cancellationToken).ConfigureAwait(false);
+            var reply = await CallAsync(command, WireJson.Default.SchedulesReply, cancellationToken)
+                .ConfigureAwait(false);
             schedules.AddRange((reply.Schedules ?? []).Select(each => each.ToSchedule()));
             after = Wire.Optional(reply.Next);
-        }
-        while (after is not null);
+        } while (after is not null);
         return schedules;
     }
 
     /// <summary>Stops the runs of a schedule until <see cref="ScheduleResumeAsync"/>.</summary>
     /// <exception cref="NotFoundException">The mailbox has no schedule with this name.</exception>
     public Task<Schedule> SchedulePauseAsync(
-        string mailAddress, string name = Schedule.DefaultName, CancellationToken cancellationToken = default) =>
-        ChangeScheduleAsync(new("SCHEDULE.PAUSE", new() { ["name"] = name, ["paused"] = true }, mailAddress), cancellationToken);
+        string mailAddress,
+        string name = Schedule.DefaultName,
+        CancellationToken cancellationToken = default
+    ) =>
+        ChangeScheduleAsync(
+            new("SCHEDULE.PAUSE", new() { ["name"] = name, ["paused"] = true }, mailAddress),
+            cancellationToken
+        );
 
     /// <summary>Ends the pause of a schedule.</summary>
     /// <exception cref="NotFoundException">The mailbox has no schedule with this name.</exception>
     public Task<Schedule> ScheduleResumeAsync(
-        string mailAddress, string name = Schedule.DefaultName, CancellationToken cancellationToken = default) =>
-        ChangeScheduleAsync(new("SCHEDULE.PAUSE", new() { ["name"] = name, ["paused"] = false }, mailAddress), cancellationToken);
+        string mailAddress,
+        string name = Schedule.DefaultName,
+        CancellationToken cancellationToken = default
+    ) =>
+        ChangeScheduleAsync(
+            new("SCHEDULE.PAUSE", new() { ["name"] = name, ["paused"] = false }, mailAddress),
+            cancellationToken
+        );
 
     /// <summary>Removes a schedule. The messages of its earlier runs stay.</summary>
     /// <exception cref="NotFoundException">The mailbox has no schedule with this name.</exception>
     public Task ScheduleRemoveAsync(
-        string mailAddress, string name = Schedule.DefaultName, CancellationToken cancellationToken = default) =>
-        CallAsync(new("SCHEDULE.REMOVE", new() { ["name"] = name }, mailAddress), cancellationToken);
+        string mailAddress,
+        string name = Schedule.DefaultName,
+        CancellationToken cancellationToken = default
+    ) =>
+        CallAsync(
+            new("SCHEDULE.REMOVE", new() { ["name"] = name }, mailAddress),
+            cancellationToken
+        );
 
     /// <summary>On Windows, <c>TimeZoneInfo.Id</c> is like "W. Europe Standard Time". IANA names have no space.</summary>
     private static string? IanaName(string? zone) =>
-        zone is not null && zone.Contains(' ') && TimeZoneInfo.TryConvertWindowsIdToIanaId(zone, out var name) ? name : zone;
+        zone is not null
+        && zone.Contains(' ')
+        && TimeZoneInfo.TryConvertWindowsIdToIanaId(zone, out var name)
+            ? name
+            : zone;
 
     private async Task<Schedule> SetScheduleAsync(
-        string address, JsonObject body, object? payload, ScheduleOptions options, CancellationToken cancellation)
+        string address,
+        JsonObject body,
+        object? payload,
+        ScheduleOptions options,
+        CancellationToken cancellation
+    )
     {
-        var headers = Wire.SendHeaders(options.ForMessage(), ("mq9-task", options.Task ? "new" : null));
+        var headers = Wire.SendHeaders(
+            options.ForMessage(),
+            ("mq9-task", options.Task ? "new" : null)
+        );
         body["name"] = options.Name;
         body["timezone"] = IanaName(options.Timezone);
         body["missed"] = options.Missed is { } missed ? Words.Of(missed) : null;
-        body["message"] = Wire.SendItem(address: null, Values.Encode(payload, headers).Span, headers);
-        return await ChangeScheduleAsync(new("SCHEDULE.SET", body, address), cancellation).ConfigureAwait(false);
+        body["message"] = Wire.SendItem(
+            address: null,
+            Values.Encode(payload, headers).Span,
+            headers
+        );
+        return await ChangeScheduleAsync(new("SCHEDULE.SET", body, address), cancellation)
+            .ConfigureAwait(false);
     }
 
-    private async Task<Schedule> ChangeScheduleAsync(Command command, CancellationToken cancellation)
+    private async Task<Schedule> ChangeScheduleAsync(
+        Command command,
+        CancellationToken cancellation
+    )
     {
-        var reply = await CallAsync(command, WireJson.Default.SchedulesReply, cancellation).ConfigureAwait(false);
-        return reply.Schedule?.ToSchedule() ?? throw Errors.InvalidRequest("the reply contains no schedule");
+        var reply = await CallAsync(command, WireJson.Default.SchedulesReply, cancellation)
+            .ConfigureAwait(false);
+        return reply.Schedule?.ToSchedule()
+            ?? throw Errors.InvalidRequest("the reply contains no schedule");
     }
 }

@@ -5,7 +5,9 @@ namespace Mq9;
 /// <summary>Something that happens, and that others can wait for. It never runs their code on the thread that sets it.</summary>
 internal sealed class Signal
 {
-    private volatile TaskCompletionSource _source = new(TaskCreationOptions.RunContinuationsAsynchronously);
+    private volatile TaskCompletionSource _source = new(
+        TaskCreationOptions.RunContinuationsAsynchronously
+    );
 
     public bool IsSet => _source.Task.IsCompleted;
 
@@ -17,7 +19,11 @@ internal sealed class Signal
     {
         if (_source is { Task.IsCompleted: true } source)
         {
-            Interlocked.CompareExchange(ref _source, new(TaskCreationOptions.RunContinuationsAsynchronously), source);
+            Interlocked.CompareExchange(
+                ref _source,
+                new(TaskCreationOptions.RunContinuationsAsynchronously),
+                source
+            );
         }
     }
 
@@ -53,7 +59,8 @@ internal static class Clock
     /// <summary>Whether the task ends within this time, with or without an exception.</summary>
     public static async Task<bool> EndsWithinAsync(this Task task, TimeSpan timeout)
     {
-        await task.WaitAsync(Bounded(timeout)).ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
+        await task.WaitAsync(Bounded(timeout))
+            .ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
         return task.IsCompleted;
     }
 }

@@ -40,33 +40,70 @@ public sealed record StepOptions
 /// As in <see cref="Message.Value"/>, but only for clients that may receive from the mailbox. A large one is a reference.
 /// </param>
 public sealed record TaskStep(
-    long Number, string Kind, string Name, DateTimeOffset Time, int Attempt, TimeSpan Duration, DateTimeOffset? Due, string Error,
-    object? Result)
+    long Number,
+    string Kind,
+    string Name,
+    DateTimeOffset Time,
+    int Attempt,
+    TimeSpan Duration,
+    DateTimeOffset? Due,
+    string Error,
+    object? Result
+)
 {
     private static readonly string[] ValueFields =
     [
-        "result", "bytes", "parts", "default", "id", "reason", "state", "node", "fits", "unfit", "class", "types", "exception",
-        "nested_keys", "subclasses", "base", "candidates", "$sealed",
+        "result",
+        "bytes",
+        "parts",
+        "default",
+        "id",
+        "reason",
+        "state",
+        "node",
+        "fits",
+        "unfit",
+        "class",
+        "types",
+        "exception",
+        "nested_keys",
+        "subclasses",
+        "base",
+        "candidates",
+        "$sealed",
     ];
 
     /// <summary>Without the rows that only order calls.</summary>
     internal static IEnumerable<TaskStep> AllIn(IEnumerable<WireRow> rows) =>
         rows.Where(row => row.Kind != Runs.Kind.Calls).Select(From);
 
-    private static TaskStep From(WireRow row) => new(
-        row.Number, row.Kind ?? "", row.Name ?? "", Reply.Time(row.TimeMs), row.Attempt,
-        TimeSpan.FromMilliseconds(row.DurationMs), Reply.OptionalTime(row.DueMs), row.Error ?? "", ResultIn(row.Value));
+    private static TaskStep From(WireRow row) =>
+        new(
+            row.Number,
+            row.Kind ?? "",
+            row.Name ?? "",
+            Reply.Time(row.TimeMs),
+            row.Attempt,
+            TimeSpan.FromMilliseconds(row.DurationMs),
+            Reply.OptionalTime(row.DueMs),
+            row.Error ?? "",
+            ResultIn(row.Value)
+        );
 
     /// <summary>A worker without an mq9 client can store a value of any form.</summary>
     private static object? ResultIn(JsonElement? json)
     {
-        var isKnown = json is { ValueKind: JsonValueKind.Object } fields
+        var isKnown =
+            json is { ValueKind: JsonValueKind.Object } fields
             && fields.EnumerateObject().All(each => ValueFields.Contains(each.Name));
         try
         {
-            return isKnown ? json?.Deserialize(RunJson.Default.RowValue)?.ToResult() : Values.FromJson(json);
+            return isKnown
+                ? json?.Deserialize(RunJson.Default.RowValue)?.ToResult()
+                : Values.FromJson(json);
         }
-        catch (Exception failure) when (failure is JsonException or FormatException or InvalidOperationException)
+        catch (Exception failure)
+            when (failure is JsonException or FormatException or InvalidOperationException)
         {
             return json;
         }
@@ -79,19 +116,30 @@ public sealed partial class Mq9Task
     /// <summary>What the function has stored: steps, failed tries, sleeps, signals and so on.</summary>
     /// <param name="after">The <see cref="TaskStep.Number"/> of a known one.</param>
     /// <param name="cancellationToken">Ends the call.</param>
-    public async Task<IReadOnlyList<TaskStep>> StepsAsync(long after = 0, CancellationToken cancellationToken = default)
+    public async Task<IReadOnlyList<TaskStep>> StepsAsync(
+        long after = 0,
+        CancellationToken cancellationToken = default
+    )
     {
         await CurrentAsync(cancellationToken).ConfigureAwait(false);
-        await _client.OpenWithKeyAsync(_client.KnownAddress(_address), cancellationToken).ConfigureAwait(false); // for results
+        await _client
+            .OpenWithKeyAsync(_client.KnownAddress(_address), cancellationToken)
+            .ConfigureAwait(false); // for results
         List<TaskStep> steps = [];
         do
         {
-            var command = new Command("TASK.STEPS", new() { ["after"] = after, ["values"] = true }, _address, _name);
-            var reply = await _client.CallAsync(command, RunJson.Default.StepsReply, cancellationToken).ConfigureAwait(false);
+            var command = new Command(
+                "TASK.STEPS",
+                new() { ["after"] = after, ["values"] = true },
+                _address,
+                _name
+            );
+            var reply = await _client
+                .CallAsync(command, RunJson.Default.StepsReply, cancellationToken)
+                .ConfigureAwait(false);
             steps.AddRange(TaskStep.AllIn(reply.Steps ?? []));
             after = reply.Next ?? 0;
-        }
-        while (after > 0);
+        } while (after > 0);
         return steps;
     }
 
@@ -102,14 +150,22 @@ public sealed partial class Mq9Task
     /// <param name="cancellationToken">Ends the call.</param>
     /// <returns>False if the task has ended.</returns>
     public async Task<bool> SignalAsync(
-        string name, object? value, string? msgId = null, CancellationToken cancellationToken = default)
+        string name,
+        object? value,
+        string? msgId = null,
+        CancellationToken cancellationToken = default
+    )
     {
         var body = new TaskSignal(name, value).Fields(_client, _seal);
         await CurrentAsync(cancellationToken).ConfigureAwait(false);
         try
         {
             var id = Wire.Optional(msgId) ?? _client.Ids.Next();
-            await _client.CallAsync(new("TASK.SIGNAL", body, _address, _name) { MsgId = id }, cancellationToken)
+            await _client
+                .CallAsync(
+                    new("TASK.SIGNAL", body, _address, _name) { MsgId = id },
+                    cancellationToken
+                )
                 .ConfigureAwait(false);
             return true;
         }

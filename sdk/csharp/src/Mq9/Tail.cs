@@ -10,7 +10,11 @@ internal sealed class Tail(Mq9Client client, string mailAddress, StartOptions st
 {
     private const int CompleteBelowBytes = 2 << 20; // the size limit did not cut a reply that is smaller than this
 
-    private FetchOptions _options = new(start) { NumMsgs = Consumer.FetchMessagesMax, MaxWait = Consumer.DefaultWait };
+    private FetchOptions _options = new(start)
+    {
+        NumMsgs = Consumer.FetchMessagesMax,
+        MaxWait = Consumer.DefaultWait,
+    };
     private DateTimeOffset? _since = start.FromTime;
 
     /// <summary>The messages since the last call. It waits for the first one.</summary>
@@ -19,15 +23,29 @@ internal sealed class Tail(Mq9Client client, string mailAddress, StartOptions st
         if (_options.Deliver == Deliver.Latest)
         {
             // An id, so that the tail misses no message between the first two reads.
-            var info = await client.MailboxInfoAsync(mailAddress, cancellation).ConfigureAwait(false);
+            var info = await client
+                .MailboxInfoAsync(mailAddress, cancellation)
+                .ConfigureAwait(false);
             MoveTo(info.LastMsgId + 1);
         }
-        var (messages, _, bytes) = await client.FetchLeasedAsync(mailAddress, _options, cancellation).ConfigureAwait(false);
+        var (messages, _, bytes) = await client
+            .FetchLeasedAsync(mailAddress, _options, cancellation)
+            .ConfigureAwait(false);
         if (messages.Count >= Consumer.FetchMessagesMax || bytes >= CompleteBelowBytes) // the limit also counts the headers
         {
-            var query = new QueryOptions { Since = _since, Tags = _options.Tags, Limit = Consumer.FetchMessagesMax };
-            var page = await client.QueryAsync(mailAddress, query, cancellation).ConfigureAwait(false);
-            messages = page.Where(each => each.MsgId >= (_options.FromId ?? 0)).ToArray() is [_, ..] later ? later : messages;
+            var query = new QueryOptions
+            {
+                Since = _since,
+                Tags = _options.Tags,
+                Limit = Consumer.FetchMessagesMax,
+            };
+            var page = await client
+                .QueryAsync(mailAddress, query, cancellation)
+                .ConfigureAwait(false);
+            messages = page.Where(each => each.MsgId >= (_options.FromId ?? 0)).ToArray()
+                is [_, ..] later
+                ? later
+                : messages;
         }
         Message[] sorted = [.. messages.OrderBy(each => each.MsgId)];
         if (sorted is [.., var last])
@@ -38,5 +56,6 @@ internal sealed class Tail(Mq9Client client, string mailAddress, StartOptions st
         return sorted;
     }
 
-    private void MoveTo(long msgId) => _options = _options with { Deliver = Deliver.FromId, FromId = msgId, FromTime = null };
+    private void MoveTo(long msgId) =>
+        _options = _options with { Deliver = Deliver.FromId, FromId = msgId, FromTime = null };
 }

@@ -15,8 +15,18 @@ namespace Mq9;
 /// <param name="Updated">When it last changed.</param>
 /// <param name="Question">Its open question.</param>
 public sealed record TaskNode(
-    string Node, string? Parent, string MailAddress, string Agent, string Id, TaskState State, string Reason, int Attempt,
-    DateTimeOffset Created, DateTimeOffset Updated, TaskQuestion? Question);
+    string Node,
+    string? Parent,
+    string MailAddress,
+    string Agent,
+    string Id,
+    TaskState State,
+    string Reason,
+    int Attempt,
+    DateTimeOffset Created,
+    DateTimeOffset Updated,
+    TaskQuestion? Question
+);
 
 /// <summary>One run of a task. Only a client that may read the mailbox gets the worker and the traceback.</summary>
 /// <param name="Attempt">Its number.</param>
@@ -27,16 +37,40 @@ public sealed record TaskNode(
 /// <param name="Reason">Why it has failed.</param>
 /// <param name="Traceback">The stack trace of the failure.</param>
 public sealed record TaskAttempt(
-    int Attempt, string Worker, DateTimeOffset Started, DateTimeOffset? Ended, string Outcome, string Reason, string Traceback);
+    int Attempt,
+    string Worker,
+    DateTimeOffset Started,
+    DateTimeOffset? Ended,
+    string Outcome,
+    string Reason,
+    string Traceback
+);
 
 internal sealed record WireNode(
-    string? Node, string? Parent, string? MailAddress, string? Agent, string? Task, string? State, string? Reason, int Attempt,
-    long CreatedMs, long UpdatedMs, WireQuestion? Question);
+    string? Node,
+    string? Parent,
+    string? MailAddress,
+    string? Agent,
+    string? Task,
+    string? State,
+    string? Reason,
+    int Attempt,
+    long CreatedMs,
+    long UpdatedMs,
+    WireQuestion? Question
+);
 
 internal sealed record TreeReply(WireNode[]? Tasks, string? Next) : Reply;
 
 internal sealed record WireAttempt(
-    int Attempt, string? Worker, long StartedMs, long? EndedMs, string? Outcome, string? Reason, string? Traceback);
+    int Attempt,
+    string? Worker,
+    long StartedMs,
+    long? EndedMs,
+    string? Outcome,
+    string? Reason,
+    string? Traceback
+);
 
 internal sealed record WireWaiting(string? Code, string? Text);
 
@@ -50,7 +84,11 @@ public sealed partial class Mq9Task
     public async Task<T?> InputAsync<T>(CancellationToken cancellationToken = default)
     {
         var reply = await DetailsAsync(cancellationToken).ConfigureAwait(false);
-        if (reply.Input is not { } input || _seal is not null || input.SenderHeaders().ContainsKey(Sealer.Header))
+        if (
+            reply.Input is not { } input
+            || _seal is not null
+            || input.SenderHeaders().ContainsKey(Sealer.Header)
+        )
         {
             return default;
         }
@@ -61,18 +99,33 @@ public sealed partial class Mq9Task
     }
 
     /// <summary>The latest runs of the task.</summary>
-    public async Task<IReadOnlyList<TaskAttempt>> AttemptsAsync(CancellationToken cancellationToken = default)
+    public async Task<IReadOnlyList<TaskAttempt>> AttemptsAsync(
+        CancellationToken cancellationToken = default
+    )
     {
         await CurrentAsync(cancellationToken).ConfigureAwait(false);
-        await _client.OpenWithKeyAsync(_client.KnownAddress(_address), cancellationToken).ConfigureAwait(false); // for tracebacks
+        await _client
+            .OpenWithKeyAsync(_client.KnownAddress(_address), cancellationToken)
+            .ConfigureAwait(false); // for tracebacks
         var reply = await DetailsAsync(cancellationToken).ConfigureAwait(false);
-        return [.. (reply.Attempts ?? []).Select(each => new TaskAttempt(
-            each.Attempt, each.Worker ?? "", Reply.Time(each.StartedMs), Reply.OptionalTime(each.EndedMs), each.Outcome ?? "",
-            each.Reason ?? "", each.Traceback ?? ""))];
+        return
+        [
+            .. (reply.Attempts ?? []).Select(each => new TaskAttempt(
+                each.Attempt,
+                each.Worker ?? "",
+                Reply.Time(each.StartedMs),
+                Reply.OptionalTime(each.EndedMs),
+                each.Outcome ?? "",
+                each.Reason ?? "",
+                each.Traceback ?? ""
+            )),
+        ];
     }
 
     /// <summary>The task itself, and then all its subtasks at any depth.</summary>
-    public async Task<IReadOnlyList<TaskNode>> TreeAsync(CancellationToken cancellationToken = default)
+    public async Task<IReadOnlyList<TaskNode>> TreeAsync(
+        CancellationToken cancellationToken = default
+    )
     {
         await CurrentAsync(cancellationToken).ConfigureAwait(false);
         List<TaskNode> nodes = [];
@@ -80,14 +133,26 @@ public sealed partial class Mq9Task
         do
         {
             var command = new Command("TASK.TREE", new() { ["after"] = after }, _address, _name);
-            var reply = await _client.CallAsync(command, WireJson.Default.TreeReply, cancellationToken).ConfigureAwait(false);
-            nodes.AddRange((reply.Tasks ?? []).Select(each => new TaskNode(
-                each.Node ?? "", each.Parent, each.MailAddress ?? "", each.Agent ?? "",
-                each.Task is null ? "" : $"{each.MailAddress}/{each.Task}", Words.ToState(each.State), each.Reason ?? "",
-                each.Attempt, Reply.Time(each.CreatedMs), Reply.Time(each.UpdatedMs), QuestionOf(each.Question))));
+            var reply = await _client
+                .CallAsync(command, WireJson.Default.TreeReply, cancellationToken)
+                .ConfigureAwait(false);
+            nodes.AddRange(
+                (reply.Tasks ?? []).Select(each => new TaskNode(
+                    each.Node ?? "",
+                    each.Parent,
+                    each.MailAddress ?? "",
+                    each.Agent ?? "",
+                    each.Task is null ? "" : $"{each.MailAddress}/{each.Task}",
+                    Words.ToState(each.State),
+                    each.Reason ?? "",
+                    each.Attempt,
+                    Reply.Time(each.CreatedMs),
+                    Reply.Time(each.UpdatedMs),
+                    QuestionOf(each.Question)
+                ))
+            );
             after = Wire.Optional(reply.Next);
-        }
-        while (after is not null);
+        } while (after is not null);
         return nodes;
     }
 
@@ -99,8 +164,14 @@ public sealed partial class Mq9Task
     {
         try
         {
-            var status = await _client.WithTimeout(WhyTimeout).GetTask(Id).StatusAsync(cancellation).ConfigureAwait(false);
-            return (Wire.Optional(status.Waiting) ?? Wire.Optional(status.Reason)) is { } reason ? $"; {reason}" : "";
+            var status = await _client
+                .WithTimeout(WhyTimeout)
+                .GetTask(Id)
+                .StatusAsync(cancellation)
+                .ConfigureAwait(false);
+            return (Wire.Optional(status.Waiting) ?? Wire.Optional(status.Reason)) is { } reason
+                ? $"; {reason}"
+                : "";
         }
         catch (Mq9Exception) // the caller must get the timeout
         {

@@ -10,13 +10,29 @@ namespace Mq9;
 /// <param name="States">The number of tasks in each state that has some.</param>
 /// <param name="Ended">Whether no more tasks will end.</param>
 /// <param name="Canceled">Whether somebody has canceled the group.</param>
-public sealed record TaskGroupStatus(int Count, int Sent, IReadOnlyDictionary<TaskState, int> States, bool Ended, bool Canceled);
+public sealed record TaskGroupStatus(
+    int Count,
+    int Sent,
+    IReadOnlyDictionary<TaskState, int> States,
+    bool Ended,
+    bool Canceled
+);
 
 internal sealed record WireMember(int Index, string? Task, long Generation, WireQuestion? Question);
 
 internal sealed record GroupReply(
-    string? Group, bool Duplicate, int Count, int Sent, Dictionary<string, int>? States, bool Ended, bool Canceled,
-    WireMember[]? Tasks, int Next, WireMember[]? Questions, long NextQuestion) : Reply;
+    string? Group,
+    bool Duplicate,
+    int Count,
+    int Sent,
+    Dictionary<string, int>? States,
+    bool Ended,
+    bool Canceled,
+    WireMember[]? Tasks,
+    int Next,
+    WireMember[]? Questions,
+    long NextQuestion
+) : Reply;
 
 /// <summary>Tasks of one mailbox that a caller follows together. Any client can continue with the id.</summary>
 /// <remarks>
@@ -43,15 +59,25 @@ public sealed class TaskGroup
     /// <exception cref="NotFoundException">The group does not exist.</exception>
     public async Task<TaskGroupStatus> StatusAsync(CancellationToken cancellationToken = default)
     {
-        var reply = await GetAsync(new() { ["limit"] = 0 }, TimeSpan.Zero, cancellationToken).ConfigureAwait(false);
-        var states = (reply.States ?? []).GroupBy(each => Words.ToState(each.Key), each => each.Value);
+        var reply = await GetAsync(new() { ["limit"] = 0 }, TimeSpan.Zero, cancellationToken)
+            .ConfigureAwait(false);
+        var states = (reply.States ?? []).GroupBy(
+            each => Words.ToState(each.Key),
+            each => each.Value
+        );
         return new(
-            reply.Count, reply.Sent, states.ToDictionary(each => each.Key, each => each.Sum()), reply.Ended, reply.Canceled);
+            reply.Count,
+            reply.Sent,
+            states.ToDictionary(each => each.Key, each => each.Sum()),
+            reply.Ended,
+            reply.Canceled
+        );
     }
 
     /// <summary>Each task when it has ended, also without a result. <see cref="Mq9Task.Index"/> names its payload.</summary>
     public async IAsyncEnumerable<Mq9Task> AsCompletedAsync(
-        [EnumeratorCancellation] CancellationToken cancellationToken = default)
+        [EnumeratorCancellation] CancellationToken cancellationToken = default
+    )
     {
         await foreach (var page in PagesAsync(cancellationToken).ConfigureAwait(false))
         {
@@ -67,20 +93,36 @@ public sealed class TaskGroup
     /// <param name="follow">If this is false, the loop ends after the tasks that wait now.</param>
     /// <param name="cancellationToken">Ends the loop, and not the tasks.</param>
     public async IAsyncEnumerable<Mq9Task> QuestionsAsync(
-        bool follow = true, [EnumeratorCancellation] CancellationToken cancellationToken = default)
+        bool follow = true,
+        [EnumeratorCancellation] CancellationToken cancellationToken = default
+    )
     {
         // No end of a task ends the wait. The first request does not wait, so that an older broker is an error at once.
-        for (var (after, wait) = (0L, TimeSpan.Zero); ; wait = follow ? Mq9Task.Wait : TimeSpan.Zero)
+        for (
+            var (after, wait) = (0L, TimeSpan.Zero);
+            ;
+            wait = follow ? Mq9Task.Wait : TimeSpan.Zero
+        )
         {
-            var position = new JsonObject { ["after"] = GroupSender.TasksMax, ["questions_after"] = after, ["subtasks"] = true };
+            var position = new JsonObject
+            {
+                ["after"] = GroupSender.TasksMax,
+                ["questions_after"] = after,
+                ["subtasks"] = true,
+            };
             var page = await PageAsync(position, wait, cancellationToken).ConfigureAwait(false);
-            var questions = page.Questions ?? throw Errors.InvalidRequest("the broker lists no questions, and must be upgraded");
+            var questions =
+                page.Questions
+                ?? throw Errors.InvalidRequest(
+                    "the broker lists no questions, and must be upgraded"
+                );
             foreach (var member in questions)
             {
                 var task = TaskOf(member);
                 var isOpen = member.Question is { } ofSubtask
                     ? task.SetQuestion(ofSubtask)
-                    : await task.ReadQuestionAsync(member.Generation, cancellationToken).ConfigureAwait(false);
+                    : await task.ReadQuestionAsync(member.Generation, cancellationToken)
+                        .ConfigureAwait(false);
                 if (isOpen)
                 {
                     yield return task;
@@ -99,29 +141,42 @@ public sealed class TaskGroup
     /// <exception cref="RequestTimeoutException">Not all tasks have ended within the timeout. They continue.</exception>
     /// <exception cref="System.Text.Json.JsonException">A result does not have this type.</exception>
     public async Task<IReadOnlyList<T>> ResultsAsync<T>(
-        TimeSpan? timeout = null, CancellationToken cancellationToken = default) =>
-        [.. (await ResultsAsync(timeout, cancellationToken).ConfigureAwait(false)).Select(_client.Values.Convert<T>)];
+        TimeSpan? timeout = null,
+        CancellationToken cancellationToken = default
+    ) =>
+        [
+            .. (await ResultsAsync(timeout, cancellationToken).ConfigureAwait(false)).Select(
+                _client.Values.Convert<T>
+            ),
+        ];
 
     /// <summary>The same, for results of any type, as in <see cref="Message.Value"/>.</summary>
     public async Task<IReadOnlyList<object?>> ResultsAsync(
-        TimeSpan? timeout = null, CancellationToken cancellationToken = default)
+        TimeSpan? timeout = null,
+        CancellationToken cancellationToken = default
+    )
     {
         using var deadline = CancellationTokenSource.CreateLinkedTokenSource(cancellationToken);
-        deadline.CancelAfter(timeout is { } limit ? Clock.Bounded(limit) : Timeout.InfiniteTimeSpan);
+        deadline.CancelAfter(
+            timeout is { } limit ? Clock.Bounded(limit) : Timeout.InfiniteTimeSpan
+        );
         var (results, count) = (new Dictionary<int, object?>(), 0);
         try
         {
             await foreach (var page in PagesAsync(deadline.Token).ConfigureAwait(false))
             {
                 count = page.Count;
-                var reading = (page.Tasks ?? []).Select(member => ResultOfAsync(member, deadline.Token));
+                var reading = (page.Tasks ?? []).Select(member =>
+                    ResultOfAsync(member, deadline.Token)
+                );
                 foreach (var (index, result) in await Task.WhenAll(reading).ConfigureAwait(false))
                 {
                     results[index] = result;
                 }
             }
         }
-        catch (OperationCanceledException) when (timeout is not null && deadline.IsCancellationRequested)
+        catch (OperationCanceledException)
+            when (timeout is not null && deadline.IsCancellationRequested)
         {
             cancellationToken.ThrowIfCancellationRequested();
             throw Errors.Timeout($"not all results, only {results.Count},", timeout.Value);
@@ -129,41 +184,63 @@ public sealed class TaskGroup
         var missing = Enumerable.Range(0, count).Count(index => !results.ContainsKey(index));
         return missing == 0
             ? [.. Enumerable.Range(0, count).Select(index => results[index])]
-            : throw new TaskFailedException($"the group has ended without {missing} of its {count} tasks", TaskState.Canceled);
+            : throw new TaskFailedException(
+                $"the group has ended without {missing} of its {count} tasks",
+                TaskState.Canceled
+            );
     }
 
     /// <summary>Cancels all tasks that have not ended.</summary>
-    public Task CancelAsync(string? reason = null, CancellationToken cancellationToken = default) => _client.CallAsync(
-        new("TASKGROUP.CANCEL", new() { ["reason"] = Wire.Reason(reason) }, _id.Address, _id.Name), cancellationToken);
+    public Task CancelAsync(string? reason = null, CancellationToken cancellationToken = default) =>
+        _client.CallAsync(
+            new(
+                "TASKGROUP.CANCEL",
+                new() { ["reason"] = Wire.Reason(reason) },
+                _id.Address,
+                _id.Name
+            ),
+            cancellationToken
+        );
 
     /// <summary>The id of the envelope that opens a task of a sealed group.</summary>
     internal static string FirstId(string sealedId, int index) => Head.NewId($"{sealedId}.{index}");
 
     /// <summary>The tasks in the order of their ends.</summary>
-    private async IAsyncEnumerable<GroupReply> PagesAsync([EnumeratorCancellation] CancellationToken cancellation)
+    private async IAsyncEnumerable<GroupReply> PagesAsync(
+        [EnumeratorCancellation] CancellationToken cancellation
+    )
     {
         var (after, isQuestionLogged) = (0, false);
         GroupReply page;
         do
         {
-            page = await PageAsync(new() { ["after"] = after }, Mq9Task.Wait, cancellation).ConfigureAwait(false);
+            page = await PageAsync(new() { ["after"] = after }, Mq9Task.Wait, cancellation)
+                .ConfigureAwait(false);
             if (page is { Questions: [_, ..], Tasks: [] } && !isQuestionLogged)
             {
                 _client.Log.Warning(
-                    $"a task of a group of {_id.Address} waits for an answer: use QuestionsAsync, or `mq9 task group questions`");
+                    $"a task of a group of {_id.Address} waits for an answer: use QuestionsAsync, or `mq9 task group questions`"
+                );
                 isQuestionLogged = true;
             }
             after = page.Next;
             yield return page;
-        }
-        while (!page.Ended || (page.Tasks is [_, ..] && page.Next < page.Sent));
+        } while (!page.Ended || (page.Tasks is [_, ..] && page.Next < page.Sent));
     }
 
-    private Task<GroupReply> PageAsync(JsonObject body, TimeSpan wait, CancellationToken cancellation)
+    private Task<GroupReply> PageAsync(
+        JsonObject body,
+        TimeSpan wait,
+        CancellationToken cancellation
+    )
     {
         (body["limit"], body["max_wait_ms"]) = (BatchRequestsMax, Wire.Milliseconds(wait));
         return Backoff.OutlastAsync(
-            () => GetAsync(body, wait, cancellation), _client.Log, $"follow a task group of {_id.Address}", cancellation);
+            () => GetAsync(body, wait, cancellation),
+            _client.Log,
+            $"follow a task group of {_id.Address}",
+            cancellation
+        );
     }
 
     private Mq9Task TaskOf(WireMember member)
@@ -172,11 +249,17 @@ public sealed class TaskGroup
         return new(_client, $"{_id.Address}/{member.Task}{seal}") { Index = member.Index };
     }
 
-    private async Task<(int Index, object? Result)> ResultOfAsync(WireMember member, CancellationToken cancellation)
+    private async Task<(int Index, object? Result)> ResultOfAsync(
+        WireMember member,
+        CancellationToken cancellation
+    )
     {
         try
         {
-            return (member.Index, await TaskOf(member).ResultAsync(null, cancellation).ConfigureAwait(false));
+            return (
+                member.Index,
+                await TaskOf(member).ResultAsync(null, cancellation).ConfigureAwait(false)
+            );
         }
         catch (Mq9Exception failure)
         {
@@ -185,6 +268,14 @@ public sealed class TaskGroup
         }
     }
 
-    private Task<GroupReply> GetAsync(JsonObject body, TimeSpan wait, CancellationToken cancellation) => _client.CallAsync(
-        new("TASKGROUP.GET", body, _id.Address, _id.Name) { Wait = wait }, WireJson.Default.GroupReply, cancellation);
+    private Task<GroupReply> GetAsync(
+        JsonObject body,
+        TimeSpan wait,
+        CancellationToken cancellation
+    ) =>
+        _client.CallAsync(
+            new("TASKGROUP.GET", body, _id.Address, _id.Name) { Wait = wait },
+            WireJson.Default.GroupReply,
+            cancellation
+        );
 }

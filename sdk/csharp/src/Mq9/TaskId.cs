@@ -11,7 +11,8 @@ internal sealed partial record TaskId(string Address, string Name, string? KeyId
 {
     /// <summary>Throws INVALID_REQUEST, with the expected form in its text.</summary>
     public static TaskId Parse(string id, string form) =>
-        Form().Match(id) is { Success: true, Groups: [_, var address, var name, var keyId, var sealedId] }
+        Form().Match(id)
+            is { Success: true, Groups: [_, var address, var name, var keyId, var sealedId] }
             ? new(address.Value, name.Value, Wire.Optional(keyId.Value), sealedId.Value)
             : throw Errors.InvalidRequest($"\"{Log.HideTokens(id)}\" is not the id of {form}");
 

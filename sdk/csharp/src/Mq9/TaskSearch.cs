@@ -37,20 +37,22 @@ public record TaskFilter
     public string? ErrorGroup { get; init; }
 
     /// <summary>An older broker would ignore these filters.</summary>
-    internal bool NeedsSearch => (MsgId ?? Waiting ?? Error ?? ErrorGroup) is not null || Tags is [_, ..];
+    internal bool NeedsSearch =>
+        (MsgId ?? Waiting ?? Error ?? ErrorGroup) is not null || Tags is [_, ..];
 
-    internal JsonObject ToJson() => new JsonObject
-    {
-        ["state"] = Wire.List((State ?? []).Select(Words.Of).Concat(Open ? ["open"] : [])),
-        ["session"] = Session,
-        ["since"] = Since?.ToUnixTimeMilliseconds(),
-        ["until"] = Until?.ToUnixTimeMilliseconds(),
-        ["msg_id"] = MsgId,
-        ["tags"] = Wire.List(Tags),
-        ["waiting"] = Waiting,
-        ["error"] = Error,
-        ["error_group"] = ErrorGroup,
-    }.WithoutNulls();
+    internal JsonObject ToJson() =>
+        new JsonObject
+        {
+            ["state"] = Wire.List((State ?? []).Select(Words.Of).Concat(Open ? ["open"] : [])),
+            ["session"] = Session,
+            ["since"] = Since?.ToUnixTimeMilliseconds(),
+            ["until"] = Until?.ToUnixTimeMilliseconds(),
+            ["msg_id"] = MsgId,
+            ["tags"] = Wire.List(Tags),
+            ["waiting"] = Waiting,
+            ["error"] = Error,
+            ["error_group"] = ErrorGroup,
+        }.WithoutNulls();
 }
 
 /// <summary>Errors that differ only in ids and numbers.</summary>
@@ -62,7 +64,11 @@ public sealed record ErrorGroup(string Group, int Count);
 /// <param name="Total">The number of tasks that match the filter.</param>
 /// <param name="States">Their number in each state.</param>
 /// <param name="Errors">Their most frequent errors.</param>
-public sealed record TaskCount(int Total, IReadOnlyDictionary<TaskState, int> States, IReadOnlyList<ErrorGroup> Errors);
+public sealed record TaskCount(
+    int Total,
+    IReadOnlyDictionary<TaskState, int> States,
+    IReadOnlyList<ErrorGroup> Errors
+);
 
 /// <summary>What <see cref="Mq9Client.TaskBulkAsync"/> does with each task.</summary>
 public enum BulkAction
@@ -110,15 +116,32 @@ public sealed record BulkFailure(string Task, string Code, string Error);
 /// <param name="Done">How many of them have changed.</param>
 /// <param name="Failed">How many could not be changed.</param>
 /// <param name="Failures">The first 20 of those.</param>
-public sealed record BulkResult(int Total, int Done, int Failed, IReadOnlyList<BulkFailure> Failures);
+public sealed record BulkResult(
+    int Total,
+    int Done,
+    int Failed,
+    IReadOnlyList<BulkFailure> Failures
+);
 
 /// <summary>The reply to a TASK.COUNT or a TASK.BULK. Its fields are cumulative.</summary>
 internal sealed record ScanReply(
-    int Total, Dictionary<string, int>? States, ErrorGroup[]? Errors, int Done, int Failed, BulkFailure[]? Failures, int PauseMs,
-    string? Next) : Reply
+    int Total,
+    Dictionary<string, int>? States,
+    ErrorGroup[]? Errors,
+    int Done,
+    int Failed,
+    BulkFailure[]? Failures,
+    int PauseMs,
+    string? Next
+) : Reply
 {
-    public BulkResult ToResult(string address) => new(
-        Total, Done, Failed, [.. (Failures ?? []).Select(each => each with { Task = $"{address}/{each.Task}" })]);
+    public BulkResult ToResult(string address) =>
+        new(
+            Total,
+            Done,
+            Failed,
+            [.. (Failures ?? []).Select(each => each with { Task = $"{address}/{each.Task}" })]
+        );
 }
 
 // Finds the tasks of a mailbox, and changes many at once. The broker has the logic; the client follows its cursors.
@@ -130,22 +153,40 @@ public sealed partial class Mq9Client
     /// <param name="sealFor">The same, if it is sealed.</param>
     /// <param name="cancellationToken">Ends the call.</param>
     public async Task<Mq9Task> FindTaskAsync(
-        string mailAddress, string msgId, string? sealFor = null, CancellationToken cancellationToken = default)
+        string mailAddress,
+        string msgId,
+        string? sealFor = null,
+        CancellationToken cancellationToken = default
+    )
     {
-        var token = AsToken(Wire.Optional(msgId) ?? throw Errors.InvalidRequest("FindTaskAsync needs a msgId"));
-        var reply = await GetAsOwnerIfNeededAsync(mailAddress, token, cancellationToken).ConfigureAwait(false);
-        var first = Outgoing.To(KnownAddress(mailAddress), null, new() { MsgId = msgId, SealFor = sealFor });
+        var token = AsToken(
+            Wire.Optional(msgId) ?? throw Errors.InvalidRequest("FindTaskAsync needs a msgId")
+        );
+        var reply = await GetAsOwnerIfNeededAsync(mailAddress, token, cancellationToken)
+            .ConfigureAwait(false);
+        var first = Outgoing.To(
+            KnownAddress(mailAddress),
+            null,
+            new() { MsgId = msgId, SealFor = sealFor }
+        );
         return Submitted(first, reply.Task, selected: null);
     }
 
     /// <summary>The tasks of a mailbox, the latest change first, without their results.</summary>
     public async Task<TaskPage> TaskListAsync(
-        string mailAddress, TaskListOptions? options = null, CancellationToken cancellationToken = default)
+        string mailAddress,
+        TaskListOptions? options = null,
+        CancellationToken cancellationToken = default
+    )
     {
         options ??= new();
         var body = options.ToJson();
         (body["limit"], body["after"], body["why"]) = (options.Limit, options.After, true);
-        var reply = await CallAsync(new("TASK.LIST", body, mailAddress), WireJson.Default.TasksReply, cancellationToken)
+        var reply = await CallAsync(
+                new("TASK.LIST", body, mailAddress),
+                WireJson.Default.TasksReply,
+                cancellationToken
+            )
             .ConfigureAwait(false);
         if (options.NeedsSearch && !reply.Filtered)
         {
@@ -158,42 +199,65 @@ public sealed partial class Mq9Client
 
     /// <summary>Counts the tasks that match a filter, by state and by error.</summary>
     public async Task<TaskCount> TaskCountAsync(
-        string mailAddress, TaskFilter? filter = null, CancellationToken cancellationToken = default)
+        string mailAddress,
+        TaskFilter? filter = null,
+        CancellationToken cancellationToken = default
+    )
     {
         var command = new Command("TASK.COUNT", [], mailAddress);
-        var reply = await ScanAsync(command, filter ?? new(), onReply: null, cancellationToken).ConfigureAwait(false);
-        var states = (reply.States ?? []).AggregateBy(each => Words.ToState(each.Key), 0, (sum, each) => sum + each.Value);
+        var reply = await ScanAsync(command, filter ?? new(), onReply: null, cancellationToken)
+            .ConfigureAwait(false);
+        var states = (reply.States ?? []).AggregateBy(
+            each => Words.ToState(each.Key),
+            0,
+            (sum, each) => sum + each.Value
+        );
         return new(reply.Total, states.ToDictionary(), reply.Errors ?? []);
     }
 
     /// <summary>Changes all tasks that match a filter. After an interruption, the same call finds the rest.</summary>
     public async Task<BulkResult> TaskBulkAsync(
-        string mailAddress, BulkAction action, TaskFilter filter, BulkOptions? options = null,
-        CancellationToken cancellationToken = default)
+        string mailAddress,
+        BulkAction action,
+        TaskFilter filter,
+        BulkOptions? options = null,
+        CancellationToken cancellationToken = default
+    )
     {
         if (filter is { Tags: [] } or { State: [], Open: false })
         {
-            throw Errors.InvalidRequest("the filter State or Tags is empty; without it, more tasks would match");
+            throw Errors.InvalidRequest(
+                "the filter State or Tags is empty; without it, more tasks would match"
+            );
         }
         options ??= new();
         var body = new JsonObject
         {
             ["action"] = $"{action}".ToLowerInvariant(),
             ["dry_run"] = Wire.Optional(options.DryRun),
-            ["rate"] = double.IsFinite(options.Rate ?? 0) ? options.Rate : throw Errors.InvalidRequest("Rate must be finite"),
+            ["rate"] = double.IsFinite(options.Rate ?? 0)
+                ? options.Rate
+                : throw Errors.InvalidRequest("Rate must be finite"),
             ["from_step"] = options.FromStep,
             ["reason"] = Wire.Reason(options.Reason),
         };
         var command = new Command("TASK.BULK", body, mailAddress);
-        return ResultOf(await ScanAsync(command, filter, OnReply, cancellationToken).ConfigureAwait(false));
+        return ResultOf(
+            await ScanAsync(command, filter, OnReply, cancellationToken).ConfigureAwait(false)
+        );
 
         void OnReply(ScanReply reply) => options.OnProgress?.Invoke(ResultOf(reply));
 
-        BulkResult ResultOf(ScanReply reply) => reply.ToResult(Wire.PublicAddress(KnownAddress(mailAddress)));
+        BulkResult ResultOf(ScanReply reply) =>
+            reply.ToResult(Wire.PublicAddress(KnownAddress(mailAddress)));
     }
 
     /// <summary>The owner of the mailbox finds the tasks of all users.</summary>
-    private async Task<TaskReply> GetAsOwnerIfNeededAsync(string mailAddress, string token, CancellationToken cancellation)
+    private async Task<TaskReply> GetAsOwnerIfNeededAsync(
+        string mailAddress,
+        string token,
+        CancellationToken cancellation
+    )
     {
         try
         {
@@ -201,7 +265,10 @@ public sealed partial class Mq9Client
         }
         catch (NotFoundException failure) when (failure.Code == "TASK_NOT_FOUND")
         {
-            if (!await OpenWithKeyAsync(KnownAddress(mailAddress), cancellation).ConfigureAwait(false))
+            if (
+                !await OpenWithKeyAsync(KnownAddress(mailAddress), cancellation)
+                    .ConfigureAwait(false)
+            )
             {
                 throw;
             }
@@ -209,33 +276,52 @@ public sealed partial class Mq9Client
         }
 
         Task<TaskReply> GetAsync() =>
-            CallAsync(new("TASK.GET", new() { ["limit"] = 0 }, mailAddress, token), WireJson.Default.TaskReply, cancellation);
+            CallAsync(
+                new("TASK.GET", new() { ["limit"] = 0 }, mailAddress, token),
+                WireJson.Default.TaskReply,
+                cancellation
+            );
     }
 
     /// <summary>A msgId can equal the id of another task, which the broker prefers unless a character is escaped.</summary>
     private static string AsToken(string msgId)
     {
         const int TaskIdChars = 26;
-        return string.Concat(Encoding.UTF8.GetBytes(msgId).Select((each, index) =>
-            IsPlain((char)each) && (index > 0 || msgId.Length != TaskIdChars) ? $"{(char)each}" : $"%{each:X2}"));
+        return string.Concat(
+            Encoding
+                .UTF8.GetBytes(msgId)
+                .Select(
+                    (each, index) =>
+                        IsPlain((char)each) && (index > 0 || msgId.Length != TaskIdChars)
+                            ? $"{(char)each}"
+                            : $"%{each:X2}"
+                )
+        );
 
         static bool IsPlain(char each) => char.IsAsciiLetterOrDigit(each) || each is '_' or '-';
     }
 
     /// <summary>Returns the last reply.</summary>
     private async Task<ScanReply> ScanAsync(
-        Command command, TaskFilter filter, Action<ScanReply>? onReply, CancellationToken cancellation)
+        Command command,
+        TaskFilter filter,
+        Action<ScanReply>? onReply,
+        CancellationToken cancellation
+    )
     {
         if (filter is TaskListOptions { Limit: not null } or TaskListOptions { After: not null })
         {
-            throw Errors.InvalidRequest("Limit and After select a page of TaskListAsync; they are no filters");
+            throw Errors.InvalidRequest(
+                "Limit and After select a page of TaskListAsync; they are no filters"
+            );
         }
         var fields = filter.ToJson();
         await ResolveAsync(fields, cancellation).ConfigureAwait(false);
         command.Body["filter"] = fields;
         while (true)
         {
-            var reply = await CallAsync(command, WireJson.Default.ScanReply, cancellation).ConfigureAwait(false);
+            var reply = await CallAsync(command, WireJson.Default.ScanReply, cancellation)
+                .ConfigureAwait(false);
             onReply?.Invoke(reply);
             if (string.IsNullOrEmpty(reply.Next))
             {

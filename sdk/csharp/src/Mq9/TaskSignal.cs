@@ -49,21 +49,31 @@ public sealed partial class Mq9Client
     /// <summary>Signals the task with the <c>MsgId</c> of the options. If there is none, the same commit submits it.</summary>
     /// <exception cref="TaskEndedException">The task has ended, and still has this id.</exception>
     public async Task<Mq9Task> SignalOrSubmitAsync(
-        string mailAddress, object? payload, TaskSignal signal, SendOptions options,
-        CancellationToken cancellationToken = default)
+        string mailAddress,
+        object? payload,
+        TaskSignal signal,
+        SendOptions options,
+        CancellationToken cancellationToken = default
+    )
     {
         if (string.IsNullOrEmpty(options.MsgId))
         {
             throw Errors.InvalidRequest("SignalOrSubmitAsync needs a MsgId");
         }
-        var input = await InputOfAsync(Outgoing.To(mailAddress, payload, options), cancellationToken).ConfigureAwait(false);
+        var input = await InputOfAsync(
+                Outgoing.To(mailAddress, payload, options),
+                cancellationToken
+            )
+            .ConfigureAwait(false);
         TaskSeal? seal = null;
         if (options.SealFor is { } agent) // a seal contains the address
         {
             var address = await VerifyAsync(mailAddress, cancellationToken).ConfigureAwait(false);
             seal = new(Wire.PublicAddress(address), input.Head!.Id, agent);
         }
-        input = input.WithHeader("mq9-task", "new").WithHeader("mq9-signal", signal.Header(this, seal));
+        input = input
+            .WithHeader("mq9-task", "new")
+            .WithHeader("mq9-signal", signal.Header(this, seal));
         var reply = await PostAsync(input, cancellationToken).ConfigureAwait(false);
         return reply.Signal is null
             ? throw Errors.TooOld("store a signal with a task, and has stored only the task")

@@ -13,10 +13,13 @@ internal static class TextFiles
         {
             text = File.ReadAllText(path, Encoding.UTF8);
         }
-        catch (Exception failure) when (failure is IOException or UnauthorizedAccessException or ArgumentException)
+        catch (Exception failure)
+            when (failure is IOException or UnauthorizedAccessException or ArgumentException)
         {
             var isMissing = failure is FileNotFoundException or DirectoryNotFoundException;
-            throw Errors.InvalidRequest($"cannot read {path}: {(isMissing ? "no such file" : failure.Message)}");
+            throw Errors.InvalidRequest(
+                $"cannot read {path}: {(isMissing ? "no such file" : failure.Message)}"
+            );
         }
         // The decoder replaces invalid bytes with U+FFFD.
         return text.AsSpan().ContainsAny('\0', '\ufffd')

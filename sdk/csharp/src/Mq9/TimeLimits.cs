@@ -23,5 +23,6 @@ internal static class TimeLimits
             : null;
 
     /// <summary>Also true with a rate limit: messages that collect in a buffer would start together.</summary>
-    public static bool MustNotWait(Message message) => Of(message) is not null || message.Headers.ContainsKey("mq9-rate-limit");
+    public static bool MustNotWait(Message message) =>
+        Of(message) is not null || message.Headers.ContainsKey("mq9-rate-limit");
 }

@@ -41,17 +41,33 @@ internal sealed class Values
     public static readonly JsonDocumentOptions Reading = new() { MaxDepth = DepthMax };
 
     // The default encoder writes each letter outside ASCII as six bytes, which only HTML needs.
-    public static readonly JsonWriterOptions Writing = new() { Encoder = JavaScriptEncoder.UnsafeRelaxedJsonEscaping };
+    public static readonly JsonWriterOptions Writing = new()
+    {
+        Encoder = JavaScriptEncoder.UnsafeRelaxedJsonEscaping,
+    };
 
-    private static readonly UTF8Encoding StrictUtf8 = new(encoderShouldEmitUTF8Identifier: false, throwOnInvalidBytes: true);
+    private static readonly UTF8Encoding StrictUtf8 = new(
+        encoderShouldEmitUTF8Identifier: false,
+        throwOnInvalidBytes: true
+    );
 
     private readonly JsonSerializerOptions _options;
 
-    [UnconditionalSuppressMessage("Trimming", "IL2026", Justification = "Only if the program has reflection.")]
-    [UnconditionalSuppressMessage("AOT", "IL3050", Justification = "Only if the program has reflection.")]
+    [UnconditionalSuppressMessage(
+        "Trimming",
+        "IL2026",
+        Justification = "Only if the program has reflection."
+    )]
+    [UnconditionalSuppressMessage(
+        "AOT",
+        "IL3050",
+        Justification = "Only if the program has reflection."
+    )]
     public Values(JsonSerializerOptions? options)
     {
-        _options = options is null ? new(JsonSerializerDefaults.Web) { IncludeFields = true, MaxDepth = DepthMax } : new(options);
+        _options = options is null
+            ? new(JsonSerializerDefaults.Web) { IncludeFields = true, MaxDepth = DepthMax }
+            : new(options);
         if (_options.TypeInfoResolver is null && JsonSerializer.IsReflectionEnabledByDefault)
         {
             _options.TypeInfoResolver = new DefaultJsonTypeInfoResolver();
@@ -60,19 +76,28 @@ internal sealed class Values
                 _options.Converters.Add(new JsonStringEnumConverter());
             }
         }
-        _options.TypeInfoResolver = JsonTypeInfoResolver.Combine(_options.TypeInfoResolver, PlainJson.Default);
+        _options.TypeInfoResolver = JsonTypeInfoResolver.Combine(
+            _options.TypeInfoResolver,
+            PlainJson.Default
+        );
         _options.MakeReadOnly();
     }
 
     /// <summary>The value that the sender has sent: text, bytes, null, or a JsonElement.</summary>
-    public static object? Decode(ReadOnlyMemory<byte> payload, IReadOnlyDictionary<string, string> headers)
+    public static object? Decode(
+        ReadOnlyMemory<byte> payload,
+        IReadOnlyDictionary<string, string> headers
+    )
     {
         if (!Utf8.IsValid(payload.Span))
         {
             return payload.ToArray();
         }
         var type = headers.GetValueOrDefault(TypeHeader);
-        if ((type == "json" || (type != "text" && IsContainer(payload.Span))) && TryParse(payload.Span) is { } json)
+        if (
+            (type == "json" || (type != "text" && IsContainer(payload.Span)))
+            && TryParse(payload.Span) is { } json
+        )
         {
             return FromJson(json);
         }
@@ -98,9 +123,10 @@ internal sealed class Values
     }
 
     /// <summary>A result of <see cref="FromJson"/> as the content of an object, and its type.</summary>
-    public static (byte[] Content, string Type) ContentOf(object? value) => value is string text
-        ? (Encoding.UTF8.GetBytes(text), "text")
-        : (Encoding.UTF8.GetBytes((value as JsonElement?)?.GetRawText() ?? "null"), "json");
+    public static (byte[] Content, string Type) ContentOf(object? value) =>
+        value is string text
+            ? (Encoding.UTF8.GetBytes(text), "text")
+            : (Encoding.UTF8.GetBytes((value as JsonElement?)?.GetRawText() ?? "null"), "json");
 
     /// <summary>The payload for a value. Adds the type to the headers if the receiver needs it, and it is not there.</summary>
     public ReadOnlyMemory<byte> Encode(object? value, Dictionary<string, string> headers)
@@ -114,7 +140,11 @@ internal sealed class Values
         {
             headers.TryAdd(TypeHeader, "json");
         }
-        else if (value is string && IsContainer(payload.Span) && payload.Span.TrimEnd(" \t\r\n"u8)[^1] is (byte)'}' or (byte)']')
+        else if (
+            value is string
+            && IsContainer(payload.Span)
+            && payload.Span.TrimEnd(" \t\r\n"u8)[^1] is (byte)'}' or (byte)']'
+        )
         {
             headers.TryAdd(TypeHeader, "text");
         }
@@ -129,17 +159,22 @@ internal sealed class Values
             value = Utf8.IsValid(bytes.Span)
                 ? Encoding.UTF8.GetString(bytes.Span)
                 : throw Errors.InvalidRequest(
-                    $"JSON cannot represent bytes ({name}): send them as a message, or convert them to text");
+                    $"JSON cannot represent bytes ({name}): send them as a message, or convert them to text"
+                );
         }
-        return TryParse(Serialize(value, name).Span) ?? throw Errors.InvalidRequest($"{name} is nested too deeply");
+        return TryParse(Serialize(value, name).Span)
+            ?? throw Errors.InvalidRequest($"{name} is nested too deeply");
     }
 
     /// <summary>The fields of a value that must be an object.</summary>
-    public JsonObject ToObject(object? value, string name) => value is null ? [] : ToJson(value, name) switch
-    {
-        { ValueKind: JsonValueKind.Object } json => JsonObject.Create(json)!,
-        _ => throw Errors.InvalidRequest($"{name} must be an object with fields"),
-    };
+    public JsonObject ToObject(object? value, string name) =>
+        value is null
+            ? []
+            : ToJson(value, name) switch
+            {
+                { ValueKind: JsonValueKind.Object } json => JsonObject.Create(json)!,
+                _ => throw Errors.InvalidRequest($"{name} must be an object with fields"),
+            };
 
     /// <summary>
     /// A value of <see cref="Decode"/> in a type of the program. Throws a JsonException if it has another type.
@@ -153,9 +188,13 @@ internal sealed class Values
             case null:
                 return default(T) is null ? default! : Deserialize<T>("null");
             case JsonNode withFiles:
-                return new FileFields().Collect(() => Convert<T>(TryParse(Wire.Json(withFiles).Span)));
+                return new FileFields().Collect(() =>
+                    Convert<T>(TryParse(Wire.Json(withFiles).Span))
+                );
             case JsonElement json:
-                return typeof(T) == typeof(string) ? (T)(object)json.GetRawText() : json.Deserialize(TypeInfo<T>())!;
+                return typeof(T) == typeof(string)
+                    ? (T)(object)json.GetRawText()
+                    : json.Deserialize(TypeInfo<T>())!;
             case string text when typeof(T) == typeof(byte[]):
                 return (T)(object)Encoding.UTF8.GetBytes(text);
             case string text:
@@ -168,22 +207,28 @@ internal sealed class Values
                     return Deserialize<T>(text); // a person has typed `true` or `5`
                 }
             case byte[] file when Utf8.IsValid(file): // a result
-                return Convert<T>(typeof(T) == typeof(string) ? Encoding.UTF8.GetString(file) : Decode(file, Wire.NoHeaders));
+                return Convert<T>(
+                    typeof(T) == typeof(string)
+                        ? Encoding.UTF8.GetString(file)
+                        : Decode(file, Wire.NoHeaders)
+                );
             default:
                 throw new JsonException($"The value is bytes, and no {typeof(T).Name}.");
         }
     }
 
-    private static bool IsContainer(ReadOnlySpan<byte> data) => data is [(byte)'{' or (byte)'[', ..];
+    private static bool IsContainer(ReadOnlySpan<byte> data) =>
+        data is [(byte)'{' or (byte)'[', ..];
 
-    private static ReadOnlyMemory<byte>? BytesOf(object? value) => value switch
-    {
-        byte[] bytes => new ReadOnlyMemory<byte>(bytes),
-        ReadOnlyMemory<byte> bytes => bytes,
-        Memory<byte> bytes => (ReadOnlyMemory<byte>)bytes,
-        ArraySegment<byte> bytes => (ReadOnlyMemory<byte>)bytes,
-        _ => default(ReadOnlyMemory<byte>?),
-    };
+    private static ReadOnlyMemory<byte>? BytesOf(object? value) =>
+        value switch
+        {
+            byte[] bytes => new ReadOnlyMemory<byte>(bytes),
+            ReadOnlyMemory<byte> bytes => bytes,
+            Memory<byte> bytes => (ReadOnlyMemory<byte>)bytes,
+            ArraySegment<byte> bytes => (ReadOnlyMemory<byte>)bytes,
+            _ => default(ReadOnlyMemory<byte>?),
+        };
 
     private static ReadOnlyMemory<byte> Utf8Of(string text)
     {
@@ -193,7 +238,9 @@ internal sealed class Values
         }
         catch (EncoderFallbackException failure)
         {
-            throw Errors.InvalidRequest($"the text contains half of a character at index {failure.Index}");
+            throw Errors.InvalidRequest(
+                $"the text contains half of a character at index {failure.Index}"
+            );
         }
     }
 
@@ -211,8 +258,12 @@ internal sealed class Values
 
     private JsonTypeInfo<T> TypeInfo<T>() => (JsonTypeInfo<T>)TypeInfo(typeof(T));
 
-    public JsonTypeInfo TypeInfo(Type type) => _options.TryGetTypeInfo(type, out var info) ? info : throw Errors.InvalidRequest(
-        $"the client does not know the type {type.Name}: add it to a JsonSerializerContext, and set ConnectOptions.Json");
+    public JsonTypeInfo TypeInfo(Type type) =>
+        _options.TryGetTypeInfo(type, out var info)
+            ? info
+            : throw Errors.InvalidRequest(
+                $"the client does not know the type {type.Name}: add it to a JsonSerializerContext, and set ConnectOptions.Json"
+            );
 
     private T Deserialize<T>(string json) => JsonSerializer.Deserialize(json, TypeInfo<T>())!;
 
@@ -227,22 +278,35 @@ internal sealed class Values
                 Delegate or Exception => "send bytes, text or a record",
                 _ => "use SendFileAsync or SubmitFileAsync, or an Mq9File, or return a ResultFile",
             };
-            throw Errors.InvalidRequest($"JSON cannot represent a {value.GetType().Name} ({name}): {hint}");
+            throw Errors.InvalidRequest(
+                $"JSON cannot represent a {value.GetType().Name} ({name}): {hint}"
+            );
         }
         var buffer = new ArrayBufferWriter<byte>();
         using var writer = new Utf8JsonWriter(buffer, Writing);
         try
         {
-            JsonSerializer.Serialize(writer, value, TypeInfo(value is null or JsonNode ? typeof(JsonNode) : value.GetType()));
+            JsonSerializer.Serialize(
+                writer,
+                value,
+                TypeInfo(value is null or JsonNode ? typeof(JsonNode) : value.GetType())
+            );
             return buffer.WrittenMemory;
         }
-        catch (Exception failure) when (
-            failure is JsonException or NotSupportedException or ArgumentException or InvalidOperationException)
+        catch (Exception failure)
+            when (failure
+                    is JsonException
+                        or NotSupportedException
+                        or ArgumentException
+                        or InvalidOperationException
+            )
         {
             writer.Flush();
             var place = name + EndOf(buffer.WrittenSpan);
             throw Errors.InvalidRequest(
-                $"JSON cannot represent {place[..Math.Min(place.Length, 200)]}: {failure.Message}", failure);
+                $"JSON cannot represent {place[..Math.Min(place.Length, 200)]}: {failure.Message}",
+                failure
+            );
         }
     }
 
@@ -252,7 +316,10 @@ internal sealed class Values
     private static string EndOf(ReadOnlySpan<byte> json)
     {
         var reader = new Utf8JsonReader(
-            [.. json, (byte)' '], isFinalBlock: false, new JsonReaderState(new() { MaxDepth = int.MaxValue }));
+            [.. json, (byte)' '],
+            isFinalBlock: false,
+            new JsonReaderState(new() { MaxDepth = int.MaxValue })
+        );
         var steps = new List<(string? Name, int Index)>(); // an index has no name
         while (reader.Read())
         {

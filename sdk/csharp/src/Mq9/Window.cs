@@ -16,7 +16,8 @@ namespace Mq9;
 /// <param name="consumer">Gets the messages.</param>
 /// <param name="inflight">Its messages in flight.</param>
 /// <param name="lease">The length of the leases, from the last FETCH. The messages of a window do not say it.</param>
-internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeSpan lease) : IListener
+internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeSpan lease)
+    : IListener
 {
     private const int BeyondWorkers = 16; // messages that it holds while all workers are busy, so that they never wait for them
 
@@ -25,7 +26,8 @@ internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeS
     private readonly string _address = consumer.Client.KnownAddress(consumer.MailAddress);
 
     // Then an ordinary FETCH shows that the broker still serves the consumer, and which lease the mailbox defines now.
-    private readonly TimeSpan _end = Clock.Now + Clock.Max(Consumer.DefaultWait, Clock.Bounded(consumer.Options.MaxWait));
+    private readonly TimeSpan _end =
+        Clock.Now + Clock.Max(Consumer.DefaultWait, Clock.Bounded(consumer.Options.MaxWait));
     private volatile bool _isOver;
     private volatile bool _isSteady;
     private volatile bool _isClosed;
@@ -66,7 +68,9 @@ internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeS
         var sizeMax = Math.Min(_workers + BeyondWorkers, Consumer.FetchMessagesMax);
         var (soon, others) = (inflight.Window, inflight.CountOutside(this));
         var (total, wanted) = (_size + others, Math.Max(_workers, Math.Min(soon, sizeMax)));
-        var mustGrow = total < _workers || (_isFull && total < wanted && (2 * total <= wanted || wanted == sizeMax));
+        var mustGrow =
+            total < _workers
+            || (_isFull && total < wanted && (2 * total <= wanted || wanted == sizeMax));
         var mustShrink = total > Math.Max(_workers, 2 * soon);
         var isResized = _size == 0 || mustGrow || mustShrink;
         var needsBatches = _isFull && total >= sizeMax && soon > sizeMax;
@@ -86,7 +90,10 @@ internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeS
     {
         // Fast workers empty the window although many messages wait. The broker then sends several with one token.
         var isShared = message.Fence == _fence;
-        _batched = isShared ? _batched + 1 : _isFenceShared ? _batched : 0;
+        _batched =
+            isShared ? _batched + 1
+            : _isFenceShared ? _batched
+            : 0;
         (_isFenceShared, _fence) = (isShared, message.Fence);
         _isFull |= _batched >= _size || inflight.Count >= _size;
         var wasIdle = _isIdle;
@@ -116,7 +123,9 @@ internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeS
         var attempts = new Attempts(Client.Timeout, cancellation) { Token = _token };
         try
         {
-            await (IsRefused ? Task.CompletedTask : attempts.RunAsync(EndAsync, Decode)).ConfigureAwait(false);
+            await (
+                IsRefused ? Task.CompletedTask : attempts.RunAsync(EndAsync, Decode)
+            ).ConfigureAwait(false);
         }
         catch (Mq9Exception failure) when (!failure.Retryable)
         {
@@ -124,9 +133,11 @@ internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeS
         }
         Forget();
 
-        Task<ReadOnlyMemory<byte>> EndAsync() => Client.Connection.RequestAsync(attempts, NewRequest(0));
+        Task<ReadOnlyMemory<byte>> EndAsync() =>
+            Client.Connection.RequestAsync(attempts, NewRequest(0));
 
-        static Reply? Decode(ReadOnlyMemory<byte> last) => last.IsEmpty ? null : Reply.Decode(last.Span, WireJson.Default.Reply);
+        static Reply? Decode(ReadOnlyMemory<byte> last) =>
+            last.IsEmpty ? null : Reply.Decode(last.Span, WireJson.Default.Reply);
     }
 
     /// <summary>Messages that arrive after this are late.</summary>

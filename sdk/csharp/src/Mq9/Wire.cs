@@ -12,22 +12,27 @@ namespace Mq9;
 /// <summary>The words of the protocol for the members of enums.</summary>
 internal static class Words
 {
-    public static string Of<T>(T member) where T : struct, Enum =>
-        (member is TaskState ? JsonNamingPolicy.KebabCaseLower : JsonNamingPolicy.SnakeCaseLower).ConvertName(member.ToString());
+    public static string Of<T>(T member)
+        where T : struct, Enum =>
+        (
+            member is TaskState ? JsonNamingPolicy.KebabCaseLower : JsonNamingPolicy.SnakeCaseLower
+        ).ConvertName(member.ToString());
 
     /// <summary>Accepts the priorities of other brokers too.</summary>
-    public static Priority ToPriority(string? word) => word switch
-    {
-        "critical" or "high" => Priority.Critical,
-        "urgent" => Priority.Urgent,
-        "low" => Priority.Low,
-        _ => Priority.Normal,
-    };
+    public static Priority ToPriority(string? word) =>
+        word switch
+        {
+            "critical" or "high" => Priority.Critical,
+            "urgent" => Priority.Urgent,
+            "low" => Priority.Low,
+            _ => Priority.Normal,
+        };
 
     public static TaskState ToState(string? word) => To<TaskState>(word);
 
     /// <summary>An unknown word is the first member.</summary>
-    public static T To<T>(string? word) where T : struct, Enum =>
+    public static T To<T>(string? word)
+        where T : struct, Enum =>
         Enum.TryParse(word?.Replace("-", ""), ignoreCase: true, out T member) ? member : default;
 }
 
@@ -51,16 +56,21 @@ internal static class Wire
     private const int TracebackCharsMax = 8000;
     private const int TextBytes = 1024; // up to this size, a text in a request is always readable
 
-    public static readonly IReadOnlyDictionary<string, string> NoHeaders = FrozenDictionary<string, string>.Empty;
+    public static readonly IReadOnlyDictionary<string, string> NoHeaders = FrozenDictionary<
+        string,
+        string
+    >.Empty;
 
-    private static readonly SearchValues<char> HeaderNameCharacters =
-        SearchValues.Create("!#$%&'*+-.^_`|~0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz");
+    private static readonly SearchValues<char> HeaderNameCharacters = SearchValues.Create(
+        "!#$%&'*+-.^_`|~0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
+    );
 
     // Programs use TimeSpan.MaxValue for "never", which a header cannot say.
     private static readonly TimeSpan DurationMax = TimeSpan.FromDays(365 * 10_000);
 
     /// <summary>The part of an address that permits only SEND.</summary>
-    public static string PublicAddress(string address) => address.IndexOf('~') is >= 0 and var end ? address[..end] : address;
+    public static string PublicAddress(string address) =>
+        address.IndexOf('~') is >= 0 and var end ? address[..end] : address;
 
     /// <summary>Throws INVALID_ADDRESS if a token would change the meaning of the subject, or that of the whole line.</summary>
     public static string Subject(string command, params ReadOnlySpan<string> tokens)
@@ -70,14 +80,19 @@ internal static class Wire
         {
             if (!IsToken(token))
             {
-                throw Errors.InvalidAddress("it is empty, or has a character or dot that is not allowed in a subject");
+                throw Errors.InvalidAddress(
+                    "it is empty, or has a character or dot that is not allowed in a subject"
+                );
             }
         }
         return string.Join('.', all);
     }
 
     /// <summary>The headers of a SEND. Throws INVALID_HEADER if a header cannot contain a value.</summary>
-    public static Dictionary<string, string> SendHeaders(SendOptions options, params ReadOnlySpan<(string, string?)> protocol)
+    public static Dictionary<string, string> SendHeaders(
+        SendOptions options,
+        params ReadOnlySpan<(string, string?)> protocol
+    )
     {
         ReadOnlySpan<(string, string?)> given =
         [
@@ -93,9 +108,15 @@ internal static class Wire
             ("mq9-fair-key", options.FairKey),
             (TimeLimits.Header, SecondsHeader(TimeLimits.Header, options.AttemptTimeout)),
             ("mq9-max-deliver", CountHeader(options.MaxDeliver)),
-            ("mq9-retry-delay", options.RetryDelay is { } pauses
-                ? string.Join(',', pauses.Select(pause => SecondsHeader("mq9-retry-delay", pause) ?? "0"))
-                : null),
+            (
+                "mq9-retry-delay",
+                options.RetryDelay is { } pauses
+                    ? string.Join(
+                        ',',
+                        pauses.Select(pause => SecondsHeader("mq9-retry-delay", pause) ?? "0")
+                    )
+                    : null
+            ),
         ];
         var headers = new Dictionary<string, string>(StringComparer.OrdinalIgnoreCase);
         SetPresent(protocol);
@@ -120,53 +141,78 @@ internal static class Wire
         void Set(string name, string? value)
         {
             var isName = name.Length > 0 && !name.AsSpan().ContainsAnyExcept(HeaderNameCharacters);
-            headers[name] = isName && value is not null && !value.AsSpan().ContainsAny('\r', '\n', '\0')
-                ? value
-                : throw Errors.InvalidHeader($"\"{JsonEncodedText.Encode(name)}\"", "a header cannot contain this name or value");
+            headers[name] =
+                isName && value is not null && !value.AsSpan().ContainsAny('\r', '\n', '\0')
+                    ? value
+                    : throw Errors.InvalidHeader(
+                        $"\"{JsonEncodedText.Encode(name)}\"",
+                        "a header cannot contain this name or value"
+                    );
         }
     }
 
     /// <summary>The fields of a CREATE or an UPDATE. An empty list is sent too, because it removes the setting.</summary>
-    public static JsonObject Settings(MailboxSettings settings) => new()
-    {
-        ["max_deliver"] = settings.MaxDeliver,
-        ["dead_letter"] = settings.DeadLetter,
-        ["ack_wait"] = Seconds(settings.AckWait),
-        ["retry_delay"] = settings.RetryDelay is { } pauses ? List(pauses.Select(JsonNode? (each) => Seconds(each))) ?? [] : null,
-        ["attempt_timeout"] = Seconds(settings.AttemptTimeout),
-        ["key_limit"] = settings.KeyLimit,
-        ["hold_key"] = settings.HoldKey,
-        ["rate_limit"] = double.IsFinite(settings.RateLimit ?? 0)
-            ? settings.RateLimit
-            : throw Errors.InvalidRequest("RateLimit must be a finite number, or 0 for no limit"),
-        ["overtake_limit"] = settings.OvertakeLimit,
-        ["retention"] = settings.Retention,
-        ["task_keep"] = Seconds(settings.TaskKeep) switch
+    public static JsonObject Settings(MailboxSettings settings) =>
+        new()
         {
-            null => null,
-            0 => -1, // in an UPDATE, 0 changes nothing
-            double seconds => (long)Math.Ceiling(seconds),
-        },
-    };
+            ["max_deliver"] = settings.MaxDeliver,
+            ["dead_letter"] = settings.DeadLetter,
+            ["ack_wait"] = Seconds(settings.AckWait),
+            ["retry_delay"] = settings.RetryDelay is { } pauses
+                ? List(pauses.Select(JsonNode? (each) => Seconds(each))) ?? []
+                : null,
+            ["attempt_timeout"] = Seconds(settings.AttemptTimeout),
+            ["key_limit"] = settings.KeyLimit,
+            ["hold_key"] = settings.HoldKey,
+            ["rate_limit"] = double.IsFinite(settings.RateLimit ?? 0)
+                ? settings.RateLimit
+                : throw Errors.InvalidRequest(
+                    "RateLimit must be a finite number, or 0 for no limit"
+                ),
+            ["overtake_limit"] = settings.OvertakeLimit,
+            ["retention"] = settings.Retention,
+            ["task_keep"] = Seconds(settings.TaskKeep) switch
+            {
+                null => null,
+                0 => -1, // in an UPDATE, 0 changes nothing
+                double seconds => (long)Math.Ceiling(seconds),
+            },
+        };
 
     /// <summary>A message for the field <c>sends</c> of an ACK or a TASK.UPDATE. That of a schedule has no address.</summary>
-    public static JsonObject SendItem(string? address, ReadOnlySpan<byte> payload, Dictionary<string, string> headers)
+    public static JsonObject SendItem(
+        string? address,
+        ReadOnlySpan<byte> payload,
+        Dictionary<string, string> headers
+    )
     {
         // JSON needs up to six bytes for a character, so a large text could exceed the size of a request.
-        var isText = Utf8.IsValid(payload)
-            && (payload.Length <= TextBytes || Json(Encoding.UTF8.GetString(payload)).Length <= payload.Length / 3 * 4);
+        var isText =
+            Utf8.IsValid(payload)
+            && (
+                payload.Length <= TextBytes
+                || Json(Encoding.UTF8.GetString(payload)).Length <= payload.Length / 3 * 4
+            );
         return new JsonObject
         {
             ["to"] = address,
             ["headers"] = Object(headers),
-            ["payload"] = isText ? Encoding.UTF8.GetString(payload) : Convert.ToBase64String(payload),
+            ["payload"] = isText
+                ? Encoding.UTF8.GetString(payload)
+                : Convert.ToBase64String(payload),
             ["encoding"] = isText ? null : "base64",
         }.WithoutNulls();
     }
 
     /// <summary>A copy of the headers, without those with these names.</summary>
-    public static Dictionary<string, string> Without(IReadOnlyDictionary<string, string> headers, params string[] names) => new(
-        headers.Where(each => !names.Contains(each.Key, StringComparer.OrdinalIgnoreCase)), StringComparer.OrdinalIgnoreCase);
+    public static Dictionary<string, string> Without(
+        IReadOnlyDictionary<string, string> headers,
+        params string[] names
+    ) =>
+        new(
+            headers.Where(each => !names.Contains(each.Key, StringComparer.OrdinalIgnoreCase)),
+            StringComparer.OrdinalIgnoreCase
+        );
 
     /// <summary>The fields as JSON, without absent options. A null that must be sent is <see cref="Raw"/>.</summary>
     public static ReadOnlyMemory<byte> Body(JsonObject fields) => Json(fields.WithoutNulls());
@@ -201,9 +247,11 @@ internal static class Wire
         new(texts.Select(each => KeyValuePair.Create(each.Key, (JsonNode?)each.Value)));
 
     /// <summary>Null if there are no items: the option is absent.</summary>
-    public static JsonArray? List(IEnumerable<JsonNode?>? items) => items?.ToArray() is [_, ..] all ? new(all) : null;
+    public static JsonArray? List(IEnumerable<JsonNode?>? items) =>
+        items?.ToArray() is [_, ..] all ? new(all) : null;
 
-    public static JsonArray? List(IEnumerable<string>? texts) => List(texts?.Select(JsonNode? (text) => text));
+    public static JsonArray? List(IEnumerable<string>? texts) =>
+        List(texts?.Select(JsonNode? (text) => text));
 
     public static string? Optional(string? text) => string.IsNullOrEmpty(text) ? null : text;
 
@@ -212,8 +260,10 @@ internal static class Wire
     public static bool? Optional(bool isSet) => isSet ? true : null;
 
     /// <summary>Every duration above 0 is at least 1 ms, because 0 often means "never".</summary>
-    public static long? Milliseconds(TimeSpan? duration) => duration is not { } time ? null
-        : time > TimeSpan.Zero ? Math.Max(1, (long)Math.Round(time.TotalMilliseconds)) : (long)time.TotalMilliseconds;
+    public static long? Milliseconds(TimeSpan? duration) =>
+        duration is not { } time ? null
+        : time > TimeSpan.Zero ? Math.Max(1, (long)Math.Round(time.TotalMilliseconds))
+        : (long)time.TotalMilliseconds;
 
     public static double? Seconds(TimeSpan? duration) => Milliseconds(duration) / 1000.0;
 
@@ -245,20 +295,31 @@ internal static class Wire
                 return false;
             }
         }
-        return token is not ([] or ['.', ..] or [.., '.']) && !token.Contains("..", StringComparison.Ordinal);
+        return token is not ([] or ['.', ..] or [.., '.'])
+            && !token.Contains("..", StringComparison.Ordinal);
     }
 
-    private static string? CountHeader(int? count) => count is 0 ? null : count?.ToString(CultureInfo.InvariantCulture);
+    private static string? CountHeader(int? count) =>
+        count is 0 ? null : count?.ToString(CultureInfo.InvariantCulture);
 
     private static string? PriorityHeader(Priority priority) =>
-        !Enum.IsDefined(priority) ? throw Errors.InvalidHeader("mq9-priority", $"{priority} is no member of Priority")
-        : priority == Priority.Normal ? null : Words.Of(priority);
+        !Enum.IsDefined(priority)
+            ? throw Errors.InvalidHeader("mq9-priority", $"{priority} is no member of Priority")
+        : priority == Priority.Normal ? null
+        : Words.Of(priority);
 
     /// <summary>Seconds in the form that the broker accepts: without exponent, with at most three decimals.</summary>
-    private static string? SecondsHeader(string name, TimeSpan? duration) => Milliseconds(duration) switch
-    {
-        _ when duration < TimeSpan.Zero || duration > DurationMax => throw Errors.InvalidHeader(name, "negative, or too long"),
-        null or 0 => null,
-        long ms => (ms / 1000m).ToString(ms % 1000 == 0 ? "0" : "0.000", CultureInfo.InvariantCulture),
-    };
+    private static string? SecondsHeader(string name, TimeSpan? duration) =>
+        Milliseconds(duration) switch
+        {
+            _ when duration < TimeSpan.Zero || duration > DurationMax => throw Errors.InvalidHeader(
+                name,
+                "negative, or too long"
+            ),
+            null or 0 => null,
+            long ms => (ms / 1000m).ToString(
+                ms % 1000 == 0 ? "0" : "0.000",
+                CultureInfo.InvariantCulture
+            ),
+        };
 }

@@ -25,7 +25,8 @@ internal sealed class Workers(Consumer consumer, WorkFunction function) : IWorkp
     private bool _isStopped;
 
     /// <summary>The consumer whose function has called the client. Waiting for the end of its work would last for ever.</summary>
-    public static Consumer? Current => RunningTask.Current?.Link is { HasEnded: false, Place: Workers own } ? own.Consumer : null;
+    public static Consumer? Current =>
+        RunningTask.Current?.Link is { HasEnded: false, Place: Workers own } ? own.Consumer : null;
 
     /// <summary>What the attempts of a task call this program.</summary>
     public static string Name { get; } = $"{Environment.MachineName}:{Environment.ProcessId}";
@@ -36,7 +37,8 @@ internal sealed class Workers(Consumer consumer, WorkFunction function) : IWorkp
 
     public bool YieldsPlace => consumer.Options.ConcurrencyLimit is null;
 
-    public string? Version { get; } = Wire.Optional((consumer.Options.Version ?? Variables.Get("MQ9_WORKER_VERSION"))?.Trim());
+    public string? Version { get; } =
+        Wire.Optional((consumer.Options.Version ?? Variables.Get("MQ9_WORKER_VERSION"))?.Trim());
 
     /// <summary>It is random unless the version is configured, so that each new worker tries a paused task once.</summary>
     public string AnnouncedVersion => field ??= Version ?? $"{Guid.NewGuid():N}";
@@ -70,7 +72,11 @@ internal sealed class Workers(Consumer consumer, WorkFunction function) : IWorkp
     public void Add(int count)
     {
         Interlocked.Increment(ref _remaining);
-        ExecutionContext.Run(_context ??= ExecutionContext.Capture()!, state => _ = WorkAsync(count), null);
+        ExecutionContext.Run(
+            _context ??= ExecutionContext.Capture()!,
+            state => _ = WorkAsync(count),
+            null
+        );
     }
 
     /// <summary>Cancels all running functions.</summary>
@@ -88,7 +94,10 @@ internal sealed class Workers(Consumer consumer, WorkFunction function) : IWorkp
     {
         lock (_runs)
         {
-            _runs.Where(task => task.Link.Current.MsgId == msgId).ToList().ForEach(task => task.Link.Stop());
+            _runs
+                .Where(task => task.Link.Current.MsgId == msgId)
+                .ToList()
+                .ForEach(task => task.Link.Stop());
         }
     }
 
@@ -117,7 +126,9 @@ internal sealed class Workers(Consumer consumer, WorkFunction function) : IWorkp
 
     private async Task ProcessMessagesAsync()
     {
-        while (await consumer.NextAsync(CancellationToken.None).ConfigureAwait(false) is { } message)
+        while (
+            await consumer.NextAsync(CancellationToken.None).ConfigureAwait(false) is { } message
+        )
         {
             var task = new RunningTask(this, message);
             lock (_runs)
@@ -133,7 +144,9 @@ internal sealed class Workers(Consumer consumer, WorkFunction function) : IWorkp
             {
                 _runs.Remove(task);
             }
-            await (task.Output?.Sender.FlushAsync(task.Link.Stopping) ?? Task.CompletedTask).ConfigureAwait(false);
+            await (
+                task.Output?.Sender.FlushAsync(task.Link.Stopping) ?? Task.CompletedTask
+            ).ConfigureAwait(false);
             task.Output?.Sender.Close();
             await ReportAsync(task, result, failure).ConfigureAwait(false);
             (result as ResultFile)?.Close(Log);
@@ -151,7 +164,9 @@ internal sealed class Workers(Consumer consumer, WorkFunction function) : IWorkp
         _ = watching is null ? null : task.WatchAsync(WatchAfter, watching.Token);
         try
         {
-            var running = task.Link.LimitEnd is { } end ? RunLimitedAsync(task, end) : task.ExecuteAsync(function);
+            var running = task.Link.LimitEnd is { } end
+                ? RunLimitedAsync(task, end)
+                : task.ExecuteAsync(function);
             return (await running.ConfigureAwait(false), null);
         }
         catch (Exception failure) // whatever ends the function ends one attempt, and not the worker
@@ -171,7 +186,9 @@ internal sealed class Workers(Consumer consumer, WorkFunction function) : IWorkp
         var running = Task.Run(() => task.ExecuteAsync(function)); // the function may block its thread
         while (!running.IsCompleted && end - Clock.Now is { Ticks: > 0 } rest) // a timer can end early
         {
-            await running.EndsWithinAsync(rest + TimeSpan.FromMilliseconds(1)).ConfigureAwait(false);
+            await running
+                .EndsWithinAsync(rest + TimeSpan.FromMilliseconds(1))
+                .ConfigureAwait(false);
         }
         if (running.IsCompleted || task.IsSuspended)
         {
@@ -223,7 +240,9 @@ internal sealed class Workers(Consumer consumer, WorkFunction function) : IWorkp
         }
         catch (Exception unreported) // the group gets the message again when its lease expires
         {
-            Log.Warning($"the outcome of message {message.MsgId} of {consumer.MailAddress} is not stored: {unreported.Message}");
+            Log.Warning(
+                $"the outcome of message {message.MsgId} of {consumer.MailAddress} is not stored: {unreported.Message}"
+            );
             consumer.OnReported(message, isDropped: true);
         }
     }
@@ -233,8 +252,11 @@ internal sealed class Workers(Consumer consumer, WorkFunction function) : IWorkp
     {
         try
         {
-            if (consumer.Options.AutoAck && consumer.LeaseOf(task.Link.Current) is not null
-                && await task.CompleteAsync(result).ConfigureAwait(false))
+            if (
+                consumer.Options.AutoAck
+                && consumer.LeaseOf(task.Link.Current) is not null
+                && await task.CompleteAsync(result).ConfigureAwait(false)
+            )
             {
                 consumer.OnReported(task.Link.Current, isDropped: false);
             }
@@ -244,12 +266,21 @@ internal sealed class Workers(Consumer consumer, WorkFunction function) : IWorkp
             }
             return null;
         }
-        catch (Exception failure) when (
-            failure is not (DeliveryLostException or TaskEndedException or UnavailableException or OperationCanceledException))
+        catch (Exception failure)
+            when (failure
+                    is not (
+                        DeliveryLostException
+                        or TaskEndedException
+                        or UnavailableException
+                        or OperationCanceledException
+                    )
+            )
         {
             // The exception can also be that of a property of the result, or that of a file.
             var text = (failure as Mq9Exception)?.Text ?? failure.Message;
-            return new TaskFailedException($"the function has ended, but its result cannot be stored: {text}");
+            return new TaskFailedException(
+                $"the function has ended, but its result cannot be stored: {text}"
+            );
         }
     }
 
@@ -258,7 +289,11 @@ internal sealed class Workers(Consumer consumer, WorkFunction function) : IWorkp
     /// </summary>
     private async Task ReportFailureAsync(RunningTask task, Exception failure)
     {
-        var (message, source, name) = (task.Link.Current, (IMessageSource)consumer, failure.GetType().Name);
+        var (message, source, name) = (
+            task.Link.Current,
+            (IMessageSource)consumer,
+            failure.GetType().Name
+        );
         var isSealed = message.Head is not null;
         var traceback = isSealed || task.Id.Length == 0 ? null : Wire.Traceback(failure);
         switch (failure)
@@ -269,10 +304,19 @@ internal sealed class Workers(Consumer consumer, WorkFunction function) : IWorkp
             case RetryLaterException later:
                 var reason = isSealed ? name : later.Reason;
                 var delay = later.At is null ? later.Delay : default(TimeSpan?);
-                var release = new AckOptions { Outcome = Outcome.Release, Delay = delay, At = later.At, Reason = reason };
+                var release = new AckOptions
+                {
+                    Outcome = Outcome.Release,
+                    Delay = delay,
+                    At = later.At,
+                    Reason = reason,
+                };
                 Log.Info(
-                    $"message {message.MsgId} of {consumer.MailAddress} waits for {later.Delay}: {Wire.Reason(reason)}");
-                await source.GiveBackAsync(message, release, CancellationToken.None).ConfigureAwait(false);
+                    $"message {message.MsgId} of {consumer.MailAddress} waits for {later.Delay}: {Wire.Reason(reason)}"
+                );
+                await source
+                    .GiveBackAsync(message, release, CancellationToken.None)
+                    .ConfigureAwait(false);
                 break;
             case var _ when task.Link.IsFinal(failure):
                 LogFailure(message, failure);
@@ -282,8 +326,20 @@ internal sealed class Workers(Consumer consumer, WorkFunction function) : IWorkp
                 break;
             default:
                 LogFailure(message, failure);
-                var retry = new AckOptions { Outcome = Outcome.Retry, Reason = isSealed ? name : Failures.Describe(failure) };
-                await source.GiveBackAsync(message, retry with { Traceback = traceback }, CancellationToken.None)
+                var retry = new AckOptions
+                {
+                    Outcome = Outcome.Retry,
+                    Reason = isSealed ? name : Failures.Describe(failure),
+                };
+                await source
+                    .GiveBackAsync(
+                        message,
+                        retry with
+                        {
+                            Traceback = traceback,
+                        },
+                        CancellationToken.None
+                    )
                     .ConfigureAwait(false);
                 break;
         }
@@ -294,7 +350,9 @@ internal sealed class Workers(Consumer consumer, WorkFunction function) : IWorkp
         var text = $"the function has failed for message {message.MsgId} of {consumer.MailAddress}";
         if (message.Head is not null)
         {
-            Log.Error($"{text}: {failure.GetType().Name} (no text, because the message is sealed)\n{failure.StackTrace}");
+            Log.Error(
+                $"{text}: {failure.GetType().Name} (no text, because the message is sealed)\n{failure.StackTrace}"
+            );
         }
         else if (failure is TaskFailedException final)
         {

@@ -30,7 +30,11 @@ internal static class Concurrency
         RunningTask.Current!.StepAsync(name, _ => Task.FromResult(result), new() { Input = input });
 
     /// <summary>What the function returns in its first run, and in a replay.</summary>
-    private static async Task CheckReplayAsync<T>(T expected, Func<RunningTask, Task<T>> function, Simulation? script = null)
+    private static async Task CheckReplayAsync<T>(
+        T expected,
+        Func<RunningTask, Task<T>> function,
+        Simulation? script = null
+    )
     {
         List<T> seen = [];
         (await (script ?? new()).RunAsync(RunAsync, "go")).Result<object>();
@@ -58,22 +62,23 @@ internal static class Concurrency
 
     /// <summary>Each step ends when the function has seen the next item. Nothing but their order tells the steps apart.</summary>
     private static Task OrderOfCompletionAsync() => CheckReplayAsync("ddccbbaa", async task =>
-    {
-        await Task.Yield();
-        var turns = Items.ToDictionary(item => item, _ => new TaskCompletionSource<string>());
-        var (open, order) = (Items.Select(QuoteAsync).ToList(), "");
-        foreach (var item in Items.OrderDescending())
         {
-            turns[item].SetResult(item);
-            var ended = await Task.WhenAny(open);
-            open.Remove(ended);
-            order += await ended;
-        }
-        return order;
+            await Task.Yield();
+            var turns = Items.ToDictionary(item => item, _ => new TaskCompletionSource<string>());
+            var (open, order) = (Items.Select(QuoteAsync).ToList(), "");
+            foreach (var item in Items.OrderDescending())
+            {
+                turns[item].SetResult(item);
+                var ended = await Task.WhenAny(open);
+                open.Remove(ended);
+                order += await ended;
+            }
+            return order;
 
-        async Task<string> QuoteAsync(string item) =>
-            item + await StepAsync("quote", await task.StepAsync("quote", _ => turns[item].Task));
-    });
+            async Task<string> QuoteAsync(string item) =>
+                item
+                + await StepAsync("quote", await task.StepAsync("quote", _ => turns[item].Task));
+        });
 
     /// <summary>The replay admits the items in the opposite order.</summary>
     private static Task SemaphoreAsync()
@@ -97,12 +102,14 @@ internal static class Concurrency
     }
 
     private static Task ParallelLoopAsync() => CheckReplayAsync("aabbccdd", async task =>
-    {
-        ConcurrentBag<string> pages = [];
-        var options = new ParallelOptions { MaxDegreeOfParallelism = 2 };
-        await Parallel.ForEachAsync(Items, options, async (item, _) => pages.Add(item + await StepAsync("read", item, item)));
-        return string.Concat(pages.Order());
-    });
+        {
+            ConcurrentBag<string> pages = [];
+            var options = new ParallelOptions { MaxDegreeOfParallelism = 2 };
+            await Parallel.ForEachAsync(Items, options, async (item, _) =>
+                pages.Add(item + await StepAsync("read", item, item))
+            );
+            return string.Concat(pages.Order());
+        });
 
     /// <summary>In the replay, the other task has ended too.</summary>
     private static Task RecordedRaceAsync()
@@ -120,7 +127,11 @@ internal static class Concurrency
     private static async Task CanceledLosersAsync()
     {
         var calls = 0;
-        await CheckReplayAsync(3, RaceAsync, new() { Signals = { ["left"] = [1], ["right"] = [2] } });
+        await CheckReplayAsync(
+            3,
+            RaceAsync,
+            new() { Signals = { ["left"] = [1], ["right"] = [2] } }
+        );
         Equal(calls <= 1, true);
 
         async Task<int> RaceAsync(RunningTask task)
@@ -128,7 +139,9 @@ internal static class Concurrency
             using var losers = new CancellationTokenSource();
             _ = task.StepAsync("slow", end => Task.Delay(++calls * Day, end), null, losers.Token);
             var winner = await await Task.WhenAny(
-                task.WaitForAsync<int>("left", losers.Token), task.WaitForAsync<int>("right", losers.Token));
+                task.WaitForAsync<int>("left", losers.Token),
+                task.WaitForAsync<int>("right", losers.Token)
+            );
             await losers.CancelAsync();
             return winner + await task.WaitForAsync<int>(winner == 1 ? "right" : "left");
         }
@@ -137,28 +150,48 @@ internal static class Concurrency
     private static Task HandledErrorAsync()
     {
         var status = HttpStatusCode.PaymentRequired;
-        return CheckReplayAsync<(string, string?, Decision)>(("declined", "reset", new Reject("no")), async task =>
-        {
-            try
+        return CheckReplayAsync<(string, string?, Decision)>(
+            ("declined", "reset", new Reject("no")),
+            async task =>
             {
-                await task.StepAsync("pay", _ => throw new HttpRequestException("declined", new IOException("reset"), status++));
-                return default;
+                try
+                {
+                    await task.StepAsync("pay", _ =>
+                        throw new HttpRequestException(
+                            "declined",
+                            new IOException("reset"),
+                            status++
+                        )
+                    );
+                    return default;
+                }
+                catch (HttpRequestException declined)
+                    when (declined.StatusCode == HttpStatusCode.PaymentRequired)
+                {
+                    var decision = await StepAsync<Decision>("decide", new Reject("no"));
+                    return (
+                        declined.Message,
+                        (declined.InnerException as IOException)?.Message,
+                        decision
+                    );
+                }
             }
-            catch (HttpRequestException declined) when (declined.StatusCode == HttpStatusCode.PaymentRequired)
-            {
-                var decision = await StepAsync<Decision>("decide", new Reject("no"));
-                return (declined.Message, (declined.InnerException as IOException)?.Message, decision);
-            }
-        });
+        );
     }
 
     /// <summary>They are right one after another, also if a thread blocks. If timing orders them, the task pauses.</summary>
     private static async Task EqualStepsAsync()
     {
-        await CheckReplayAsync("abc", async _ => await LateAsync("a") + await LateAsync("b") + LateAsync("c").Result);
-        await FailsAsync<ScriptException>(() => CheckReplayAsync("abcd", ConcurrentAsync), "cannot be told apart");
+        await CheckReplayAsync("abc", async _ =>
+            await LateAsync("a") + await LateAsync("b") + LateAsync("c").Result
+        );
+        await FailsAsync<ScriptException>(
+            () => CheckReplayAsync("abcd", ConcurrentAsync),
+            "cannot be told apart"
+        );
 
-        static async Task<string> ConcurrentAsync(RunningTask task) => string.Concat(await Task.WhenAll(Items.Select(LateAsync)));
+        static async Task<string> ConcurrentAsync(RunningTask task) =>
+            string.Concat(await Task.WhenAll(Items.Select(LateAsync)));
 
         static async Task<string> LateAsync(string item)
         {
@@ -172,9 +205,15 @@ internal static class Concurrency
     {
         var box = (await client.MailboxCreateAsync()).Address;
         Mq9Task[] tasks = [await client.SubmitAsync(box, 1200), await client.SubmitAsync(box, 0)];
-        await using var worker = client.Work(
-            box, async (task, stop) => await await Task.WhenAny(task.WaitForAsync<string>("stop", stop), WorkAsync(task, stop)));
-        Equal(string.Concat(await Task.WhenAll(tasks.Select(each => each.ResultAsync<string>(Deadline)))), "donedone");
+        await using var worker = client.Work(box, async (task, stop) =>
+            await await Task.WhenAny(task.WaitForAsync<string>("stop", stop), WorkAsync(task, stop))
+        );
+        Equal(
+            string.Concat(
+                await Task.WhenAll(tasks.Select(each => each.ResultAsync<string>(Deadline)))
+            ),
+            "donedone"
+        );
 
         static async Task<string> WorkAsync(RunningTask task, CancellationToken stop)
         {

@@ -36,7 +36,13 @@ internal static class Driver
                 continue;
             }
             var (args, options) = (request["args"]!.AsArray(), request["options"]!.AsObject());
-            var call = new Call($"{request["id"]}", $"{request["on"]}", $"{request["call"]}", args, options);
+            var call = new Call(
+                $"{request["id"]}",
+                $"{request["on"]}",
+                $"{request["call"]}",
+                args,
+                options
+            );
             var target = Objects.GetValueOrDefault(call.On);
             if (target is Channel<Call> run)
             {
@@ -45,7 +51,9 @@ internal static class Driver
             else
             {
                 // This thread runs the call until its first wait, so that calls start in order.
-                _ = AnswerAsync(call, () => ExecuteAsync(call, target, (Calls[call.Id] = new()).Token));
+                _ = AnswerAsync(call, () =>
+                    ExecuteAsync(call, target, (Calls[call.Id] = new()).Token)
+                );
             }
         }
     }
@@ -67,7 +75,8 @@ internal static class Driver
             Emit(new() { ["id"] = call.Id, ["ok"] = Mapping.ToJson(result) });
             return null;
         }
-        catch (OperationCanceledException) when (Objects.GetValueOrDefault(call.On) is Channel<Call>)
+        catch (OperationCanceledException)
+            when (Objects.GetValueOrDefault(call.On) is Channel<Call>)
         {
             Emit(new() { ["id"] = call.Id, ["ok"] = null });
             throw; // a question or a wait ends the run
@@ -83,10 +92,17 @@ internal static class Driver
         }
     }
 
-    public static async Task<object?> ExecuteAsync(Call call, object? target, CancellationToken cancellation)
+    public static async Task<object?> ExecuteAsync(
+        Call call,
+        object? target,
+        CancellationToken cancellation
+    )
     {
-        if (target is Mq9Client timed && call.Name is not ("receive" or "drain")
-            && call.Options.Remove("timeout_s", out var seconds))
+        if (
+            target is Mq9Client timed
+            && call.Name is not ("receive" or "drain")
+            && call.Options.Remove("timeout_s", out var seconds)
+        )
         {
             target = timed.WithTimeout(Mapping.To<TimeSpan>(seconds));
         }
@@ -107,30 +123,55 @@ internal static class Driver
             case (Message message, "read"):
                 return await ReadAsync(message.Open(), cancellation);
             case (Mq9Task task, "signal") when call.Args.Count == 1:
-                return await task.SignalAsync($"{call.Args[0]}", true, (string?)call.Options["msg_id"], cancellation);
+                return await task.SignalAsync(
+                    $"{call.Args[0]}",
+                    true,
+                    (string?)call.Options["msg_id"],
+                    cancellation
+                );
             case (Mq9Task task, "retry") when call.Options.Remove("from_step", out var step):
                 return await Mapping.InvokeAsync(task, call with { Args = [step] }, cancellation);
             case (Mq9Task task, "token"):
                 var ttl = Mapping.To<TimeSpan>(call.Options["ttl_s"]);
-                return await task.TokenAsync(ttl, (bool?)call.Options["may_answer"] == true, cancellation);
+                return await task.TokenAsync(
+                    ttl,
+                    (bool?)call.Options["may_answer"] == true,
+                    cancellation
+                );
             case (Mq9Task task, "read_result"):
                 var timeout = Mapping.To<TimeSpan?>(call.Options["timeout_s"]);
-                return await ReadAsync(await task.OpenResultAsync(timeout, cancellation), cancellation);
+                return await ReadAsync(
+                    await task.OpenResultAsync(timeout, cancellation),
+                    cancellation
+                );
             case (Mq9Client client, "send" or "submit") when FileIn(call.Args[1]) is { } path:
-                var withFile = call with { Name = $"{call.Name}_file", Args = [call.Args[0]!.DeepClone(), path] };
+                var withFile = call with
+                {
+                    Name = $"{call.Name}_file",
+                    Args = [call.Args[0]!.DeepClone(), path],
+                };
                 return await Mapping.InvokeAsync(client, withFile, cancellation);
             case (IAsyncEnumerable<object> items, "next"):
-                var loop = Loops.GetOrAdd(call.On, _ => items.GetAsyncEnumerator(CancellationToken.None));
+                var loop = Loops.GetOrAdd(call.On, _ =>
+                    items.GetAsyncEnumerator(CancellationToken.None)
+                );
                 return await loop.MoveNextAsync() ? loop.Current : null;
             case (_, "leave"):
                 await Loops[call.On].DisposeAsync();
                 return null;
             case (Mq9Client client, "work"):
-                return client.Work($"{call.Args[0]}", Scripted(call), Mapping.To<ConsumeOptions>(call.Options));
+                return client.Work(
+                    $"{call.Args[0]}",
+                    Scripted(call),
+                    Mapping.To<ConsumeOptions>(call.Options)
+                );
             case (Mq9Client client, "replay_check"):
-                return new ScriptedCheck(client.CheckReplayAsync($"{call.Args[0]}", Scripted(call), false, cancellation));
+                return new ScriptedCheck(
+                    client.CheckReplayAsync($"{call.Args[0]}", Scripted(call), false, cancellation)
+                );
             case (Agent agent, "work"):
-                return AgentClients[agent].Work(agent.Address, Scripted(call), Mapping.To<ConsumeOptions>(call.Options));
+                return AgentClients[agent]
+                    .Work(agent.Address, Scripted(call), Mapping.To<ConsumeOptions>(call.Options));
             case (Mq9Client client, "agent"):
                 var started = (Agent)(await Mapping.InvokeAsync(client, call, cancellation))!;
                 AgentClients[started] = client;
@@ -146,24 +187,49 @@ internal static class Driver
                 return client.GetTaskGroup($"{call.Args[0]}");
             case (Mq9Client client, "command"):
                 var tokens = call.Args.Skip(1).Select(token => $"{token}");
-                return await client.CommandAsync($"{call.Args[0]}", tokens, call.Options["fields"], cancellation);
+                return await client.CommandAsync(
+                    $"{call.Args[0]}",
+                    tokens,
+                    call.Options["fields"],
+                    cancellation
+                );
             default:
                 return await Mapping.InvokeAsync(target, call, cancellation);
         }
     }
 
-    private static async Task<object> BulkWithProgressAsync(Mq9Client client, Call call, CancellationToken cancellation)
+    private static async Task<object> BulkWithProgressAsync(
+        Mq9Client client,
+        Call call,
+        CancellationToken cancellation
+    )
     {
         List<int> progress = [];
         var (filter, options) = Mapping.Split<TaskFilter, BulkOptions>(call.Options);
         options = options with { OnProgress = each => progress.Add(each.Done) };
         var action = Mapping.To<BulkAction>(call.Args[1]);
-        var result = await client.TaskBulkAsync($"{call.Args[0]}", action, filter, options, cancellation);
-        return new { result.Total, result.Done, result.Failed, result.Failures, Progress = progress };
+        var result = await client.TaskBulkAsync(
+            $"{call.Args[0]}",
+            action,
+            filter,
+            options,
+            cancellation
+        );
+        return new
+        {
+            result.Total,
+            result.Done,
+            result.Failed,
+            result.Failures,
+            Progress = progress,
+        };
     }
 
     private static Func<RunningTask, CancellationToken, Task<object?>> Scripted(Call work) =>
-        new ScriptedRuns(work.Id, !work.Options.Remove("reads_snapshot", out var reads) || (bool)reads!).RunAsync;
+        new ScriptedRuns(
+            work.Id,
+            !work.Options.Remove("reads_snapshot", out var reads) || (bool)reads!
+        ).RunAsync;
 
     public static string? FileIn(JsonNode? argument) => (string?)(argument as JsonObject)?["$file"];
 
@@ -178,7 +244,10 @@ internal static class Driver
     private static Task<Mq9Client> ConnectAsync(Call call, CancellationToken cancellation)
     {
         var hasLog = Environment.GetEnvironmentVariable("MQ9_DRIVER_LOG") is not null;
-        var options = Mapping.To<ConnectOptions>(call.Options) with { Log = hasLog ? null : _ => { } };
+        var options = Mapping.To<ConnectOptions>(call.Options) with
+        {
+            Log = hasLog ? null : _ => { },
+        };
         return call.Args[0] is JsonArray servers
             ? Mq9Client.ConnectAsync(Mapping.To<string[]>(servers), options, cancellation)
             : Mq9Client.ConnectAsync((string?)call.Args[0], options, cancellation);
@@ -192,7 +261,9 @@ internal static class Driver
         {
             case "value":
                 return Values.Decode(
-                    (byte[])Mapping.To<object>(args[0]), Mapping.To<IReadOnlyDictionary<string, string>>(args[1]));
+                    (byte[])Mapping.To<object>(args[0]),
+                    Mapping.To<IReadOnlyDictionary<string, string>>(args[1])
+                );
             case "agent_address":
                 return AgentNames.AddressOf($"{args[0]}");
             case "owner_token":
@@ -210,8 +281,16 @@ internal static class Driver
                 return new ReplayScenario(args[0]!).Run();
             case "inflight":
                 var replay = new InflightReplay((int)args[0]!, (int)args[1]!);
-                return args[2]!.AsArray().Select(
-                    each => replay.Apply($"{each![0]}", Mapping.To<TimeSpan>(each[1]), Mapping.To<long[]>(each[2]))).ToArray();
+                return args[2]!
+                    .AsArray()
+                    .Select(each =>
+                        replay.Apply(
+                            $"{each![0]}",
+                            Mapping.To<TimeSpan>(each[1]),
+                            Mapping.To<long[]>(each[2])
+                        )
+                    )
+                    .ToArray();
             default:
                 throw new MissingMethodException(call.Name);
         }

@@ -21,7 +21,11 @@ internal sealed partial class OrderJson : JsonSerializerContext;
 internal static class Habits
 {
     private static readonly Order Paris = new("Paris", 2, DayOfWeek.Monday);
-    private static readonly ConnectOptions Quiet = new() { Log = _ => { }, Timeout = TimeSpan.FromSeconds(20) };
+    private static readonly ConnectOptions Quiet = new()
+    {
+        Log = _ => { },
+        Timeout = TimeSpan.FromSeconds(20),
+    };
 
     public static async Task RunAsync()
     {
@@ -34,13 +38,26 @@ internal static class Habits
         await Concurrency.RunAllAsync(client).WaitAsync(TimeSpan.FromSeconds(40));
         Func<Mq9Client, string, Task>[] tests =
         [
-            TypesAsync, MistakesAsync, GeneratedJsonAsync, AnswersAsync, BlockingFunctionsAsync, DrainInAFunctionAsync,
-            CanceledLoopAsync, HostAsync, HostWithoutMailboxAsync, GroupsAsync, IgnoredLimitAsync, SchedulesAsync,
-            SubtasksAsync, OrderAfterLookupAsync,
+            TypesAsync,
+            MistakesAsync,
+            GeneratedJsonAsync,
+            AnswersAsync,
+            BlockingFunctionsAsync,
+            DrainInAFunctionAsync,
+            CanceledLoopAsync,
+            HostAsync,
+            HostWithoutMailboxAsync,
+            GroupsAsync,
+            IgnoredLimitAsync,
+            SchedulesAsync,
+            SubtasksAsync,
+            OrderAfterLookupAsync,
         ];
         foreach (var test in tests)
         {
-            var box = await client.MailboxCreateAsync(options: new() { RetryDelay = [TimeSpan.Zero] });
+            var box = await client.MailboxCreateAsync(
+                options: new() { RetryDelay = [TimeSpan.Zero] }
+            );
             await test(client, box).WaitAsync(TimeSpan.FromSeconds(40)); // only a test that hangs reaches it
         }
         Console.WriteLine("done");
@@ -54,7 +71,8 @@ internal static class Habits
         }
     }
 
-    public static async Task FailsAsync<T>(Func<Task> call, string text) where T : Exception
+    public static async Task FailsAsync<T>(Func<Task> call, string text)
+        where T : Exception
     {
         try
         {
@@ -71,34 +89,64 @@ internal static class Habits
     private static async Task SubtasksAsync(Mq9Client client, string box)
     {
         await using var agent = await client.AgentAsync("Habits Child");
-        await using var child = client.Work(agent.Name, (task, stop) => task.InputAsync<object>(stop));
+        await using var child = client.Work(agent.Name, (task, stop) =>
+            task.InputAsync<object>(stop)
+        );
         await using var parent = client.Work(box, async (task, stop) =>
         {
-            (string, object)[] fields = [("SUBJECT", "passed on"), ("FILES", task.Message.As<Ticket>().Files)];
+            (string, object)[] fields =
+            [
+                ("SUBJECT", "passed on"),
+                ("FILES", task.Message.As<Ticket>().Files),
+            ];
             var input = (task.HasSnapshot ? fields : Enumerable.Reverse(fields)).ToDictionary();
             var result = await task.CallAsync<object>(agent.Name, input, null, stop);
             await task.SaveAsync(true, stop);
             return await task.AskAsync<bool>("Drop it?", new AskOptions(), stop) ? null : result;
         });
-        await using var caller = await Mq9Client.ConnectAsync(null, Quiet with { Json = OrderJson.Default.Options });
-        var file = new Mq9File(new MemoryStream([7])) { Name = "a\".txt", MediaType = "text/plain" };
+        await using var caller = await Mq9Client.ConnectAsync(
+            null,
+            Quiet with
+            {
+                Json = OrderJson.Default.Options,
+            }
+        );
+        var file = new Mq9File(new MemoryStream([7]))
+        {
+            Name = "a\".txt",
+            MediaType = "text/plain",
+        };
         var ticket = await caller.SubmitAsync(box, new Ticket("new", [file, file]));
         var question = (await ticket.StreamAsync(questions: true).FirstAsync()).Question!;
         Equal((question.Type, await ticket.AnswerAsync(false, question.Id)), ("boolean", true));
         var back = (await ticket.ResultAsync<Ticket>()).Files[1];
-        Equal((back.Name, back.MediaType, (int)(await back.ReadAsync()).Single()), (file.Name, file.MediaType, 7));
+        Equal(
+            (back.Name, back.MediaType, (int)(await back.ReadAsync()).Single()),
+            (file.Name, file.MediaType, 7)
+        );
         Equal(back.Reference!.Id, (await ticket.InputAsync<Ticket>())!.Files[0].Reference!.Id);
         Equal((await ticket.TreeAsync()).Count, 2);
         Equal(await ticket.AnswerAsync(true, default), false); // `default` is a token, and not ambiguous
-        await FailsAsync<RequestException>(() => client.SendAsync(box, new { back }), "can contain a file");
+        await FailsAsync<RequestException>(
+            () => client.SendAsync(box, new { back }),
+            "can contain a file"
+        );
     }
 
     /// <summary>Sends that wait for the address of a name keep their order.</summary>
     private static async Task OrderAfterLookupAsync(Mq9Client client, string box)
     {
-        await using var agent = await client.AgentAsync("Habits Order", options: new() { Mailbox = box });
-        var receipts = await Task.WhenAll(Enumerable.Range(0, 200).Select(number => client.SendAsync(agent.Name, number)));
-        Equal(string.Join(' ', receipts.Select(each => each.MsgId)), string.Join(' ', Enumerable.Range(1, 200)));
+        await using var agent = await client.AgentAsync(
+            "Habits Order",
+            options: new() { Mailbox = box }
+        );
+        var receipts = await Task.WhenAll(
+            Enumerable.Range(0, 200).Select(number => client.SendAsync(agent.Name, number))
+        );
+        Equal(
+            string.Join(' ', receipts.Select(each => each.MsgId)),
+            string.Join(' ', Enumerable.Range(1, 200))
+        );
     }
 
     /// <summary>The tests 1 to 3 of RFC 8032, section 7.1.</summary>
@@ -106,39 +154,65 @@ internal static class Habits
     {
         (string Seed, string Public, string Message, string R, string S)[] vectors =
         [
-            ("9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60",
-                "d75a980182b10ab7d54bfed3c964073a0ee172f3daa62325af021a68f707511a", "",
+            (
+                "9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60",
+                "d75a980182b10ab7d54bfed3c964073a0ee172f3daa62325af021a68f707511a",
+                "",
                 "e5564300c360ac729086e2cc806e828a84877f1eb8e5d974d873e06522490155",
-                "5fb8821590a33bacc61e39701cf9b46bd25bf5f0595bbe24655141438e7a100b"),
-            ("4ccd089b28ff96da9db6c346ec114e0f5b8a319f35aba624da8cf6ed4fb8a6fb",
-                "3d4017c3e843895a92b70aa74d1b7ebc9c982ccf2ec4968cc0cd55f12af4660c", "72",
+                "5fb8821590a33bacc61e39701cf9b46bd25bf5f0595bbe24655141438e7a100b"
+            ),
+            (
+                "4ccd089b28ff96da9db6c346ec114e0f5b8a319f35aba624da8cf6ed4fb8a6fb",
+                "3d4017c3e843895a92b70aa74d1b7ebc9c982ccf2ec4968cc0cd55f12af4660c",
+                "72",
                 "92a009a9f0d4cab8720e820b5f642540a2b27b5416503f8fb3762223ebdb69da",
-                "085ac1e43e15996e458f3613d0f11d8c387b2eaeb4302aeeb00d291612bb0c00"),
-            ("c5aa8df43f9f837bedb7442f31dcb7b166d38535076f094b85ce3a2e0b4458f7",
-                "fc51cd8e6218a1a38da47ed00230f0580816ed13ba3303ac5deb911548908025", "af82",
+                "085ac1e43e15996e458f3613d0f11d8c387b2eaeb4302aeeb00d291612bb0c00"
+            ),
+            (
+                "c5aa8df43f9f837bedb7442f31dcb7b166d38535076f094b85ce3a2e0b4458f7",
+                "fc51cd8e6218a1a38da47ed00230f0580816ed13ba3303ac5deb911548908025",
+                "af82",
                 "6291d657deec24024827e69c3abe01a30ce548a284743a445e3680d7db5ac3ac",
-                "18ff9b538d16f290ae67f760984dc6594a7c15e9716ed28dc027beceea1ec40a"),
+                "18ff9b538d16f290ae67f760984dc6594a7c15e9716ed28dc027beceea1ec40a"
+            ),
         ];
         foreach (var vector in vectors)
         {
             var key = new Ed25519(Convert.FromHexString(vector.Seed));
             Equal(Convert.ToHexStringLower(key.PublicKey), vector.Public);
-            Equal(Convert.ToHexStringLower(key.Sign(Convert.FromHexString(vector.Message))), vector.R + vector.S);
+            Equal(
+                Convert.ToHexStringLower(key.Sign(Convert.FromHexString(vector.Message))),
+                vector.R + vector.S
+            );
         }
     }
 
     /// <summary>Also between threads, and between the blocks of random bytes of one thread.</summary>
     private static void ReplyTokensDiffer()
     {
-        var tokens = Enumerable.Range(0, 10_000).AsParallel().Select(_ => ReplyTokens.Next()).ToHashSet();
-        Equal(tokens.Count(token => token.Length == 32 && token.All(char.IsAsciiHexDigitLower)), 10_000);
+        var tokens = Enumerable
+            .Range(0, 10_000)
+            .AsParallel()
+            .Select(_ => ReplyTokens.Next())
+            .ToHashSet();
+        Equal(
+            tokens.Count(token => token.Length == 32 && token.All(char.IsAsciiHexDigitLower)),
+            10_000
+        );
     }
 
     private static async Task TypesAsync(Mq9Client client, string box)
     {
-        await client.SendAsync(box, Paris, new() { Ttl = TimeSpan.FromSeconds(600.5), Priority = Priority.Critical });
+        await client.SendAsync(
+            box,
+            Paris,
+            new() { Ttl = TimeSpan.FromSeconds(600.5), Priority = Priority.Critical }
+        );
         var message = await client.ReceiveAsync(box);
-        Equal((message.Text, message.Priority), ("""{"city":"Paris","nights":2,"day":"Monday"}""", Priority.Critical));
+        Equal(
+            (message.Text, message.Priority),
+            ("""{"city":"Paris","nights":2,"day":"Monday"}""", Priority.Critical)
+        );
         Equal(message.As<Order>(), Paris);
         await CheckAsync((1, "a"));
         await CheckAsync(Guid.NewGuid());
@@ -162,28 +236,68 @@ internal static class Habits
         List<object> cycle = [];
         cycle.Add(cycle);
         await FailsAsync<RequestException>(() => client.SendAsync(box, cycle), "payload[0][0]");
-        await FailsAsync<RequestException>(() => client.SendAsync(box, Task.FromResult(5)), "await it");
         await FailsAsync<RequestException>(
-            () => client.SendAsync(box, new { A = 1, Scores = new[] { 1, double.NaN } }), "payload.scores[1]");
-        await FailsAsync<RequestException>(() => client.SendAsync(box, "😀"[..1]), "half of a character");
-        await FailsAsync<RequestException>(() => client.SendAsync((string)null!, "x"), "INVALID_ADDRESS");
-        await FailsAsync<RequestException>(() => Mq9Client.ConnectAsync(null, new() { Key = new('A', 256) }), "line 1 of `Key`");
-        await FailsAsync<UnavailableException>(() => new Mq9Client().SendAsync(box, "x"), "not connected yet");
-        await FailsAsync<RequestTimeoutException>(() => client.ReceiveAsync(box, timeout: TimeSpan.Zero), "no message arrived");
-        Equal((await client.WithTimeout(Timeout.InfiniteTimeSpan).MailboxInfoAsync(box)).Messages, 0);
-        Equal($"{new ConnectOptions { Password = "secret" }}{new AgentOptions { Key = "secret" }}".Contains("secret"), false);
+            () => client.SendAsync(box, Task.FromResult(5)),
+            "await it"
+        );
+        await FailsAsync<RequestException>(
+            () => client.SendAsync(box, new { A = 1, Scores = new[] { 1, double.NaN } }),
+            "payload.scores[1]"
+        );
+        await FailsAsync<RequestException>(
+            () => client.SendAsync(box, "😀"[..1]),
+            "half of a character"
+        );
+        await FailsAsync<RequestException>(
+            () => client.SendAsync((string)null!, "x"),
+            "INVALID_ADDRESS"
+        );
+        await FailsAsync<RequestException>(
+            () => Mq9Client.ConnectAsync(null, new() { Key = new('A', 256) }),
+            "line 1 of `Key`"
+        );
+        await FailsAsync<UnavailableException>(
+            () => new Mq9Client().SendAsync(box, "x"),
+            "not connected yet"
+        );
+        await FailsAsync<RequestTimeoutException>(
+            () => client.ReceiveAsync(box, timeout: TimeSpan.Zero),
+            "no message arrived"
+        );
+        Equal(
+            (await client.WithTimeout(Timeout.InfiniteTimeSpan).MailboxInfoAsync(box)).Messages,
+            0
+        );
+        Equal(
+            $"{new ConnectOptions { Password = "secret" }}{new AgentOptions { Key = "secret" }}".Contains(
+                "secret"
+            ),
+            false
+        );
     }
 
     /// <summary>A program without reflection knows only the types of its context, and the plain ones.</summary>
     private static async Task GeneratedJsonAsync(Mq9Client _, string box)
     {
-        using var client = await Mq9Client.ConnectAsync(null, Quiet with { Json = OrderJson.Default.Options });
+        using var client = await Mq9Client.ConnectAsync(
+            null,
+            Quiet with
+            {
+                Json = OrderJson.Default.Options,
+            }
+        );
         await client.SendAsync(box, Paris);
         var message = await client.ReceiveAsync(box);
-        Equal((message.Text, message.As<Order>()), ("""{"CITY":"Paris","NIGHTS":2,"DAY":1}""", Paris));
+        Equal(
+            (message.Text, message.As<Order>()),
+            ("""{"CITY":"Paris","NIGHTS":2,"DAY":1}""", Paris)
+        );
         await client.SendAsync(box, true);
         Equal((await client.ReceiveAsync(box)).As<bool>(), true);
-        await FailsAsync<RequestException>(() => client.SendAsync(box, Guid.Empty), "JsonSerializerContext");
+        await FailsAsync<RequestException>(
+            () => client.SendAsync(box, Guid.Empty),
+            "JsonSerializerContext"
+        );
     }
 
     /// <summary>
@@ -221,17 +335,28 @@ internal static class Habits
     {
         var count = Environment.ProcessorCount + 100; // without help, the pool adds one or two threads in a second
         using var barrier = new Barrier(count);
-        var tasks = await Task.WhenAll(Enumerable.Range(0, count).Select(_ => client.SubmitAsync(box, "go")));
+        var tasks = await Task.WhenAll(
+            Enumerable.Range(0, count).Select(_ => client.SubmitAsync(box, "go"))
+        );
         await using var worker = client.Work(
-            box, (_, stop) =>
-                Task.FromResult(barrier.SignalAndWait(TimeSpan.FromSeconds(20), stop)), new() { Concurrency = count });
-        Equal((await Task.WhenAll(tasks.Select(task => task.ResultAsync<bool>()))).All(isTogether => isTogether), true);
+            box,
+            (_, stop) => Task.FromResult(barrier.SignalAndWait(TimeSpan.FromSeconds(20), stop)),
+            new() { Concurrency = count }
+        );
+        Equal(
+            (await Task.WhenAll(tasks.Select(task => task.ResultAsync<bool>()))).All(isTogether =>
+                isTogether
+            ),
+            true
+        );
     }
 
     private static async Task DrainInAFunctionAsync(Mq9Client client, string box)
     {
         var other = await Mq9Client.ConnectAsync(null, Quiet);
-        var worker = other.Work(box, async (_, _) => await other.DrainAsync(Timeout.InfiniteTimeSpan));
+        var worker = other.Work(box, async (_, _) =>
+            await other.DrainAsync(Timeout.InfiniteTimeSpan)
+        );
         Equal(await (await client.SubmitAsync(box, "stop")).ResultAsync(), null);
         await worker.WaitAsync();
     }
@@ -245,25 +370,44 @@ internal static class Habits
         await FailsAsync<OperationCanceledException>(
             async () =>
             {
-                await foreach (var _ in client.Consume(
-                    box, new() { MaxWait = TimeSpan.FromMilliseconds(50) }).WithCancellation(stop.Token))
+                await foreach (
+                    var _ in client
+                        .Consume(box, new() { MaxWait = TimeSpan.FromMilliseconds(50) })
+                        .WithCancellation(stop.Token)
+                )
                 {
                     await stop.CancelAsync();
                 }
             },
-            "");
+            ""
+        );
         Equal((await client.ReceiveAsync(box)).Text, "second");
     }
 
     /// <summary>Payloads, results and parts have the types of the program. Several threads can emit.</summary>
     private static async Task GroupsAsync(Mq9Client client, string box)
     {
-        await FailsAsync<RequestException>(() => client.SubmitManyAsync(box, "text"), "one payload for each task");
-        await FailsAsync<RequestException>(() => client.SubmitManyAsync(box, new JsonObject()), "one payload for each task");
-        await FailsAsync<RequestException>(() => client.SubmitManyAsync(box, Enumerable.InfiniteSequence(0, 1)), "too many");
-        await FailsAsync<RequestException>(() => client.SubmitManyAsync(box, [1, double.NaN]), "payloads[1]");
+        await FailsAsync<RequestException>(
+            () => client.SubmitManyAsync(box, "text"),
+            "one payload for each task"
+        );
+        await FailsAsync<RequestException>(
+            () => client.SubmitManyAsync(box, new JsonObject()),
+            "one payload for each task"
+        );
+        await FailsAsync<RequestException>(
+            () => client.SubmitManyAsync(box, Enumerable.InfiniteSequence(0, 1)),
+            "too many"
+        );
+        await FailsAsync<RequestException>(
+            () => client.SubmitManyAsync(box, [1, double.NaN]),
+            "payloads[1]"
+        );
         var group = await client.SubmitManyAsync(box, [1500, 2]);
-        await FailsAsync<RequestTimeoutException>(() => group.ResultsAsync(TimeSpan.Zero), "not all results");
+        await FailsAsync<RequestTimeoutException>(
+            () => group.ResultsAsync(TimeSpan.Zero),
+            "not all results"
+        );
         await using var worker = client.Work(box, (task, _) =>
         {
             Parallel.For(0, task.Message.As<int>(), number => task.Emit(number));
@@ -295,7 +439,12 @@ internal static class Habits
 
     private static async Task SchedulesAsync(Mq9Client client, string box)
     {
-        var schedule = await client.ScheduleAsync(box, "0 9 1 1 *", Paris, new() { Timezone = "W. Europe Standard Time" });
+        var schedule = await client.ScheduleAsync(
+            box,
+            "0 9 1 1 *",
+            Paris,
+            new() { Timezone = "W. Europe Standard Time" }
+        );
         Equal((schedule.Timezone, schedule.Next?.UtcDateTime.Hour), ("Europe/Berlin", 8));
         Equal($"{new Webhook("", "secret", 0, 0, null, "")}".Contains("secret"), false);
     }
@@ -316,7 +465,10 @@ internal static class Habits
     {
         await client.MailboxRemoveAsync(box);
         using var host = NewHost(box);
-        var worker = host.Services.GetServices<IHostedService>().OfType<BackgroundService>().Single();
+        var worker = host
+            .Services.GetServices<IHostedService>()
+            .OfType<BackgroundService>()
+            .Single();
         await host.RunAsync().ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
         await FailsAsync<NotFoundException>(() => worker.ExecuteTask!, "MAILBOX_NOT_FOUND");
     }
@@ -335,7 +487,10 @@ internal static class Habits
 
     private sealed class Handler(Scoped scoped, IHostApplicationLifetime lifetime) : IMq9Handler
     {
-        public async Task<object?> HandleAsync(RunningTask task, CancellationToken cancellationToken)
+        public async Task<object?> HandleAsync(
+            RunningTask task,
+            CancellationToken cancellationToken
+        )
         {
             if (task.Message.Text == "stop")
             {

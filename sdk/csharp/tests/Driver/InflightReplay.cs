@@ -21,12 +21,17 @@ internal sealed class InflightReplay(int limit, int workers)
                 var fence = $"f({string.Join(", ", msgIds)}{(msgIds.Length == 1 ? "," : "")})"; // a tuple of Python
                 var lease = new Lease("box", "g", fence, TimeSpan.FromSeconds(30), (_, _) => { });
                 lease.Begin(now, 1);
-                return _inflight.Add(msgIds.Select(id => new Message { MsgId = id }), lease, now).ConvertAll(each => each.MsgId);
+                return _inflight
+                    .Add(msgIds.Select(id => new Message { MsgId = id }), lease, now)
+                    .ConvertAll(each => each.MsgId);
             case "kept":
                 _inflight.OnKept(msgIds[0], now);
                 return null;
             case "acknowledged":
-                var batches = _inflight.PendingAcks().Select(batch => batch.Select(each => each.MsgId).ToList()).ToList();
+                var batches = _inflight
+                    .PendingAcks()
+                    .Select(batch => batch.Select(each => each.MsgId).ToList())
+                    .ToList();
                 batches.ForEach(batch => batch.ForEach(_inflight.OnAcknowledged));
                 return batches;
         }

@@ -8,7 +8,10 @@ namespace Mq9.Tests;
 /// <summary>Runs a scenario on the state machine. sdk/conformance/replay_scenarios.py describes the format.</summary>
 internal sealed class ReplayScenario(JsonNode scenario)
 {
-    private static readonly JsonSerializerOptions Names = new() { PropertyNamingPolicy = JsonNamingPolicy.SnakeCaseLower };
+    private static readonly JsonSerializerOptions Names = new()
+    {
+        PropertyNamingPolicy = JsonNamingPolicy.SnakeCaseLower,
+    };
 
     private readonly JsonArray _rows = scenario["rows"]?.AsArray() ?? [];
     private readonly Dictionary<string, Replays.Call> _calls = [];
@@ -26,7 +29,11 @@ internal sealed class ReplayScenario(JsonNode scenario)
     private List<string>[] RunOnce(JsonNode run)
     {
         _retriedAt = Flag(run, "retried") ? _rows.Count : _retriedAt;
-        _replay = new(new([.. _rows.Select(ToRow)], _floor, _retriedAt), Flag(run, "strict"), (string?)run["version"]);
+        _replay = new(
+            new([.. _rows.Select(ToRow)], _floor, _retriedAt),
+            Flag(run, "strict"),
+            (string?)run["version"]
+        );
         return [.. run["script"]!.AsArray().Select(each => Follow(each!))];
     }
 
@@ -45,24 +52,25 @@ internal sealed class ReplayScenario(JsonNode scenario)
         }
     }
 
-    private List<string> Apply(JsonNode operation, Replays.Call call) => $"{operation["do"]}" switch
-    {
-        "call" => Silent(() => _replay.Add(NewCall(operation))),
-        "next" => Next(),
-        "end" => Silent(() => End(operation, call)),
-        "stored" => Silent(() => _replay.Stored(call)),
-        "drop" => Silent(() => _replay.Drop(call, (long?)operation["late_ms"] ?? 0)),
-        "stall" => Silent(() => _replay.Stall((bool?)operation["hidden"])),
-        "key" => [$"key {call.Record!.Began.Key} {call.Record.Began.Place}"],
-        "patched" => [_replay.Patched($"{operation["name"]}") ? "new" : "old"],
-        "flush" => Silent(() => Write()),
-        "save" => Silent(Save),
-        "read_snapshot" => Silent(() => _replay.Matcher.HasReadSnapshot = true),
-        "ignore_order" => Silent(_replay.IgnoreOrder),
-        "complete" => Silent(_replay.Complete),
-        "fail" => Fail(operation),
-        var unknown => throw new MissingMethodException(unknown),
-    };
+    private List<string> Apply(JsonNode operation, Replays.Call call) =>
+        $"{operation["do"]}" switch
+        {
+            "call" => Silent(() => _replay.Add(NewCall(operation))),
+            "next" => Next(),
+            "end" => Silent(() => End(operation, call)),
+            "stored" => Silent(() => _replay.Stored(call)),
+            "drop" => Silent(() => _replay.Drop(call, (long?)operation["late_ms"] ?? 0)),
+            "stall" => Silent(() => _replay.Stall((bool?)operation["hidden"])),
+            "key" => [$"key {call.Record!.Began.Key} {call.Record.Began.Place}"],
+            "patched" => [_replay.Patched($"{operation["name"]}") ? "new" : "old"],
+            "flush" => Silent(() => Write()),
+            "save" => Silent(Save),
+            "read_snapshot" => Silent(() => _replay.Matcher.HasReadSnapshot = true),
+            "ignore_order" => Silent(_replay.IgnoreOrder),
+            "complete" => Silent(_replay.Complete),
+            "fail" => Fail(operation),
+            var unknown => throw new MissingMethodException(unknown),
+        };
 
     private static List<string> Silent(Action action)
     {
@@ -86,7 +94,9 @@ internal sealed class ReplayScenario(JsonNode scenario)
             return [$"deliver {_labels[call]}={call.Record!.Rows[^1].Stored!.Value}"];
         }
         List<string> starting = [.. _replay.ToExecute().Select(each => $"execute {_labels[each]}")];
-        return starting is [] && _replay.PatienceMs() is { } patienceMs ? [$"wait {patienceMs}"] : starting;
+        return starting is [] && _replay.PatienceMs() is { } patienceMs
+            ? [$"wait {patienceMs}"]
+            : starting;
     }
 
     private void End(JsonNode operation, Replays.Call call)
@@ -109,15 +119,28 @@ internal sealed class ReplayScenario(JsonNode scenario)
 
     private List<string> Fail(JsonNode operation)
     {
-        var again = _replay.Fail([.. operation["causes"]!.AsArray().Select(each => _calls[$"{each}"])]);
+        var again = _replay.Fail([
+            .. operation["causes"]!.AsArray().Select(each => _calls[$"{each}"]),
+        ]);
         Write();
         return again.ConvertAll(each => $"again {_labels[each]}");
     }
 
     private Row Write(string kind = Kind.Calls, string? value = null)
     {
-        var order = JsonSerializer.SerializeToNode(_replay.TakeEvents(), RunJson.Default.JournalEventArray);
-        _rows.Add(new JsonObject { ["kind"] = kind, ["value"] = value, ["order"] = order, ["number"] = _rows.Count + 1 });
+        var order = JsonSerializer.SerializeToNode(
+            _replay.TakeEvents(),
+            RunJson.Default.JournalEventArray
+        );
+        _rows.Add(
+            new JsonObject
+            {
+                ["kind"] = kind,
+                ["value"] = value,
+                ["order"] = order,
+                ["number"] = _rows.Count + 1,
+            }
+        );
         return ToRow(_rows[^1]);
     }
 }

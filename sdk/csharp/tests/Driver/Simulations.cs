@@ -17,7 +17,10 @@ internal static class Simulations
         await CaughtEndAsync();
         await FallbackWithoutAnAgentAsync();
         await FailsAsync<ScriptException>(
-            () => new Simulation().RunAsync((task, stop) => task.AskAsync<bool>("Pay?", stop), "go"), "no answer to Pay?");
+            () =>
+                new Simulation().RunAsync((task, stop) => task.AskAsync<bool>("Pay?", stop), "go"),
+            "no answer to Pay?"
+        );
     }
 
     /// <summary>A replay must not get the agent that has appeared meanwhile.</summary>
@@ -26,7 +29,11 @@ internal static class Simulations
         var simulation = new Simulation
         {
             Crashes = true,
-            Subtasks = { ["translate a letter"] = [Simulation.NoAgent, "too late"], ["ask a person"] = ["hello"] },
+            Subtasks =
+            {
+                ["translate a letter"] = [Simulation.NoAgent, "too late"],
+                ["ask a person"] = ["hello"],
+            },
         };
         Equal((await simulation.RunAsync(TranslateAsync, "go")).Result<string>(), "hello");
 
@@ -34,11 +41,21 @@ internal static class Simulations
         {
             try
             {
-                return await task.CallAsync<string>(new Capability("translate a letter"), "hallo", new() { Name = "one" }, stop);
+                return await task.CallAsync<string>(
+                    new Capability("translate a letter"),
+                    "hallo",
+                    new() { Name = "one" },
+                    stop
+                );
             }
             catch (NotFoundException)
             {
-                return await task.CallAsync<string>(new Capability("ask a person"), "hallo", new() { Name = "two" }, stop);
+                return await task.CallAsync<string>(
+                    new Capability("ask a person"),
+                    "hallo",
+                    new() { Name = "two" },
+                    stop
+                );
             }
         }
     }
@@ -47,22 +64,35 @@ internal static class Simulations
     {
         var modelCalls = 0;
         var outcome = await new Simulation { Crashes = true }.RunAsync(
-            async (_, _) => string.Concat((await Task.WhenAll(Cities.Select(PlanAsync))).Select(order => order.City)), "go");
+            async (_, _) =>
+                string.Concat(
+                    (await Task.WhenAll(Cities.Select(PlanAsync))).Select(order => order.City)
+                ),
+            "go"
+        );
         Equal((outcome.Result<string>(), modelCalls), ("abc", 3));
 
         async Task<Order> PlanAsync(string city)
         {
             await Task.Yield(); // the branches arrive in any order
             return await RunningTask.Current!.StepAsync(
-                "plan", _ => Task.FromResult(new Order(city, Interlocked.Increment(ref modelCalls), DayOfWeek.Monday)),
-                new() { Input = city });
+                "plan",
+                _ =>
+                    Task.FromResult(
+                        new Order(city, Interlocked.Increment(ref modelCalls), DayOfWeek.Monday)
+                    ),
+                new() { Input = city }
+            );
         }
     }
 
     /// <summary>The signal has another type, and nobody answers.</summary>
     private static async Task DeadlinesAsync()
     {
-        var outcome = await new Simulation { Signals = { ["paid"] = ["much"] } }.RunAsync(RemindAsync, "go");
+        var outcome = await new Simulation { Signals = { ["paid"] = ["much"] } }.RunAsync(
+            RemindAsync,
+            "go"
+        );
         Equal(outcome.Result<string>(), "0 late");
 
         static async Task<string> RemindAsync(RunningTask task, CancellationToken stop)
@@ -81,16 +111,34 @@ internal static class Simulations
 
         async Task BookAsync(RunningTask task, CancellationToken stop)
         {
-            await task.OnAbortAsync("cancel hotel", end => Task.Run(() => effects.Add("canceled"), end), null, stop);
-            await task.StepAsync("hotel", end => Task.Run(() => effects.Add("booked"), end), null, stop);
-            await task.StepAsync("flight", _ => Task.FromException(new IOException("no flight")), null, stop);
+            await task.OnAbortAsync(
+                "cancel hotel",
+                end => Task.Run(() => effects.Add("canceled"), end),
+                null,
+                stop
+            );
+            await task.StepAsync(
+                "hotel",
+                end => Task.Run(() => effects.Add("booked"), end),
+                null,
+                stop
+            );
+            await task.StepAsync(
+                "flight",
+                _ => Task.FromException(new IOException("no flight")),
+                null,
+                stop
+            );
         }
     }
 
     private static async Task CaughtEndAsync()
     {
         var payments = 0;
-        var outcome = await new Simulation { Answers = { ["Pay?"] = [false] } }.RunAsync(PayAsync, "go");
+        var outcome = await new Simulation { Answers = { ["Pay?"] = [false] } }.RunAsync(
+            PayAsync,
+            "go"
+        );
         Equal((outcome.Result<int>(), payments), (0, 0));
 
         async Task<int> PayAsync(RunningTask task, CancellationToken stop)
@@ -104,7 +152,14 @@ internal static class Simulations
             {
                 // Some frameworks catch everything.
             }
-            return isApproved ? await task.StepAsync("pay", _ => Task.FromResult(++payments), null, CancellationToken.None) : 0;
+            return isApproved
+                ? await task.StepAsync(
+                    "pay",
+                    _ => Task.FromResult(++payments),
+                    null,
+                    CancellationToken.None
+                )
+                : 0;
         }
     }
 }

@@ -32,8 +32,15 @@ internal sealed class Connection : ILinkEvents
 
     public Connection(string urls, ConnectOptions options, Log log)
     {
-        (_options, _log, _servers) = (options, log, new(urls) { Policy = Variables.AnnouncedPolicy(options) });
-        (_tls, _exchange) = (new(options, _servers), new(options.ReplyPrefix(), _servers, WaitConnectedAsync));
+        (_options, _log, _servers) = (
+            options,
+            log,
+            new(urls) { Policy = Variables.AnnouncedPolicy(options) }
+        );
+        (_tls, _exchange) = (
+            new(options, _servers),
+            new(options.ReplyPrefix(), _servers, WaitConnectedAsync)
+        );
     }
 
     /// <summary>The servers, for messages.</summary>
@@ -115,7 +122,10 @@ internal sealed class Connection : ILinkEvents
             }
             if (_opening is null or { IsFaulted: true } or { IsCanceled: true })
             {
-                throw Errors.Unavailable("not connected yet: use Mq9Client.ConnectAsync, or call OpenAsync", Outage.Closed);
+                throw Errors.Unavailable(
+                    "not connected yet: use Mq9Client.ConnectAsync, or call OpenAsync",
+                    Outage.Closed
+                );
             }
             attempts.BlockedBy = $"not connected to {Names}";
             await _connected.WaitAsync(attempts.Cancellation).ConfigureAwait(false);
@@ -124,17 +134,25 @@ internal sealed class Connection : ILinkEvents
         throw ClosedError();
     }
 
-    private UnavailableException ClosedError() => Errors.Unavailable($"the connection to {Names} is closed", Outage.Closed);
+    private UnavailableException ClosedError() =>
+        Errors.Unavailable($"the connection to {Names} is closed", Outage.Closed);
 
     private async Task OpenFirstLinkAsync(CancellationToken cancellation)
     {
         // A mistake in a file is an error also if this server does not ask for it.
         _ = _options.Credentials is { } path ? new Credentials(path) : null;
         _ = _tls.For(_servers.Configured()[0]);
-        using var canceled = CancellationTokenSource.CreateLinkedTokenSource(cancellation, _closing.Token);
+        using var canceled = CancellationTokenSource.CreateLinkedTokenSource(
+            cancellation,
+            _closing.Token
+        );
         // A wrong address fails soon, because there are few attempts.
-        var race = new Race(_options, _tls, this, _log) { Attempts = Math.Max(1, _options.ReconnectAttempts ?? 1) };
-        var link = await race.RunAsync(_servers.Configured(), others: null, canceled.Token).ConfigureAwait(false);
+        var race = new Race(_options, _tls, this, _log)
+        {
+            Attempts = Math.Max(1, _options.ReconnectAttempts ?? 1),
+        };
+        var link = await race.RunAsync(_servers.Configured(), others: null, canceled.Token)
+            .ConfigureAwait(false);
         if (link is null)
         {
             cancellation.ThrowIfCancellationRequested();
@@ -156,7 +174,12 @@ internal sealed class Connection : ILinkEvents
             var next = TakeNextLink();
             var outage = link.IsRejected ? Outage.LinkRejected : Outage.ResponseLost;
             _exchange.FailAll(
-                () => IsClosed ? ClosedError() : Errors.Unavailable($"the connection broke: {link.LastError}", outage), next);
+                () =>
+                    IsClosed
+                        ? ClosedError()
+                        : Errors.Unavailable($"the connection broke: {link.LastError}", outage),
+                next
+            );
             if (next is not null)
             {
                 _generation++;
@@ -164,8 +187,17 @@ internal sealed class Connection : ILinkEvents
                 continue;
             }
             var attempts = _options.ReconnectAttempts ?? long.MaxValue;
-            var race = new Race(_options, _tls, this, _log) { Attempts = attempts, IsReconnect = true };
-            link = await race.RunAsync(_servers.Configured(), _servers.AnnouncedAsync(), _closing.Token).ConfigureAwait(false);
+            var race = new Race(_options, _tls, this, _log)
+            {
+                Attempts = attempts,
+                IsReconnect = true,
+            };
+            link = await race.RunAsync(
+                    _servers.Configured(),
+                    _servers.AnnouncedAsync(),
+                    _closing.Token
+                )
+                .ConfigureAwait(false);
             if (link is not null)
             {
                 OnLink(link);
@@ -194,7 +226,9 @@ internal sealed class Connection : ILinkEvents
     {
         var link = _link;
         var announced = await _servers.AnnouncedAsync().ConfigureAwait(false);
-        var server = Array.Find(announced, each => each.Address.Equals(address, StringComparison.OrdinalIgnoreCase));
+        var server = Array.Find(announced, each =>
+            each.Address.Equals(address, StringComparison.OrdinalIgnoreCase)
+        );
         lock (_gate)
         {
             if (link is not null && server is not null && Environment.TickCount64 >= _nextMoveMs)
@@ -209,7 +243,10 @@ internal sealed class Connection : ILinkEvents
     private async Task MoveAsync(Link link, Server server)
     {
         var race = new Race(_options, _tls, this, _log);
-        if (await race.RunAsync([server], others: null, _closing.Token).ConfigureAwait(false) is not { } next)
+        if (
+            await race.RunAsync([server], others: null, _closing.Token).ConfigureAwait(false)
+            is not { } next
+        )
         {
             return;
         }
@@ -264,12 +301,21 @@ internal sealed class Connection : ILinkEvents
         }
     }
 
-    private Mq9Exception ConnectError(Exception? cause) => cause switch
-    {
-        RejectedException { IsForCredentials: true } => Errors.Forbidden("the server rejected these credentials", cause),
-        SocketException { SocketErrorCode: SocketError.ConnectionRefused } =>
-            Errors.Unavailable($"no server at {Names}: start one with `mq9 server`", cause: cause),
-        _ => Errors.Unavailable(
-            $"cannot connect to {Names}: {cause?.GetBaseException().Message ?? "no answer in time"}", cause: cause),
-    };
+    private Mq9Exception ConnectError(Exception? cause) =>
+        cause switch
+        {
+            RejectedException { IsForCredentials: true } => Errors.Forbidden(
+                "the server rejected these credentials",
+                cause
+            ),
+            SocketException { SocketErrorCode: SocketError.ConnectionRefused } =>
+                Errors.Unavailable(
+                    $"no server at {Names}: start one with `mq9 server`",
+                    cause: cause
+                ),
+            _ => Errors.Unavailable(
+                $"cannot connect to {Names}: {cause?.GetBaseException().Message ?? "no answer in time"}",
+                cause: cause
+            ),
+        };
 }

@@ -16,12 +16,18 @@ internal sealed class Credentials
     public Credentials(string path)
     {
         var lines = TextFiles.Read(path).Split(['\r', '\n'], StringSplitOptions.TrimEntries);
-        var seed = lines.FirstOrDefault(line => line.Length == SeedChars && line.StartsWith("SU", StringComparison.Ordinal));
+        var seed = lines.FirstOrDefault(line =>
+            line.Length == SeedChars && line.StartsWith("SU", StringComparison.Ordinal)
+        );
         var data = Base32.Decode(seed ?? "");
-        var isValid = data is [SeedKind | (UserKind >> 5), (UserKind << 3) & 0xff, ..] && WithChecksum(data[..^2]) == seed;
+        var isValid =
+            data is [SeedKind | (UserKind >> 5), (UserKind << 3) & 0xff, ..]
+            && WithChecksum(data[..^2]) == seed;
         _key = isValid
             ? new(data![2..^2])
-            : throw Errors.InvalidRequest($"{path} contains no seed of a NATS user, which begins with SU");
+            : throw Errors.InvalidRequest(
+                $"{path} contains no seed of a NATS user, which begins with SU"
+            );
         Jwt = lines.FirstOrDefault(line => line.StartsWith("eyJ", StringComparison.Ordinal)); // `{"` in base64
     }
 
@@ -29,7 +35,8 @@ internal sealed class Credentials
 
     public string PublicKey => WithChecksum([UserKind, .. _key.PublicKey]);
 
-    public string Sign(string nonce) => Base64Url.EncodeToString(_key.Sign(Encoding.UTF8.GetBytes(nonce)));
+    public string Sign(string nonce) =>
+        Base64Url.EncodeToString(_key.Sign(Encoding.UTF8.GetBytes(nonce)));
 
     /// <summary>The text of a key: with its CRC-16 (XMODEM), in base32.</summary>
     private static string WithChecksum(byte[] data)

@@ -9,13 +9,17 @@ internal sealed class Ed25519
 {
     private static readonly BigInteger Prime = BigInteger.Pow(2, 255) - 19;
     private static readonly Residues Field = new(Prime);
-    private static readonly Residues Scalars = new(BigInteger.Pow(2, 252) + Number("27742317777372353535851937790883648493"));
+    private static readonly Residues Scalars = new(
+        BigInteger.Pow(2, 252) + Number("27742317777372353535851937790883648493")
+    );
     private static readonly uint[] TwiceD = Field.From(
-        2 * (Prime - 121665) * BigInteger.ModPow(121666, Prime - 2, Prime) % Prime);
+        2 * (Prime - 121665) * BigInteger.ModPow(121666, Prime - 2, Prime) % Prime
+    );
     private static readonly Point Neutral = Point.At(0, 1);
     private static readonly Point Base = Point.At(
         Number("15112221349535400772501151409588531511454012693041857206046113283949847762202"),
-        Number("46316835694926478169428394003475163141307993866256225615783033603165251855960"));
+        Number("46316835694926478169428394003475163141307993866256225615783033603165251855960")
+    );
 
     private readonly byte[] _scalar;
     private readonly byte[] _prefix;
@@ -35,8 +39,16 @@ internal sealed class Ed25519
     {
         var nonce = Scalars.FromWide(SHA512.HashData([.. _prefix, .. message]));
         var commitment = TimesBase(Scalars.ToBytes(nonce));
-        var challenge = Scalars.FromWide(SHA512.HashData([.. commitment, .. PublicKey, .. message]));
-        return [.. commitment, .. Scalars.ToBytes(Scalars.Add(nonce, Scalars.Multiply(challenge, Scalars.From(_scalar))))];
+        var challenge = Scalars.FromWide(
+            SHA512.HashData([.. commitment, .. PublicKey, .. message])
+        );
+        return
+        [
+            .. commitment,
+            .. Scalars.ToBytes(
+                Scalars.Add(nonce, Scalars.Multiply(challenge, Scalars.From(_scalar)))
+            ),
+        ];
     }
 
     private static BigInteger Number(string digits) =>
@@ -63,9 +75,13 @@ internal sealed class Ed25519
         public static Point At(BigInteger x, BigInteger y) =>
             new(Field.From(x), Field.From(y), Field.From(1), Field.From(x * y % Prime));
 
-        public static Point Select(uint mask, Point one, Point other) => new(
-            Residues.Select(mask, one.X, other.X), Residues.Select(mask, one.Y, other.Y),
-            Residues.Select(mask, one.Z, other.Z), Residues.Select(mask, one.T, other.T));
+        public static Point Select(uint mask, Point one, Point other) =>
+            new(
+                Residues.Select(mask, one.X, other.X),
+                Residues.Select(mask, one.Y, other.Y),
+                Residues.Select(mask, one.Z, other.Z),
+                Residues.Select(mask, one.T, other.T)
+            );
 
         /// <summary>The formulas of section 5.1.4, with their letters. They are also correct for two equal points.</summary>
         public Point Plus(Point other)
@@ -74,8 +90,18 @@ internal sealed class Ed25519
             var b = Field.Multiply(Field.Add(Y, X), Field.Add(other.Y, other.X));
             var c = Field.Multiply(Field.Multiply(T, TwiceD), other.T);
             var d = Field.Multiply(Field.Add(Z, Z), other.Z);
-            var (e, f, g, h) = (Field.Subtract(b, a), Field.Subtract(d, c), Field.Add(d, c), Field.Add(b, a));
-            return new(Field.Multiply(e, f), Field.Multiply(g, h), Field.Multiply(f, g), Field.Multiply(e, h));
+            var (e, f, g, h) = (
+                Field.Subtract(b, a),
+                Field.Subtract(d, c),
+                Field.Add(d, c),
+                Field.Add(b, a)
+            );
+            return new(
+                Field.Multiply(e, f),
+                Field.Multiply(g, h),
+                Field.Multiply(f, g),
+                Field.Multiply(e, h)
+            );
         }
     }
 }

@@ -6,7 +6,11 @@ using System.Text.RegularExpressions;
 namespace Mq9.Nats;
 
 /// <summary>What one call publishes.</summary>
-internal sealed record Request(string Subject, ReadOnlyMemory<byte> Payload, IReadOnlyDictionary<string, string>? Headers = null);
+internal sealed record Request(
+    string Subject,
+    ReadOnlyMemory<byte> Payload,
+    IReadOnlyDictionary<string, string>? Headers = null
+);
 
 /// <summary>Gets all replies to a request that stays open, on the task that reads the socket.</summary>
 internal interface IListener
@@ -28,7 +32,11 @@ internal interface IListener
 /// <param name="inboxPrefix">The beginning of all reply subjects.</param>
 /// <param name="servers">Errors name them.</param>
 /// <param name="connected">Waits for a link.</param>
-internal sealed partial class Exchange(string inboxPrefix, Servers servers, Func<Attempts, ValueTask<Link>> connected)
+internal sealed partial class Exchange(
+    string inboxPrefix,
+    Servers servers,
+    Func<Attempts, ValueTask<Link>> connected
+)
 {
     public const int PayloadBytesMax = 1024 * 1024; // of a server that does not say it
 
@@ -41,7 +49,8 @@ internal sealed partial class Exchange(string inboxPrefix, Servers servers, Func
     private static readonly TimeSpan Late = TimeSpan.FromSeconds(10); // in a cluster, a message can follow the last reply
     private static readonly TimeSpan EndPause = TimeSpan.FromMilliseconds(250); // a FETCH may not wait yet, or be repeated
 
-    private readonly string _inbox = $"{inboxPrefix}.{RandomNumberGenerator.GetHexString(22, lowercase: true)}{InboxSuffix}.";
+    private readonly string _inbox =
+        $"{inboxPrefix}.{RandomNumberGenerator.GetHexString(22, lowercase: true)}{InboxSuffix}.";
     private readonly Lock _gate = new(); // protects the next field
     private readonly Dictionary<string, Waiting> _waiting = []; // by reply subject
     private readonly ConcurrentDictionary<string, IListener> _listeners = []; // the same
@@ -60,17 +69,27 @@ internal sealed partial class Exchange(string inboxPrefix, Servers servers, Func
         {
             if (attempts.IsSuspect)
             {
-                await SendAloneAsync(attempts, request, replySubject, waiting).ConfigureAwait(false);
+                await SendAloneAsync(attempts, request, replySubject, waiting)
+                    .ConfigureAwait(false);
             }
             else
             {
-                Send(await connected(attempts).ConfigureAwait(false), request, replySubject, waiting);
+                Send(
+                    await connected(attempts).ConfigureAwait(false),
+                    request,
+                    replySubject,
+                    waiting
+                );
             }
             using var canceling = attempts.Cancellation.UnsafeRegister(
-                static (state, token) => ((Waiting)state!).TrySetCanceled(token), waiting);
+                static (state, token) => ((Waiting)state!).TrySetCanceled(token),
+                waiting
+            );
             var reply = await waiting.Task.ConfigureAwait(false);
             return reply.HasNoResponders
-                ? throw Errors.Unavailable($"{servers.Names} has no mq9 broker that answers on {Log.HideTokens(request.Subject)}")
+                ? throw Errors.Unavailable(
+                    $"{servers.Names} has no mq9 broker that answers on {Log.HideTokens(request.Subject)}"
+                )
                 : reply.Payload;
         }
         finally
@@ -107,15 +126,21 @@ internal sealed partial class Exchange(string inboxPrefix, Servers servers, Func
     {
         while (AllWaiting() is { Length: > 0 } requests)
         {
-            var fetches = Array.FindAll(requests, each => each.Subject.StartsWith(Fetch, StringComparison.Ordinal));
+            var fetches = Array.FindAll(requests, each =>
+                each.Subject.StartsWith(Fetch, StringComparison.Ordinal)
+            );
             Array.ForEach(fetches, EndWait);
-            await Task.WhenAll((fetches.Length > 0 ? fetches : requests).Select(Task (each) => each.Task))
-                .EndsWithinAsync(fetches.Length > 0 ? EndPause : Timeout.InfiniteTimeSpan).ConfigureAwait(false);
+            await Task.WhenAll(
+                    (fetches.Length > 0 ? fetches : requests).Select(Task (each) => each.Task)
+                )
+                .EndsWithinAsync(fetches.Length > 0 ? EndPause : Timeout.InfiniteTimeSpan)
+                .ConfigureAwait(false);
         }
     }
 
     public bool IsSuggestion(Frame message) =>
-        message.Argument.Length == _inbox.Length + Suggestion.Length && message.Argument == _inbox + Suggestion;
+        message.Argument.Length == _inbox.Length + Suggestion.Length
+        && message.Argument == _inbox + Suggestion;
 
     public void OnMessage(Frame message)
     {
@@ -142,9 +167,14 @@ internal sealed partial class Exchange(string inboxPrefix, Servers servers, Func
         {
             return;
         }
-        foreach (var request in AllWaiting().Where(each => text.Contains($"\"{each.Subject}\"") || text.Contains(_inbox)))
+        foreach (
+            var request in AllWaiting()
+                .Where(each => text.Contains($"\"{each.Subject}\"") || text.Contains(_inbox))
+        )
         {
-            request.TrySetException(Errors.Forbidden($"permissions violation for {Log.HideTokens(request.Subject)}"));
+            request.TrySetException(
+                Errors.Forbidden($"permissions violation for {Log.HideTokens(request.Subject)}")
+            );
         }
         if (text.Contains(_inbox))
         {
@@ -165,7 +195,9 @@ internal sealed partial class Exchange(string inboxPrefix, Servers servers, Func
     }
 
     /// <summary>The subjects of the requests that can wait, with their address.</summary>
-    [GeneratedRegex(@"^\$mq9\.AI\.(?:MSG\.FETCH\.(?<to>.+)|(?:TASK\.(?:GET|STREAM|SIGNALS)|TASKGROUP\.GET)\.(?<to>.+)\.[^.]+)$")]
+    [GeneratedRegex(
+        @"^\$mq9\.AI\.(?:MSG\.FETCH\.(?<to>.+)|(?:TASK\.(?:GET|STREAM|SIGNALS)|TASKGROUP\.GET)\.(?<to>.+)\.[^.]+)$"
+    )]
     private static partial Regex Waits();
 
     /// <summary>If this request waits at the broker, it gets its reply at once, and its place there is free.</summary>
@@ -174,7 +206,9 @@ internal sealed partial class Exchange(string inboxPrefix, Servers servers, Func
         if (Waits().Match(request.Subject) is { Success: true } found)
         {
             var payload = Encoding.UTF8.GetBytes(request.ReplySubject);
-            request.Link?.Write(Frames.Publish($"$mq9.AI.WAIT.END.{found.Groups["to"].Value}", "", [], payload));
+            request.Link?.Write(
+                Frames.Publish($"$mq9.AI.WAIT.END.{found.Groups["to"].Value}", "", [], payload)
+            );
         }
     }
 
@@ -205,12 +239,20 @@ internal sealed partial class Exchange(string inboxPrefix, Servers servers, Func
         }
         if (link.Lost.IsCompleted) // FailAll may have run already
         {
-            throw Errors.Unavailable($"the connection broke: {link.LastError}", Outage.ResponseLost);
+            throw Errors.Unavailable(
+                $"the connection broke: {link.LastError}",
+                Outage.ResponseLost
+            );
         }
         link.Write(Frames.Publish(request.Subject, replySubject, header, request.Payload.Span));
     }
 
-    private async Task SendAloneAsync(Attempts attempts, Request request, string replySubject, Waiting waiting)
+    private async Task SendAloneAsync(
+        Attempts attempts,
+        Request request,
+        string replySubject,
+        Waiting waiting
+    )
     {
         await _checking.WaitAsync(attempts.Cancellation).ConfigureAwait(false);
         try
@@ -223,9 +265,14 @@ internal sealed partial class Exchange(string inboxPrefix, Servers servers, Func
                 link = await connected(attempts).ConfigureAwait(false);
             }
             Send(link, request, replySubject, waiting);
-            if (!await link.PingAsync().WaitAsync(attempts.Cancellation).ConfigureAwait(false) && link.IsRejected)
+            if (
+                !await link.PingAsync().WaitAsync(attempts.Cancellation).ConfigureAwait(false)
+                && link.IsRejected
+            )
             {
-                throw Errors.InvalidRequest($"the server has closed the connection because of it: {link.LastError}");
+                throw Errors.InvalidRequest(
+                    $"the server has closed the connection because of it: {link.LastError}"
+                );
             }
         }
         finally
@@ -239,13 +286,17 @@ internal sealed partial class Exchange(string inboxPrefix, Servers servers, Func
     {
         if (Encoding.UTF8.GetByteCount(request.Subject) is var subjectBytes and > SubjectBytesMax)
         {
-            throw Errors.InvalidAddress($"the subject has {subjectBytes} bytes, and the limit is {SubjectBytesMax}");
+            throw Errors.InvalidAddress(
+                $"the subject has {subjectBytes} bytes, and the limit is {SubjectBytesMax}"
+            );
         }
         if (headerBytes > HeadersBytesMax)
         {
             var longest = request.Headers!.MaxBy(header => header.Value.Length).Key;
             throw Errors.InvalidHeader(
-                longest, $"all headers together have {headerBytes} bytes, and the limit is {HeadersBytesMax}");
+                longest,
+                $"all headers together have {headerBytes} bytes, and the limit is {HeadersBytesMax}"
+            );
         }
         if (request.Payload.Length + (long)headerBytes is var size && size > payloadBytesMax)
         {

@@ -5,8 +5,17 @@ namespace Mq9.Nats;
 
 /// <summary>The fields of INFO that the client uses.</summary>
 internal sealed record ServerInfo(
-    int? MaxPayload, bool TlsRequired, bool TlsAvailable, bool AuthRequired, string? Nonce, string[]? ConnectUrls,
-    string? Cluster, int? ClientPort, string? ServerIp, int? Port);
+    int? MaxPayload,
+    bool TlsRequired,
+    bool TlsAvailable,
+    bool AuthRequired,
+    string? Nonce,
+    string[]? ConnectUrls,
+    string? Cluster,
+    int? ClientPort,
+    string? ServerIp,
+    int? Port
+);
 
 /// <summary>A frame of the server. The argument of MSG and HMSG is the subject; that of others is the rest of the line.</summary>
 internal sealed record Frame(string Verb, string Argument, byte[] Content, int HeaderBytes)
@@ -22,7 +31,10 @@ internal sealed record Frame(string Verb, string Argument, byte[] Content, int H
     public Dictionary<string, string> Headers()
     {
         var block = Encoding.UTF8.GetString(Content, 0, HeaderBytes).AsSpan();
-        var headers = new Dictionary<string, string>(block.Count('\n'), StringComparer.OrdinalIgnoreCase);
+        var headers = new Dictionary<string, string>(
+            block.Count('\n'),
+            StringComparer.OrdinalIgnoreCase
+        );
         foreach (var range in block.Split("\r\n"))
         {
             var line = block[range];
@@ -43,7 +55,8 @@ internal static class Frames
 
     public static byte[] Connect(string fields) => Encoding.UTF8.GetBytes($"CONNECT {fields}\r\n");
 
-    public static byte[] Subscribe(string subject) => Encoding.UTF8.GetBytes($"SUB {subject} 1\r\n");
+    public static byte[] Subscribe(string subject) =>
+        Encoding.UTF8.GetBytes($"SUB {subject} 1\r\n");
 
     /// <summary>The encoded headers. The caller has checked their names and values.</summary>
     public static byte[] HeaderBlock(IReadOnlyDictionary<string, string>? headers)
@@ -60,7 +73,12 @@ internal static class Frames
         return Encoding.UTF8.GetBytes(block.Append("\r\n").ToString());
     }
 
-    public static byte[] Publish(string subject, string reply, ReadOnlySpan<byte> header, ReadOnlySpan<byte> payload)
+    public static byte[] Publish(
+        string subject,
+        string reply,
+        ReadOnlySpan<byte> header,
+        ReadOnlySpan<byte> payload
+    )
     {
         var line = header.IsEmpty
             ? $"PUB {subject} {reply}{(reply.Length > 0 ? " " : "")}{payload.Length}\r\n"
@@ -102,7 +120,8 @@ internal sealed class FrameReader(Stream stream)
         _start += count;
         while (count < content.Length)
         {
-            count += await ReceiveAsync(content.AsMemory(count), cancellation).ConfigureAwait(false);
+            count += await ReceiveAsync(content.AsMemory(count), cancellation)
+                .ConfigureAwait(false);
         }
         var rest = await ReadLineAsync(cancellation).ConfigureAwait(false);
         return rest.Length == 0 ? frame : throw new IOException("a message has a wrong size");
@@ -128,12 +147,14 @@ internal sealed class FrameReader(Stream stream)
         var headerBytes = verb == "HMSG" ? Size(argument[words[^2]], content.Length) : 0;
         return new(verb, argument[words[0]].ToString(), content, headerBytes)
         {
-            ReplySubject = words.Length > (verb == "HMSG" ? 4 : 3) ? argument[words[2]].ToString() : "",
+            ReplySubject =
+                words.Length > (verb == "HMSG" ? 4 : 3) ? argument[words[2]].ToString() : "",
         };
     }
 
     private static int Size(ReadOnlySpan<char> word, int limit) =>
-        int.TryParse(word, NumberStyles.None, CultureInfo.InvariantCulture, out var size) && size <= limit
+        int.TryParse(word, NumberStyles.None, CultureInfo.InvariantCulture, out var size)
+        && size <= limit
             ? size
             : throw new IOException("a message has a wrong size");
 

@@ -21,7 +21,8 @@ internal interface ILinkEvents
 /// <summary>The server has ended the handshake with -ERR.</summary>
 internal sealed class RejectedException(string text) : IOException(text)
 {
-    public bool IsForCredentials => Message.Contains("authorization", StringComparison.OrdinalIgnoreCase);
+    public bool IsForCredentials =>
+        Message.Contains("authorization", StringComparison.OrdinalIgnoreCase);
 }
 
 /// <summary>One connection to one server: the socket, TLS, the handshake, and frames in both directions.</summary>
@@ -35,9 +36,13 @@ internal sealed class Link(Server server, IPAddress ip, TlsSettings tls, ILinkEv
     private static readonly TimeSpan TlsFirstWait = TimeSpan.FromMilliseconds(250);
 
     private readonly Socket _socket = new(SocketType.Stream, ProtocolType.Tcp) { NoDelay = true };
-    private readonly Channel<byte[]> _outbox = Channel.CreateUnbounded<byte[]>(new() { SingleReader = true });
+    private readonly Channel<byte[]> _outbox = Channel.CreateUnbounded<byte[]>(
+        new() { SingleReader = true }
+    );
     private readonly Queue<TaskCompletionSource> _pongs = new();
-    private readonly TaskCompletionSource _lost = new(TaskCreationOptions.RunContinuationsAsynchronously);
+    private readonly TaskCompletionSource _lost = new(
+        TaskCreationOptions.RunContinuationsAsynchronously
+    );
     private Stream _stream = Stream.Null;
     private FrameReader _reader = null!; // the handshake creates it
 
@@ -77,8 +82,13 @@ internal sealed class Link(Server server, IPAddress ip, TlsSettings tls, ILinkEv
         await _socket.ConnectAsync(ip, server.Port, cancellation).ConfigureAwait(false);
         await ReadGreetingAsync(start, cancellation).ConfigureAwait(false);
         tls.OnGreeting(server, IsTls);
-        var hasSamePorts = (Info.ClientPort, Info.Port) == (((IPEndPoint)_socket.LocalEndPoint!).Port, server.Port);
-        IsUnrelayed = hasSamePorts && IPAddress.TryParse(Info.ServerIp, out var seen) && seen.MapToIPv6().Equals(ip.MapToIPv6());
+        var hasSamePorts =
+            (Info.ClientPort, Info.Port)
+            == (((IPEndPoint)_socket.LocalEndPoint!).Port, server.Port);
+        IsUnrelayed =
+            hasSamePorts
+            && IPAddress.TryParse(Info.ServerIp, out var seen)
+            && seen.MapToIPv6().Equals(ip.MapToIPv6());
         if (server.Origin is { } origin && !origin.IsSameCluster(Info))
         {
             throw new IOException("the server belongs to another cluster");
@@ -96,7 +106,9 @@ internal sealed class Link(Server server, IPAddress ip, TlsSettings tls, ILinkEv
             }
             await StartTlsAsync(cancellation).ConfigureAwait(false);
         }
-        await _stream.WriteAsync((byte[])[.. Frames.Connect(fields), .. Frames.Ping], cancellation).ConfigureAwait(false);
+        await _stream
+            .WriteAsync((byte[])[.. Frames.Connect(fields), .. Frames.Ping], cancellation)
+            .ConfigureAwait(false);
         await ReadUntilAsync("PONG", cancellation).ConfigureAwait(false);
         _ = Task.Run(ReadFramesAsync, CancellationToken.None);
         _ = Task.Run(WriteFramesAsync, CancellationToken.None);
@@ -145,18 +157,26 @@ internal sealed class Link(Server server, IPAddress ip, TlsSettings tls, ILinkEv
             }
             else if (start == TlsStart.AfterGreeting)
             {
-                isSilent = await tcp.StaysSilentAsync(TlsFirstWait, cancellation).ConfigureAwait(false);
+                isSilent = await tcp.StaysSilentAsync(TlsFirstWait, cancellation)
+                    .ConfigureAwait(false);
             }
-            else if (start == TlsStart.First || await tcp.StaysSilentAsync(TlsFirstWait, cancellation).ConfigureAwait(false))
+            else if (
+                start == TlsStart.First
+                || await tcp.StaysSilentAsync(TlsFirstWait, cancellation).ConfigureAwait(false)
+            )
             {
                 tcp.ExpectsTls = true;
                 await StartTlsAsync(cancellation).ConfigureAwait(false);
             }
             await ReadUntilAsync("INFO", cancellation).ConfigureAwait(false);
         }
-        catch (Exception failure) when (failure is OperationCanceledException || (isSilent && Reads == 0))
+        catch (Exception failure)
+            when (failure is OperationCanceledException || (isSilent && Reads == 0))
         {
-            var hint = server.IsWebSocket || tls.IsRequired(server) ? "" : ": if it expects TLS first, use tls://";
+            var hint =
+                server.IsWebSocket || tls.IsRequired(server)
+                    ? ""
+                    : ": if it expects TLS first, use tls://";
             throw new IOException($"the server sent no greeting{hint}");
         }
     }
@@ -168,15 +188,23 @@ internal sealed class Link(Server server, IPAddress ip, TlsSettings tls, ILinkEv
             await StartTlsAsync(cancellation).ConfigureAwait(false);
         }
         var connected = _stream;
-        using var http = new HttpMessageInvoker(new SocketsHttpHandler
-        {
-            UseProxy = false,
-            AllowAutoRedirect = false,
-            ConnectCallback = (_, _) => ValueTask.FromResult(connected),
-        });
+        using var http = new HttpMessageInvoker(
+            new SocketsHttpHandler
+            {
+                UseProxy = false,
+                AllowAutoRedirect = false,
+                ConnectCallback = (_, _) => ValueTask.FromResult(connected),
+            }
+        );
         var webSocket = new ClientWebSocket();
-        await webSocket.ConnectAsync(new($"{server with { Scheme = "ws" }}"), http, cancellation).ConfigureAwait(false);
-        _stream = WebSocketStream.Create(webSocket, WebSocketMessageType.Binary, ownsWebSocket: true);
+        await webSocket
+            .ConnectAsync(new($"{server with { Scheme = "ws" }}"), http, cancellation)
+            .ConfigureAwait(false);
+        _stream = WebSocketStream.Create(
+            webSocket,
+            WebSocketMessageType.Binary,
+            ownsWebSocket: true
+        );
         _reader = new(_stream);
     }
 
@@ -195,8 +223,7 @@ internal sealed class Link(Server server, IPAddress ip, TlsSettings tls, ILinkEv
         {
             frame = await _reader.ReadAsync(cancellation).ConfigureAwait(false);
             OnFrame(frame);
-        }
-        while (frame.Verb != verb && !IsRejected);
+        } while (frame.Verb != verb && !IsRejected);
         if (IsRejected)
         {
             throw new RejectedException(LastError);
@@ -242,7 +269,8 @@ internal sealed class Link(Server server, IPAddress ip, TlsSettings tls, ILinkEv
                 }
                 break;
             case "INFO":
-                Info = JsonSerializer.Deserialize(frame.Argument, WireJson.Default.ServerInfo)
+                Info =
+                    JsonSerializer.Deserialize(frame.Argument, WireJson.Default.ServerInfo)
                     ?? throw new IOException("this is no NATS server");
                 events.OnInfo(this);
                 break;
@@ -263,12 +291,18 @@ internal sealed class Link(Server server, IPAddress ip, TlsSettings tls, ILinkEv
             {
                 await Predecessor.ConfigureAwait(false);
                 batch.ResetWrittenCount();
-                while (_outbox.Reader.TryPeek(out var frame) && batch.WrittenCount + frame.Length <= WriteBytes)
+                while (
+                    _outbox.Reader.TryPeek(out var frame)
+                    && batch.WrittenCount + frame.Length <= WriteBytes
+                )
                 {
                     batch.Write(frame);
                     _outbox.Reader.TryRead(out _);
                 }
-                var data = batch.WrittenCount == 0 && _outbox.Reader.TryRead(out var large) ? large : batch.WrittenMemory;
+                var data =
+                    batch.WrittenCount == 0 && _outbox.Reader.TryRead(out var large)
+                        ? large
+                        : batch.WrittenMemory;
                 await _stream.WriteAsync(data).ConfigureAwait(false);
             }
         }

@@ -21,7 +21,11 @@ internal static class Login
         if (options.Credentials is { } path && info.Nonce is { Length: > 0 } nonce) // without a nonce, the server knows no nkeys
         {
             var credentials = new Credentials(path);
-            (fields["nkey"], fields["sig"], fields["jwt"]) = (credentials.PublicKey, credentials.Sign(nonce), credentials.Jwt);
+            (fields["nkey"], fields["sig"], fields["jwt"]) = (
+                credentials.PublicKey,
+                credentials.Sign(nonce),
+                credentials.Jwt
+            );
         }
         var (user, password) = options is { User: not null, Password: not null }
             ? (options.User, options.Password)

@@ -34,7 +34,11 @@ internal sealed class Race(ConnectOptions options, TlsSettings tls, ILinkEvents 
     private bool HasEnded => _ended.IsCancellationRequested;
 
     /// <summary>Null after the last attempt, and after the cancellation.</summary>
-    public async Task<Link?> RunAsync(Server[] preferred, Task<Server[]>? others, CancellationToken cancellation)
+    public async Task<Link?> RunAsync(
+        Server[] preferred,
+        Task<Server[]>? others,
+        CancellationToken cancellation
+    )
     {
         using var ended = _ended;
         using var canceling = cancellation.Register(ended.Cancel);
@@ -42,9 +46,13 @@ internal sealed class Race(ConnectOptions options, TlsSettings tls, ILinkEvents 
         var loops = await StartInTurnAsync(preferred, LoopAsync).ConfigureAwait(false);
         if (others is not null)
         {
-            await ((Task)others).WaitAsync(ended.Token).ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
+            await ((Task)others)
+                .WaitAsync(ended.Token)
+                .ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
             var known = HasEnded ? [] : await others.ConfigureAwait(false);
-            var rest = known.ExceptBy(preferred.Select(server => server.Address), server => server.Address);
+            var rest = known.ExceptBy(preferred.Select(server => server.Address), server =>
+                server.Address
+            );
             loops.AddRange(await StartInTurnAsync(rest, LoopAsync).ConfigureAwait(false));
         }
         await Task.WhenAll(loops).ConfigureAwait(false);
@@ -52,14 +60,19 @@ internal sealed class Race(ConnectOptions options, TlsSettings tls, ILinkEvents 
     }
 
     /// <summary>The work sets its signal after a failure.</summary>
-    private async Task<List<Task>> StartInTurnAsync<T>(IEnumerable<T> items, Func<T, Signal, Task> work)
+    private async Task<List<Task>> StartInTurnAsync<T>(
+        IEnumerable<T> items,
+        Func<T, Signal, Task> work
+    )
     {
         List<Task> running = [];
         foreach (var item in items.TakeWhile(_ => !HasEnded))
         {
             var failed = new Signal();
             running.Add(work(item, failed));
-            await Task.WhenAny(running[^1], failed.Task).EndsWithinAsync(HeadStart).ConfigureAwait(false);
+            await Task.WhenAny(running[^1], failed.Task)
+                .EndsWithinAsync(HeadStart)
+                .ConfigureAwait(false);
         }
         return running;
     }
@@ -69,10 +82,17 @@ internal sealed class Race(ConnectOptions options, TlsSettings tls, ILinkEvents 
         for (var attempt = 0L; attempt < Attempts && !HasEnded; attempt++)
         {
             // Random by 10 %, so that the clients of a restarted broker do not all reconnect at the same time.
-            var pause = attempt == 0 ? TimeSpan.Zero : options.ReconnectDelay * (0.9 + (0.2 * Random.Shared.NextDouble()));
+            var pause =
+                attempt == 0
+                    ? TimeSpan.Zero
+                    : options.ReconnectDelay * (0.9 + (0.2 * Random.Shared.NextDouble()));
             await Task.Delay(pause, _ended.Token)
-                .ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing | ConfigureAwaitOptions.ForceYielding);
-            await (IsReconnect ? DialIpsAsync(server) : DialWhileSilentAsync(server)).ConfigureAwait(false);
+                .ConfigureAwait(
+                    ConfigureAwaitOptions.SuppressThrowing | ConfigureAwaitOptions.ForceYielding
+                );
+            await (
+                IsReconnect ? DialIpsAsync(server) : DialWhileSilentAsync(server)
+            ).ConfigureAwait(false);
             failed.Set();
         }
     }
@@ -94,11 +114,18 @@ internal sealed class Race(ConnectOptions options, TlsSettings tls, ILinkEvents 
     {
         try
         {
-            var ips = await Servers.ResolveAsync(server.Host).WaitAsync(_ended.Token).ConfigureAwait(false);
-            var dials = await StartInTurnAsync(ips, (ip, _) => DialAsync(server, ip, tls.Start(server))).ConfigureAwait(false);
+            var ips = await Servers
+                .ResolveAsync(server.Host)
+                .WaitAsync(_ended.Token)
+                .ConfigureAwait(false);
+            var dials = await StartInTurnAsync(ips, (ip, _) =>
+                    DialAsync(server, ip, tls.Start(server))
+                )
+                .ConfigureAwait(false);
             await Task.WhenAll(dials).ConfigureAwait(false);
         }
-        catch (Exception failure) when (failure is SocketException or ArgumentException or OperationCanceledException)
+        catch (Exception failure)
+            when (failure is SocketException or ArgumentException or OperationCanceledException)
         {
             OnFailure(server, failure);
         }
@@ -133,7 +160,8 @@ internal sealed class Race(ConnectOptions options, TlsSettings tls, ILinkEvents 
         {
             using var deadline = Deadline(options.ConnectTimeout);
             deadline.Token.ThrowIfCancellationRequested();
-            await link.LogInAsync(Login.Fields(options, link.Server, link.Info), deadline.Token).ConfigureAwait(false);
+            await link.LogInAsync(Login.Fields(options, link.Server, link.Info), deadline.Token)
+                .ConfigureAwait(false);
             _winner = link;
             await _ended.CancelAsync().ConfigureAwait(false);
         }
@@ -167,13 +195,14 @@ internal sealed class Race(ConnectOptions options, TlsSettings tls, ILinkEvents 
         }
     }
 
-    private static int Weight(Exception? failure) => failure switch
-    {
-        null or OperationCanceledException => 0,
-        SocketException { SocketErrorCode: not SocketError.ConnectionRefused } => 1, // for example, this machine has no IPv6
-        SocketException => 2,
-        RejectedException { IsForCredentials: true } => 5,
-        RejectedException or AuthenticationException => 4,
-        _ => 3,
-    };
+    private static int Weight(Exception? failure) =>
+        failure switch
+        {
+            null or OperationCanceledException => 0,
+            SocketException { SocketErrorCode: not SocketError.ConnectionRefused } => 1, // for example, this machine has no IPv6
+            SocketException => 2,
+            RejectedException { IsForCredentials: true } => 5,
+            RejectedException or AuthenticationException => 4,
+            _ => 3,
+        };
 }

@@ -14,6 +14,7 @@ internal sealed class Residues(BigInteger modulus)
 
     private readonly uint[] _modulus = ToWords(modulus);
     private readonly uint[] _rSquared = ToWords(BigInteger.ModPow(2, 512, modulus));
+
     // -1 / modulus, modulo 2^32, by Euler's theorem.
     private readonly uint _factor = 0 - (uint)BigInteger.ModPow(modulus, (1L << 31) - 1, 1L << 32);
 
@@ -34,7 +35,8 @@ internal sealed class Residues(BigInteger modulus)
     public uint[] From(byte[] number) => Multiply(ToWords(number), _rSquared);
 
     /// <summary>The residue of 64 bytes.</summary>
-    public uint[] FromWide(byte[] number) => Add(From(number[..32]), Multiply(From(number[32..]), _rSquared));
+    public uint[] FromWide(byte[] number) =>
+        Add(From(number[..32]), Multiply(From(number[32..]), _rSquared));
 
     public byte[] ToBytes(uint[] residue)
     {
@@ -48,7 +50,8 @@ internal sealed class Residues(BigInteger modulus)
 
     public uint[] Add(uint[] one, uint[] other) => Reduce(Combine(one, other, 1, out _));
 
-    public uint[] Subtract(uint[] one, uint[] other) => Reduce(Combine(Combine(one, _modulus, 1, out _), other, -1, out _));
+    public uint[] Subtract(uint[] one, uint[] other) =>
+        Reduce(Combine(Combine(one, _modulus, 1, out _), other, -1, out _));
 
     /// <summary>Montgomery multiplication. The first factor may be any eight words.</summary>
     public uint[] Multiply(uint[] one, uint[] other)
@@ -104,8 +107,16 @@ internal sealed class Residues(BigInteger modulus)
     }
 
     private static uint[] ToWords(BigInteger constant) =>
-        [.. Enumerable.Range(0, Words).Select(index => (uint)((constant >> (32 * index)) & uint.MaxValue))];
+        [
+            .. Enumerable
+                .Range(0, Words)
+                .Select(index => (uint)((constant >> (32 * index)) & uint.MaxValue)),
+        ];
 
     private static uint[] ToWords(byte[] number) =>
-        [.. Enumerable.Range(0, Words).Select(index => BinaryPrimitives.ReadUInt32LittleEndian(number.AsSpan(4 * index)))];
+        [
+            .. Enumerable
+                .Range(0, Words)
+                .Select(index => BinaryPrimitives.ReadUInt32LittleEndian(number.AsSpan(4 * index))),
+        ];
 }

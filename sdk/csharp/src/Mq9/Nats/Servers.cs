@@ -4,7 +4,14 @@ using System.Net.Sockets;
 namespace Mq9.Nats;
 
 /// <summary>One address. A URL with a user and no password contains a token.</summary>
-internal sealed record Server(string Scheme, string Host, int Port, string Path, string? User, string? Password)
+internal sealed record Server(
+    string Scheme,
+    string Host,
+    int Port,
+    string Path,
+    string? User,
+    string? Password
+)
 {
     /// <summary>The name in the certificate of the server.</summary>
     public string TlsName { get; init; } = Host;
@@ -22,15 +29,29 @@ internal sealed record Server(string Scheme, string Host, int Port, string Path,
     /// <summary>The server of a URL with a scheme, or null if it is no server URL.</summary>
     public static Server? Parse(string url)
     {
-        if (!Uri.TryCreate(url, UriKind.Absolute, out var uri) || uri.Scheme is not ("nats" or "tls" or "ws" or "wss")
-            || uri.Host.Length == 0 || uri.Port == 0)
+        if (
+            !Uri.TryCreate(url, UriKind.Absolute, out var uri)
+            || uri.Scheme is not ("nats" or "tls" or "ws" or "wss")
+            || uri.Host.Length == 0
+            || uri.Port == 0
+        )
         {
             return null;
         }
-        string[] credentials = uri.UserInfo.Length == 0 ? [] : [.. uri.UserInfo.Split(':', 2).Select(Uri.UnescapeDataString)];
+        string[] credentials =
+            uri.UserInfo.Length == 0
+                ? []
+                : [.. uri.UserInfo.Split(':', 2).Select(Uri.UnescapeDataString)];
         var path = uri.PathAndQuery == "/" ? "" : uri.PathAndQuery;
         var port = uri.Port < 0 ? 4222 : uri.Port;
-        return new(uri.Scheme, uri.IdnHost, port, path, credentials.ElementAtOrDefault(0), credentials.ElementAtOrDefault(1));
+        return new(
+            uri.Scheme,
+            uri.IdnHost,
+            port,
+            path,
+            credentials.ElementAtOrDefault(0),
+            credentials.ElementAtOrDefault(1)
+        );
     }
 }
 
@@ -46,7 +67,13 @@ internal sealed record Origin(Server Configured, string? Cluster, bool IsTls)
         }
         var isIp = IPAddress.TryParse(other.Host, out _); // a certificate rarely contains an IP address
         var tlsName = isIp ? Configured.Host : other.Host;
-        return Configured with { Host = other.Host, Port = other.Port, TlsName = tlsName, Origin = this };
+        return Configured with
+        {
+            Host = other.Host,
+            Port = other.Port,
+            TlsName = tlsName,
+            Origin = this,
+        };
     }
 
     /// <summary>Before release 0.6, brokers have no id.</summary>
@@ -67,7 +94,14 @@ internal sealed class Servers
     /// <summary>Reads URLs with commas between them. Errors do not contain the credentials.</summary>
     public Servers(string urls)
     {
-        _given = [.. urls.Split(',', StringSplitOptions.TrimEntries | StringSplitOptions.RemoveEmptyEntries).Select(Parse)];
+        _given =
+        [
+            .. urls.Split(
+                    ',',
+                    StringSplitOptions.TrimEntries | StringSplitOptions.RemoveEmptyEntries
+                )
+                .Select(Parse),
+        ];
         if (_given.Length == 0)
         {
             throw Errors.InvalidRequest("no server URL");
@@ -84,7 +118,9 @@ internal sealed class Servers
 
     /// <summary>An IP address needs no resolver, which would also reject 0.0.0.0.</summary>
     public static Task<IPAddress[]> ResolveAsync(string host) =>
-        IPAddress.TryParse(host, out var ip) ? Task.FromResult<IPAddress[]>([ip]) : Dns.GetHostAddressesAsync(host);
+        IPAddress.TryParse(host, out var ip)
+            ? Task.FromResult<IPAddress[]>([ip])
+            : Dns.GetHostAddressesAsync(host);
 
     public Server[] Configured() => InOrder(_given);
 
@@ -108,7 +144,10 @@ internal sealed class Servers
             _inUse = link;
             if (link.Server.Origin is null)
             {
-                var follows = Policy == AnnouncedServers.Auto ? link.IsUnrelayed : Policy == AnnouncedServers.Follow;
+                var follows =
+                    Policy == AnnouncedServers.Auto
+                        ? link.IsUnrelayed
+                        : Policy == AnnouncedServers.Follow;
                 _follows = Task.FromResult(follows);
                 _origin = new(link.Server, link.Info.Cluster, link.IsTls);
                 _announced = [];
@@ -135,16 +174,27 @@ internal sealed class Servers
     }
 
     /// <summary>Random, to spread the clients. The server that was just lost is the last one.</summary>
-    private Server[] InOrder(Server[] group) => [.. group.Shuffle().OrderBy(server => server.Address == _inUse?.Server.Address)];
+    private Server[] InOrder(Server[] group) =>
+        [.. group.Shuffle().OrderBy(server => server.Address == _inUse?.Server.Address)];
 
-    private static async Task<bool> IsDirectAsync(Link link, Server[] announced, Task<bool> wasDirect)
+    private static async Task<bool> IsDirectAsync(
+        Link link,
+        Server[] announced,
+        Task<bool> wasDirect
+    )
     {
-        string[] hosts = [.. announced.Where(server => server.Port == link.Server.Port).Select(server => server.Host)];
+        string[] hosts =
+        [
+            .. announced
+                .Where(server => server.Port == link.Server.Port)
+                .Select(server => server.Host),
+        ];
         if (hosts.Contains(link.Server.Host) || await wasDirect.ConfigureAwait(false))
         {
             return true;
         }
-        var matches = await Task.WhenAll(hosts.Select(host => ResolvesToAsync(host, link.Ip))).ConfigureAwait(false);
+        var matches = await Task.WhenAll(hosts.Select(host => ResolvesToAsync(host, link.Ip)))
+            .ConfigureAwait(false);
         return matches.Contains(true);
     }
 
@@ -164,6 +214,8 @@ internal sealed class Servers
     {
         var parts = url.Contains("://") ? url.Split("://", 2) : ["nats", url];
         return Server.Parse($"{parts[0]}://{parts[1]}")
-            ?? throw Errors.InvalidRequest($"not a server URL: {parts[0]}://{parts[1][(parts[1].LastIndexOf('@') + 1)..]}");
+            ?? throw Errors.InvalidRequest(
+                $"not a server URL: {parts[0]}://{parts[1][(parts[1].LastIndexOf('@') + 1)..]}"
+            );
     }
 }

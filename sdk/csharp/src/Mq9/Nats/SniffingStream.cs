@@ -30,13 +30,20 @@ internal sealed class SniffingStream(Socket socket) : NetworkStream(socket, owns
         }
     }
 
-    public override ValueTask<int> ReadAsync(Memory<byte> buffer, CancellationToken cancellationToken = default) =>
-        ExpectsTls && !buffer.IsEmpty ? ReadTlsAsync(buffer, cancellationToken) : base.ReadAsync(buffer, cancellationToken);
+    public override ValueTask<int> ReadAsync(
+        Memory<byte> buffer,
+        CancellationToken cancellationToken = default
+    ) =>
+        ExpectsTls && !buffer.IsEmpty
+            ? ReadTlsAsync(buffer, cancellationToken)
+            : base.ReadAsync(buffer, cancellationToken);
 
     private async ValueTask<int> ReadTlsAsync(Memory<byte> buffer, CancellationToken cancellation)
     {
         ExpectsTls = false;
         var count = await base.ReadAsync(buffer, cancellation).ConfigureAwait(false);
-        return count == 0 || buffer.Span[0] is TlsAlert or TlsHandshake ? count : throw new NotTlsFirstException();
+        return count == 0 || buffer.Span[0] is TlsAlert or TlsHandshake
+            ? count
+            : throw new NotTlsFirstException();
     }
 }

@@ -17,7 +17,10 @@ internal enum TlsStart
 internal sealed class TlsSettings(ConnectOptions options, Servers servers)
 {
     private readonly ConcurrentDictionary<string, bool> _isFirstAt = []; // by address, at its latest greeting
-    private readonly bool _isRequired = servers.RequiresTls || options.TlsFirst || options.Tls is not null
+    private readonly bool _isRequired =
+        servers.RequiresTls
+        || options.TlsFirst
+        || options.Tls is not null
         || (options.TlsCa ?? options.TlsCert ?? options.TlsKey) is not null;
 
     /// <summary>Whether the client must send nothing without TLS.</summary>
@@ -32,12 +35,16 @@ internal sealed class TlsSettings(ConnectOptions options, Servers servers)
         return IsRequired(server) ? TlsStart.FirstIfSilent : TlsStart.AfterGreeting;
     }
 
-    public void OnGreeting(Server server, bool isInsideTls) => _isFirstAt[server.Address] = isInsideTls;
+    public void OnGreeting(Server server, bool isInsideTls) =>
+        _isFirstAt[server.Address] = isInsideTls;
 
     /// <summary>The options of one handshake. Throws INVALID_REQUEST if a file cannot be used.</summary>
     public SslClientAuthenticationOptions For(Server server)
     {
-        var tls = new SslClientAuthenticationOptions { TargetHost = options.TlsHostname ?? server.TlsName };
+        var tls = new SslClientAuthenticationOptions
+        {
+            TargetHost = options.TlsHostname ?? server.TlsName,
+        };
         if (options.TlsCa is { } authorities)
         {
             tls.CertificateChainPolicy = new()
@@ -50,7 +57,11 @@ internal sealed class TlsSettings(ConnectOptions options, Servers servers)
         if (options.TlsCert is { } certificate)
         {
             var own = WithKey(certificate, options.TlsKey ?? certificate);
-            tls.ClientCertificateContext = SslStreamCertificateContext.Create(own, Certificates(certificate), offline: true);
+            tls.ClientCertificateContext = SslStreamCertificateContext.Create(
+                own,
+                Certificates(certificate),
+                offline: true
+            );
         }
         else if (options.TlsKey is not null)
         {
@@ -71,20 +82,29 @@ internal sealed class TlsSettings(ConnectOptions options, Servers servers)
         {
             throw Errors.InvalidRequest($"cannot read {path}: {failure.Message}");
         }
-        return certificates.Count > 0 ? certificates : throw Errors.InvalidRequest($"{path} contains no certificate in PEM");
+        return certificates.Count > 0
+            ? certificates
+            : throw Errors.InvalidRequest($"{path} contains no certificate in PEM");
     }
 
     private static X509Certificate2 WithKey(string certificate, string key)
     {
         try
         {
-            var own = X509Certificate2.CreateFromPem(TextFiles.Read(certificate), TextFiles.Read(key));
+            var own = X509Certificate2.CreateFromPem(
+                TextFiles.Read(certificate),
+                TextFiles.Read(key)
+            );
             // TLS on Windows cannot use a key that exists only in memory.
-            return OperatingSystem.IsWindows() ? X509CertificateLoader.LoadPkcs12(own.Export(X509ContentType.Pkcs12), null) : own;
+            return OperatingSystem.IsWindows()
+                ? X509CertificateLoader.LoadPkcs12(own.Export(X509ContentType.Pkcs12), null)
+                : own;
         }
         catch (Exception failure) when (failure is CryptographicException or ArgumentException)
         {
-            throw Errors.InvalidRequest($"cannot use the certificate {certificate} with the key {key}: {failure.Message}");
+            throw Errors.InvalidRequest(
+                $"cannot use the certificate {certificate} with the key {key}: {failure.Message}"
+            );
         }
     }
 }

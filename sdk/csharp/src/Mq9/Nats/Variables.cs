@@ -6,19 +6,24 @@ internal static class Variables
     public const string DefaultUrl = "nats://127.0.0.1:4222";
 
     /// <summary>An empty variable counts as absent.</summary>
-    public static string? Get(string name) => Wire.Optional(Environment.GetEnvironmentVariable(name));
+    public static string? Get(string name) =>
+        Wire.Optional(Environment.GetEnvironmentVariable(name));
 
     /// <summary>The variable applies to every URL.</summary>
     public static AnnouncedServers AnnouncedPolicy(ConnectOptions options)
     {
         var word = options.AnnouncedServers?.ToString() ?? Get("MQ9_ANNOUNCED_SERVERS") ?? "";
-        var source = options.AnnouncedServers is null ? "MQ9_ANNOUNCED_SERVERS" : nameof(options.AnnouncedServers);
+        var source = options.AnnouncedServers is null
+            ? "MQ9_ANNOUNCED_SERVERS"
+            : nameof(options.AnnouncedServers);
         return word.Trim().ToLowerInvariant() switch
         {
             "" or "auto" => AnnouncedServers.Auto,
             "follow" => AnnouncedServers.Follow,
             "ignore" => AnnouncedServers.Ignore,
-            _ => throw Errors.InvalidRequest($"{source} must be auto, follow or ignore, not {word}"),
+            _ => throw Errors.InvalidRequest(
+                $"{source} must be auto, follow or ignore, not {word}"
+            ),
         };
     }
 
@@ -30,9 +35,14 @@ internal static class Variables
             return given;
         }
         given = given with { Tenant = given.Tenant ?? Get("MQ9_TENANT") };
-        var hasTls = given.Tls is not null || (given.TlsCa ?? given.TlsCert ?? given.TlsKey) is not null;
+        var hasTls =
+            given.Tls is not null || (given.TlsCa ?? given.TlsCert ?? given.TlsKey) is not null;
         var options = hasTls ? given : given with { TlsCa = Get("MQ9_TLS_CA") };
-        if (servers.Contains('@') || $"{given.Token}{given.User}{given.Password}{given.Credentials}{given.TlsCert}".Length > 0)
+        if (
+            servers.Contains('@')
+            || $"{given.Token}{given.User}{given.Password}{given.Credentials}{given.TlsCert}".Length
+                > 0
+        )
         {
             return options;
         }
@@ -40,7 +50,9 @@ internal static class Variables
         {
             options = options with { TlsCert = certificate, TlsKey = Get("MQ9_TLS_KEY") };
         }
-        var file = Get("MQ9_CREDS") ?? (Contains(Get("NATS_URL") ?? servers, servers) ? Get("NATS_CREDS") : null);
+        var file =
+            Get("MQ9_CREDS")
+            ?? (Contains(Get("NATS_URL") ?? servers, servers) ? Get("NATS_CREDS") : null);
         var (token, user, password) = (Get("MQ9_TOKEN"), Get("MQ9_USER"), Get("MQ9_PASSWORD"));
         return options with { Token = token, User = user, Password = password, Credentials = file };
     }
@@ -58,6 +70,9 @@ internal static class Variables
     }
 
     private static IEnumerable<(string, string, int)> Places(string urls) =>
-        new Servers(urls).Configured()
-            .Select(each => (each.Scheme, each.Host == "localhost" ? "127.0.0.1" : each.Host, each.Port));
+        new Servers(urls)
+            .Configured()
+            .Select(each =>
+                (each.Scheme, each.Host == "localhost" ? "127.0.0.1" : each.Host, each.Port)
+            );
 }

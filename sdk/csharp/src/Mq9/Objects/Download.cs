@@ -43,13 +43,18 @@ internal sealed class Download(Mq9Client client, Reference reference) : Stream
         if (reference?.Size > LoadBytesMax)
         {
             throw Errors.TooLarge(
-                $"the content has {reference.Size} bytes, and the client loads up to {LoadBytesMax}; read it with {alternative}");
+                $"the content has {reference.Size} bytes, and the client loads up to {LoadBytesMax}; read it with {alternative}"
+            );
         }
     }
 
     /// <summary>The whole content.</summary>
     public static async Task<byte[]> LoadAsync(
-        Mq9Client client, Reference reference, string alternative, CancellationToken cancellation)
+        Mq9Client client,
+        Reference reference,
+        string alternative,
+        CancellationToken cancellation
+    )
     {
         CheckSize(reference, alternative);
         using var download = new Download(client, reference);
@@ -62,7 +67,10 @@ internal sealed class Download(Mq9Client client, Reference reference) : Stream
     public static async Task SaveAsync(Stream content, string path, CancellationToken cancellation)
     {
         var folder = Path.GetDirectoryName(Path.GetFullPath(path)) ?? path;
-        var temporary = Path.Join(folder, $".mq9-{RandomNumberGenerator.GetHexString(16, lowercase: true)}.tmp");
+        var temporary = Path.Join(
+            folder,
+            $".mq9-{RandomNumberGenerator.GetHexString(16, lowercase: true)}.tmp"
+        );
         var output = new FileStream(temporary, FileMode.CreateNew, FileAccess.Write);
         try
         {
@@ -79,7 +87,10 @@ internal sealed class Download(Mq9Client client, Reference reference) : Stream
         }
     }
 
-    public override async ValueTask<int> ReadAsync(Memory<byte> buffer, CancellationToken cancellationToken = default)
+    public override async ValueTask<int> ReadAsync(
+        Memory<byte> buffer,
+        CancellationToken cancellationToken = default
+    )
     {
         ObjectDisposedException.ThrowIf(_isDisposed, this);
         while (_rest.IsEmpty && _received < reference.Parts && _damage is null)
@@ -90,27 +101,32 @@ internal sealed class Download(Mq9Client client, Reference reference) : Stream
             }
             Accept(await _transfers.TakeAsync(cancellationToken).ConfigureAwait(false));
         }
-        var count = _damage is null ? Math.Min(buffer.Length, _rest.Length) : throw Reference.Damaged(_damage);
+        var count = _damage is null
+            ? Math.Min(buffer.Length, _rest.Length)
+            : throw Reference.Damaged(_damage);
         _rest[..count].CopyTo(buffer);
         _rest = _rest[count..];
         return count;
     }
 
-    public override Task<int> ReadAsync(byte[] buffer, int offset, int count, CancellationToken cancellationToken) =>
-        ReadAsync(buffer.AsMemory(offset, count), cancellationToken).AsTask();
+    public override Task<int> ReadAsync(
+        byte[] buffer,
+        int offset,
+        int count,
+        CancellationToken cancellationToken
+    ) => ReadAsync(buffer.AsMemory(offset, count), cancellationToken).AsTask();
 
     public override int Read(byte[] buffer, int offset, int count) =>
         ReadAsync(buffer, offset, count, CancellationToken.None).GetAwaiter().GetResult();
 
-    public override void Flush()
-    {
-    }
+    public override void Flush() { }
 
     public override long Seek(long offset, SeekOrigin origin) => throw new NotSupportedException();
 
     public override void SetLength(long value) => throw new NotSupportedException();
 
-    public override void Write(byte[] buffer, int offset, int count) => throw new NotSupportedException();
+    public override void Write(byte[] buffer, int offset, int count) =>
+        throw new NotSupportedException();
 
     protected override void Dispose(bool disposing)
     {
@@ -129,8 +145,12 @@ internal sealed class Download(Mq9Client client, Reference reference) : Stream
         {
             _damage = $"it does not have the {reference.Size} bytes of its reference";
         }
-        else if (isLast
-            && !Convert.ToHexString(_hash.GetHashAndReset()).Equals(reference.Sha256, StringComparison.OrdinalIgnoreCase))
+        else if (
+            isLast
+            && !Convert
+                .ToHexString(_hash.GetHashAndReset())
+                .Equals(reference.Sha256, StringComparison.OrdinalIgnoreCase)
+        )
         {
             _damage = "it does not have the SHA-256 of its reference";
         }
@@ -140,7 +160,9 @@ internal sealed class Download(Mq9Client client, Reference reference) : Stream
     {
         var body = Wire.Body(new() { ["id"] = reference.Id, ["part"] = number });
         var request = new Request(Wire.Subject("OBJECT.GET", reference.Mailbox), body);
-        var reply = await client.TransferAsync(request, WireJson.Default.ObjectReply, cancellation).ConfigureAwait(false);
+        var reply = await client
+            .TransferAsync(request, WireJson.Default.ObjectReply, cancellation)
+            .ConfigureAwait(false);
         return reference.Decrypt(number, reply.Data ?? []);
     }
 }

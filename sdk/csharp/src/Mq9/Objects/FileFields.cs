@@ -24,14 +24,21 @@ internal sealed class FileFields
     {
         return value is JsonElement whole ? NodeOf(whole) : value;
 
-        JsonNode? NodeOf(JsonElement json) => json.ValueKind switch
-        {
-            _ when Reference.Is(json) => JsonValue.Create(new Mq9File(client, Reference.From(json)), PlainJson.Default.Mq9File),
-            JsonValueKind.Object => new JsonObject(json.EnumerateObject().GroupBy(each => each.Name)
-                .Select(same => KeyValuePair.Create(same.Key, NodeOf(same.Last().Value)))),
-            JsonValueKind.Array => new JsonArray([.. json.EnumerateArray().Select(NodeOf)]),
-            _ => JsonValue.Create(json),
-        };
+        JsonNode? NodeOf(JsonElement json) =>
+            json.ValueKind switch
+            {
+                _ when Reference.Is(json) => JsonValue.Create(
+                    new Mq9File(client, Reference.From(json)),
+                    PlainJson.Default.Mq9File
+                ),
+                JsonValueKind.Object => new JsonObject(
+                    json.EnumerateObject()
+                        .GroupBy(each => each.Name)
+                        .Select(same => KeyValuePair.Create(same.Key, NodeOf(same.Last().Value)))
+                ),
+                JsonValueKind.Array => new JsonArray([.. json.EnumerateArray().Select(NodeOf)]),
+                _ => JsonValue.Create(json),
+            };
     }
 
     /// <summary>Runs a conversion in which files are permitted.</summary>
@@ -54,20 +61,32 @@ internal sealed class FileFields
         return _marks[file];
     }
 
-    public Mq9File? Find(JsonElement mark) => _marks.FirstOrDefault(each => each.Value == mark.GetRawText()).Key;
+    public Mq9File? Find(JsonElement mark) =>
+        _marks.FirstOrDefault(each => each.Value == mark.GetRawText()).Key;
 
     /// <summary>Uploads the collected files if necessary. Returns the JSON with their references, and the header.</summary>
-    public async Task<(byte[] Json, string Header)> StoreAsync(string json, Func<Upload> uploads, CancellationToken cancellation)
+    public async Task<(byte[] Json, string Header)> StoreAsync(
+        string json,
+        Func<Upload> uploads,
+        CancellationToken cancellation
+    )
     {
         if (_marks.Count > FilesMax)
         {
-            throw Errors.InvalidRequest($"a value can contain up to {FilesMax} files, not {_marks.Count}");
+            throw Errors.InvalidRequest(
+                $"a value can contain up to {FilesMax} files, not {_marks.Count}"
+            );
         }
         HashSet<string> entries = [];
         foreach (var (file, mark) in _marks)
         {
             var stored = await uploads().StoreAsync(file, cancellation).ConfigureAwait(false);
-            var reference = stored with { Type = null, Name = file.Name, MediaType = file.MediaType };
+            var reference = stored with
+            {
+                Type = null,
+                Name = file.Name,
+                MediaType = file.MediaType,
+            };
             entries.Add($"{reference.HeaderValue} {reference.Mailbox}");
             json = json.Replace(mark, reference.ToJson().ToJsonString());
         }

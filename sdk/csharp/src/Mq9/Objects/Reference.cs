@@ -14,7 +14,14 @@ namespace Mq9.Objects;
 /// <param name="Type">Of a result: json, text or bytes.</param>
 /// <param name="Key">Encrypts the parts of sealed content.</param>
 internal sealed record Reference(
-    string Id, string Mailbox, long Size = -1, long Parts = 0, string Sha256 = "", string? Type = null, byte[]? Key = null)
+    string Id,
+    string Mailbox,
+    long Size = -1,
+    long Parts = 0,
+    string Sha256 = "",
+    string? Type = null,
+    byte[]? Key = null
+)
 {
     public const string Header = "mq9-object";
     public const int KeyBytes = 32;
@@ -31,20 +38,36 @@ internal sealed record Reference(
     public string HeaderValue => $"{Id} {Parts}";
 
     /// <summary>The reference in a decoded payload or result. Throws DATA_DAMAGED.</summary>
-    public static Reference From(object? value) => TryFrom(value) ?? throw Damaged("its reference is invalid");
+    public static Reference From(object? value) =>
+        TryFrom(value) ?? throw Damaged("its reference is invalid");
 
     /// <summary>Whether a value is a valid reference, and nothing else.</summary>
-    public static bool Is(JsonElement? json) => TryFrom(json) is not null && json?.GetPropertyCount() == 1;
+    public static bool Is(JsonElement? json) =>
+        TryFrom(json) is not null && json?.GetPropertyCount() == 1;
 
     /// <summary>Null if the value is no valid reference.</summary>
     public static Reference? TryFrom(object? value)
     {
         try
         {
-            var reference = value is JsonElement { ValueKind: JsonValueKind.Object } json
-                && json.TryGetProperty(Field, out var fields) ? fields.Deserialize(WireJson.Default.Reference) : null;
-            return reference is { Id.Length: 32, Mailbox.Length: > 0, Size: >= 0, Parts: >= 1, Key: null or { Length: KeyBytes } }
-                && reference.Id.All(char.IsAsciiHexDigitLower) ? reference : null;
+            var reference =
+                value is JsonElement { ValueKind: JsonValueKind.Object } json
+                && json.TryGetProperty(Field, out var fields)
+                    ? fields.Deserialize(WireJson.Default.Reference)
+                    : null;
+            return
+                reference
+                    is
+                {
+                    Id.Length: 32,
+                    Mailbox.Length: > 0,
+                    Size: >= 0,
+                    Parts: >= 1,
+                    Key: null or { Length: KeyBytes }
+                }
+                && reference.Id.All(char.IsAsciiHexDigitLower)
+                ? reference
+                : null;
         }
         catch (JsonException)
         {
@@ -52,24 +75,26 @@ internal sealed record Reference(
         }
     }
 
-    public static Mq9Exception Damaged(string reason) => Errors.Create("DATA_DAMAGED", $"the content is damaged: {reason}");
+    public static Mq9Exception Damaged(string reason) =>
+        Errors.Create("DATA_DAMAGED", $"the content is damaged: {reason}");
 
     /// <summary>The payload of the message, or the result of the task.</summary>
-    public JsonObject ToJson() => new()
-    {
-        [Field] = new JsonObject
+    public JsonObject ToJson() =>
+        new()
         {
-            ["id"] = Id,
-            ["mailbox"] = Mailbox,
-            ["size"] = Size,
-            ["parts"] = Parts,
-            ["sha256"] = Sha256,
-            ["type"] = Type,
-            ["name"] = Wire.Optional(Name),
-            ["media_type"] = Wire.Optional(MediaType),
-            ["key"] = Key is null ? null : Convert.ToBase64String(Key),
-        }.WithoutNulls(),
-    };
+            [Field] = new JsonObject
+            {
+                ["id"] = Id,
+                ["mailbox"] = Mailbox,
+                ["size"] = Size,
+                ["parts"] = Parts,
+                ["sha256"] = Sha256,
+                ["type"] = Type,
+                ["name"] = Wire.Optional(Name),
+                ["media_type"] = Wire.Optional(MediaType),
+                ["key"] = Key is null ? null : Convert.ToBase64String(Key),
+            }.WithoutNulls(),
+        };
 
     /// <summary>A part as the broker gets it.</summary>
     public ReadOnlyMemory<byte> Encrypt(long number, ReadOnlyMemory<byte> part)
@@ -80,7 +105,12 @@ internal sealed record Reference(
         }
         using var cipher = new AesGcm(Key, TagBytes);
         var stored = new byte[part.Length + TagBytes];
-        cipher.Encrypt(Nonce(number), part.Span, stored.AsSpan(..^TagBytes), stored.AsSpan(^TagBytes));
+        cipher.Encrypt(
+            Nonce(number),
+            part.Span,
+            stored.AsSpan(..^TagBytes),
+            stored.AsSpan(^TagBytes)
+        );
         return stored;
     }
 
@@ -92,10 +122,18 @@ internal sealed record Reference(
             return stored;
         }
         using var cipher = new AesGcm(Key, TagBytes);
-        var part = stored.Length >= TagBytes ? new byte[stored.Length - TagBytes] : throw Damaged($"part {number} is altered");
+        var part =
+            stored.Length >= TagBytes
+                ? new byte[stored.Length - TagBytes]
+                : throw Damaged($"part {number} is altered");
         try
         {
-            cipher.Decrypt(Nonce(number), stored.AsSpan(..^TagBytes), stored.AsSpan(^TagBytes), part);
+            cipher.Decrypt(
+                Nonce(number),
+                stored.AsSpan(..^TagBytes),
+                stored.AsSpan(^TagBytes),
+                part
+            );
             return part;
         }
         catch (AuthenticationTagMismatchException)

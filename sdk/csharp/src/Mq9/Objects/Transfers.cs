@@ -12,7 +12,8 @@ internal sealed class Transfers<T> : IDisposable
 
     public bool IsEmpty => _running.Count == 0;
 
-    public void Start(Func<CancellationToken, Task<T>> transfer) => _running.Enqueue(transfer(_ending.Token));
+    public void Start(Func<CancellationToken, Task<T>> transfer) =>
+        _running.Enqueue(transfer(_ending.Token));
 
     /// <summary>Waits for the oldest part. After an error or a cancellation, it stays the oldest one.</summary>
     public async Task<T> TakeAsync(CancellationToken cancellation)

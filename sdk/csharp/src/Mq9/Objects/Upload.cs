@@ -11,28 +11,41 @@ internal sealed class Upload(Mq9Client client, string address, bool isSealed)
     private const long ObjectBytesMax = 4L << 30; // the broker accepts no more
 
     private readonly Reference _object = new(
-        RandomNumberGenerator.GetHexString(32, lowercase: true), Mailbox: "",
-        Key: isSealed ? RandomNumberGenerator.GetBytes(Reference.KeyBytes) : null);
+        RandomNumberGenerator.GetHexString(32, lowercase: true),
+        Mailbox: "",
+        Key: isSealed ? RandomNumberGenerator.GetBytes(Reference.KeyBytes) : null
+    );
 
     /// <summary>The running task that needs the upload. Its parts may use the overdraft of a limit.</summary>
     public string? ForTask { get; init; }
 
     /// <summary>Makes the request for a part, once or several times.</summary>
-    public Func<Func<Task<Reply>>, CancellationToken, Task<Reply>> Send { get; init; } = (put, _) => put();
+    public Func<Func<Task<Reply>>, CancellationToken, Task<Reply>> Send { get; init; } =
+        (put, _) => put();
 
     /// <summary>Content up to this size is an ordinary message. The other half is for headers and the envelope.</summary>
     public static int InlineBytesMax(Mq9Client client) => client.Connection.MaxPayload / 2;
 
     /// <summary>Up to this many bytes of a stream; fewer only at its end.</summary>
-    public static async Task<ReadOnlyMemory<byte>> ReadAsync(Stream content, int count, CancellationToken cancellation)
+    public static async Task<ReadOnlyMemory<byte>> ReadAsync(
+        Stream content,
+        int count,
+        CancellationToken cancellation
+    )
     {
         var buffer = GC.AllocateUninitializedArray<byte>(count);
-        var length = await content.ReadAtLeastAsync(buffer, count, throwOnEndOfStream: false, cancellation).ConfigureAwait(false);
+        var length = await content
+            .ReadAtLeastAsync(buffer, count, throwOnEndOfStream: false, cancellation)
+            .ConfigureAwait(false);
         return buffer.AsMemory(0, length);
     }
 
     /// <summary>Stores the bytes and then the rest of the stream. Returns when all parts are durable.</summary>
-    public async Task<Reference> StoreAsync(ReadOnlyMemory<byte> start, Stream rest, CancellationToken cancellation)
+    public async Task<Reference> StoreAsync(
+        ReadOnlyMemory<byte> start,
+        Stream rest,
+        CancellationToken cancellation
+    )
     {
         CheckSize(rest.CanSeek ? start.Length + rest.Length - rest.Position : 0);
         var partBytes = Math.Min(PartBytesMax, InlineBytesMax(client));
@@ -45,7 +58,8 @@ internal sealed class Upload(Mq9Client client, string address, bool isSealed)
             start = start[part.Length..];
             if (part.Length < partBytes)
             {
-                var more = await ReadAsync(rest, partBytes - part.Length, cancellation).ConfigureAwait(false);
+                var more = await ReadAsync(rest, partBytes - part.Length, cancellation)
+                    .ConfigureAwait(false);
                 part = part.IsEmpty ? more : (byte[])[.. part.Span, .. more.Span];
             }
             isLast = part.Length < partBytes;
@@ -60,15 +74,33 @@ internal sealed class Upload(Mq9Client client, string address, bool isSealed)
                 await transfers.TakeAsync(cancellation).ConfigureAwait(false);
             }
             var number = count++;
-            transfers.Start(ending => Send(
-                () => client.AtMailboxAsync(address, to => PutAsync(RequestFor(to, number, part), ending), ending), ending));
+            transfers.Start(ending =>
+                Send(
+                    () =>
+                        client.AtMailboxAsync(
+                            address,
+                            to => PutAsync(RequestFor(to, number, part), ending),
+                            ending
+                        ),
+                    ending
+                )
+            );
         }
         while (!transfers.IsEmpty)
         {
             await transfers.TakeAsync(cancellation).ConfigureAwait(false);
         }
-        var (mailbox, digest) = (Wire.PublicAddress(client.KnownAddress(address)), hash.GetHashAndReset());
-        return _object with { Mailbox = mailbox, Size = size, Parts = count, Sha256 = Convert.ToHexStringLower(digest) };
+        var (mailbox, digest) = (
+            Wire.PublicAddress(client.KnownAddress(address)),
+            hash.GetHashAndReset()
+        );
+        return _object with
+        {
+            Mailbox = mailbox,
+            Size = size,
+            Parts = count,
+            Sha256 = Convert.ToHexStringLower(digest),
+        };
     }
 
     /// <summary>A received file needs a copy only between a sealed task and a plain one.</summary>
@@ -86,7 +118,9 @@ internal sealed class Upload(Mq9Client client, string address, bool isSealed)
     {
         if (size > ObjectBytesMax)
         {
-            throw Errors.TooLarge($"the content has more than {ObjectBytesMax} bytes, which is the limit");
+            throw Errors.TooLarge(
+                $"the content has more than {ObjectBytesMax} bytes, which is the limit"
+            );
         }
     }
 
@@ -108,13 +142,16 @@ internal sealed class Upload(Mq9Client client, string address, bool isSealed)
     {
         try
         {
-            return await client.TransferAsync(request, WireJson.Default.Reply, cancellation).ConfigureAwait(false);
+            return await client
+                .TransferAsync(request, WireJson.Default.Reply, cancellation)
+                .ConfigureAwait(false);
         }
         catch (RequestException failure) when (failure.Code == "UNKNOWN_COMMAND")
         {
             var limit = client.Connection.MaxPayload;
             throw Errors.TooLarge(
-                $"this broker stores messages and results of up to {limit} bytes, its max_payload; upgrade it to send files");
+                $"this broker stores messages and results of up to {limit} bytes, its max_payload; upgrade it to send files"
+            );
         }
     }
 }

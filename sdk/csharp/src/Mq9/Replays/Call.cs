@@ -61,7 +61,21 @@ internal sealed class Call(string kind, string name, string input)
     public bool HasError => Record is { Dropped: null, Ended.Error: true };
 
     public JournalEvent Began(long id, long after) =>
-        new(JournalEvent.Call, id, kind, name, Key, Place, after, Cause, Shape, Hint, LateMs, Main, Optional);
+        new(
+            JournalEvent.Call,
+            id,
+            kind,
+            name,
+            Key,
+            Place,
+            after,
+            Cause,
+            Shape,
+            Hint,
+            LateMs,
+            Main,
+            Optional
+        );
 }
 
 /// <summary>How a replay can differ from the journal.</summary>
@@ -79,23 +93,29 @@ internal enum Difference
 }
 
 /// <summary>A difference between a replay and the journal. If it is thrown, the task pauses.</summary>
-internal sealed class MismatchException(Difference code, Recorded? expected, Call? actual = null, string? detail = null)
-    : Exception
+internal sealed class MismatchException(
+    Difference code,
+    Recorded? expected,
+    Call? actual = null,
+    string? detail = null
+) : Exception
 {
     public Difference Code => code;
 
-    public string Reason => code switch
-    {
-        Difference.Added => "the function makes a call that the journal does not have here",
-        Difference.Missing => "the function does not make a recorded call",
-        Difference.Changed => "the input of a call has changed",
-        Difference.Ambiguous => "concurrent calls cannot be told apart: give each its own name, Input or Branch",
-        Difference.Taken => "a call with another input has taken the outcome of this one",
-        Difference.Canceled => "the function does not cancel the same calls as before",
-        Difference.Patch => "the function has lost a patch marker",
-        Difference.Type => "a stored value does not fit its type",
-        _ => "the function fails in code that an earlier run has passed",
-    };
+    public string Reason =>
+        code switch
+        {
+            Difference.Added => "the function makes a call that the journal does not have here",
+            Difference.Missing => "the function does not make a recorded call",
+            Difference.Changed => "the input of a call has changed",
+            Difference.Ambiguous =>
+                "concurrent calls cannot be told apart: give each its own name, Input or Branch",
+            Difference.Taken => "a call with another input has taken the outcome of this one",
+            Difference.Canceled => "the function does not cancel the same calls as before",
+            Difference.Patch => "the function has lost a patch marker",
+            Difference.Type => "a stored value does not fit its type",
+            _ => "the function fails in code that an earlier run has passed",
+        };
 
     /// <summary>That of the call.</summary>
     public string? Name => expected?.Began.Name ?? actual?.Name;

@@ -5,7 +5,9 @@ namespace Mq9.Replays;
 /// <summary>Decides which recorded call a call of this run is. No IO.</summary>
 internal sealed class CallMatcher
 {
-    private static readonly Comparer<Recorded> ById = Comparer<Recorded>.Create((a, b) => a.Began.Id.CompareTo(b.Began.Id));
+    private static readonly Comparer<Recorded> ById = Comparer<Recorded>.Create(
+        (a, b) => a.Began.Id.CompareTo(b.Began.Id)
+    );
 
     private readonly Journal _journal;
     private readonly Dictionary<Key, SortedSet<Recorded>> _free = []; // that no call has claimed
@@ -66,7 +68,10 @@ internal sealed class CallMatcher
     }
 
     public void Reserve(Recorded record) =>
-        _used.UnionWith([KeyOf(By.Key, record, record.Began.Key), KeyOf(By.Place, record, record.Began.Place)]);
+        _used.UnionWith([
+            KeyOf(By.Key, record, record.Began.Key),
+            KeyOf(By.Place, record, record.Began.Place),
+        ]);
 
     public void RestartCounts() => _counts.Clear();
 
@@ -96,14 +101,22 @@ internal sealed class CallMatcher
         var record = UsesSaved
             ? First(By.Saved, call, (call.Input, call.Cause)) ?? First(By.Saved, call, call.Input)
             : null;
-        record ??= First(By.Key, call, call.Key) ?? First(By.Key, call, $"{call.Input}.0") ?? First(WithHint(call));
+        record ??=
+            First(By.Key, call, call.Key)
+            ?? First(By.Key, call, $"{call.Input}.0")
+            ?? First(WithHint(call));
         record ??= call.Main || !_journal.IsTimed ? First(Identity(call)) : null;
-        var taken = _guessed.GetValueOrDefault(WithHint(call)) ?? _guessed.GetValueOrDefault(KeyOf(By.Input, call, call.Input));
-        return record is null && taken is not null ? throw new MismatchException(Difference.Taken, taken, call) : record;
+        var taken =
+            _guessed.GetValueOrDefault(WithHint(call))
+            ?? _guessed.GetValueOrDefault(KeyOf(By.Input, call, call.Input));
+        return record is null && taken is not null
+            ? throw new MismatchException(Difference.Taken, taken, call)
+            : record;
     }
 
     /// <summary>Whether <see cref="Similar"/> could find a record.</summary>
-    public bool HasRivals(Call call) => (First(By.Place, call, call.Place) ?? Nearest(call)) is not null;
+    public bool HasRivals(Call call) =>
+        (First(By.Place, call, call.Place) ?? Nearest(call)) is not null;
 
     /// <summary>A record that differs only in its cause or its hint. See <see cref="Replay.Stall"/>.</summary>
     public Recorded? SameInput(Call call, bool? hidden)
@@ -123,7 +136,11 @@ internal sealed class CallMatcher
             return Guess(withCause);
         }
         records = records is [] ? [.. equal.Take(2)] : records;
-        if (records is [var first, var second] && call.Kind != Kind.Sleep && AreConcurrent(first, second))
+        if (
+            records is [var first, var second]
+            && call.Kind != Kind.Sleep
+            && AreConcurrent(first, second)
+        )
         {
             throw new MismatchException(Difference.Ambiguous, first, call);
         }
@@ -143,14 +160,18 @@ internal sealed class CallMatcher
             return atPlace;
         }
         var (topic, cause) = (KeyOf(By.Name, call), Cause(call.Cause));
-        var due = All(topic).Where(each => each.Began.After <= position && each.Input != call.Input).ToList();
+        var due = All(topic)
+            .Where(each => each.Began.After <= position && each.Input != call.Input)
+            .ToList();
         var withCause = due.FindAll(each => Cause(each.Began.Cause) == cause);
         var records = withCause is [] ? due : withCause;
         if (records is [] || IsOtherItem(call, records, hidden))
         {
             return null;
         }
-        var peers = held.Count(each => KeyOf(By.Name, each) == topic && (withCause is [] || Cause(each.Cause) == cause));
+        var peers = held.Count(each =>
+            KeyOf(By.Name, each) == topic && (withCause is [] || Cause(each.Cause) == cause)
+        );
         var keepsOrder = call.Kind != Kind.Step && !_journal.IsTimed && peers == records.Count;
         return records.Count + peers > 2 && !keepsOrder
             ? throw new MismatchException(Difference.Ambiguous, records[0], call)
@@ -175,14 +196,16 @@ internal sealed class CallMatcher
         }
     }
 
-    private static Key KeyOf(By index, Call call, object? value = null) => new(index, call.Kind, call.Name, value);
+    private static Key KeyOf(By index, Call call, object? value = null) =>
+        new(index, call.Kind, call.Name, value);
 
     private static Key KeyOf(By index, Recorded record, object? value = null) =>
         new(index, record.Began.Kind, record.Began.Name, value);
 
     /// <summary>Calls that one outcome has caused keep their order.</summary>
     private static bool AreConcurrent(Recorded first, Recorded second) =>
-        (first.Ended is null || second.Began.After < first.Ended.At) && first.Began.Cause != second.Began.Cause;
+        (first.Ended is null || second.Began.After < first.Ended.At)
+        && first.Began.Cause != second.Began.Cause;
 
     private string NextKey(Call call) => $"{call.Input}.{Next(KeyOf(By.Input, call, call.Input))}";
 
@@ -191,7 +214,8 @@ internal sealed class CallMatcher
     /// <summary>A run that starts from the snapshot has not received the outcomes before it.</summary>
     private long Cause(long cause) => cause > _journal.LastSaved ? cause : 0;
 
-    private Key WithHint(Call call) => KeyOf(By.Cause, call, (call.Input, Cause(call.Cause), call.Hint));
+    private Key WithHint(Call call) =>
+        KeyOf(By.Cause, call, (call.Input, Cause(call.Cause), call.Hint));
 
     private Key WithHint(Recorded record) =>
         KeyOf(By.Cause, record, (record.Input, Cause(record.Began.Cause), record.Began.Hint));
@@ -212,17 +236,21 @@ internal sealed class CallMatcher
         return [identity, WithHint(record), KeyOf(By.Input, record, input), KeyOf(By.Name, record)];
     }
 
-    private void Index(Recorded record) => Array.ForEach(KeysOf(record), key => (_free[key] = All(key)).Add(record));
+    private void Index(Recorded record) =>
+        Array.ForEach(KeysOf(record), key => (_free[key] = All(key)).Add(record));
 
     private SortedSet<Recorded> All(Key key) => _free.GetValueOrDefault(key) ?? new(ById);
 
     private Recorded? First(Key key) => _free.GetValueOrDefault(key)?.Min;
 
-    private Recorded? First(By index, Call call, object? value = null) => First(KeyOf(index, call, value));
+    private Recorded? First(By index, Call call, object? value = null) =>
+        First(KeyOf(index, call, value));
 
-    private Recorded? Nearest(Call call) => First(By.Input, call, call.Input) ?? (call.MayChange ? First(By.Name, call) : null);
+    private Recorded? Nearest(Call call) =>
+        First(By.Input, call, call.Input) ?? (call.MayChange ? First(By.Name, call) : null);
 
-    private Recorded Guess(Recorded record) => record.Began.Kind == Kind.Sleep ? record : _guessed[WithHint(record)] = record;
+    private Recorded Guess(Recorded record) =>
+        record.Began.Kind == Kind.Sleep ? record : _guessed[WithHint(record)] = record;
 
     /// <summary>Whether a semaphore may have admitted another branch than in the first run.</summary>
     private bool IsOtherItem(Call call, List<Recorded> records, bool? hidden)

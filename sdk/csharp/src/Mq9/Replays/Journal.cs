@@ -5,9 +5,25 @@ namespace Mq9.Replays;
 /// <summary>An element of a row's <c>order</c>. Each kind has some of these fields: see docs/design/replay.md#journal.</summary>
 /// <remarks>One counter gives calls their ids, and outcomes their positions.</remarks>
 internal sealed record JournalEvent(
-    string Is, long Id = 0, string? Kind = null, string? Name = null, string? Key = null, long Place = 0, long After = 0,
-    long Cause = 0, string? Shape = null, string? Hint = null, long LateMs = 0, bool Main = false, bool Optional = false,
-    long At = 0, bool Error = false, bool Final = false, long? Last = null, string? Version = null)
+    string Is,
+    long Id = 0,
+    string? Kind = null,
+    string? Name = null,
+    string? Key = null,
+    long Place = 0,
+    long After = 0,
+    long Cause = 0,
+    string? Shape = null,
+    string? Hint = null,
+    long LateMs = 0,
+    bool Main = false,
+    bool Optional = false,
+    long At = 0,
+    bool Error = false,
+    bool Final = false,
+    long? Last = null,
+    string? Version = null
+)
 {
     public const string Call = "call";
     public const string Row = "row";
@@ -48,10 +64,12 @@ internal sealed class Recorded(JournalEvent began)
     public Label Label => new(Began.Name ?? "", Began.Key ?? "", Began.Place);
 
     /// <summary>The key without its count. That of a result names its subtask.</summary>
-    public string Input { get; } = began.Kind == Kind.Result ? began.Key ?? "" : (began.Key ?? "").Split('.')[0];
+    public string Input { get; } =
+        began.Kind == Kind.Result ? began.Key ?? "" : (began.Key ?? "").Split('.')[0];
 
     /// <summary>All questions without a name have the same one, so their text counts too.</summary>
-    public (string?, string) Topic => (Began.Name, Began is { Kind: Kind.Answer, Place: 0 } ? Input : "");
+    public (string?, string) Topic =>
+        (Began.Name, Began is { Kind: Kind.Answer, Place: 0 } ? Input : "");
 }
 
 /// <summary>The calls that the rows of a task describe. No IO.</summary>
@@ -61,7 +79,10 @@ internal sealed class Journal
 
     private readonly long _retriedAt;
     private readonly Dictionary<long, Recorded> _byId = [];
-    private readonly Dictionary<(string Kind, string Name, string Key, bool IsSaved), Recorded> _openByKey = [];
+    private readonly Dictionary<
+        (string Kind, string Name, string Key, bool IsSaved),
+        Recorded
+    > _openByKey = [];
 
     /// <summary>The snapshot replaces the rows up to the floor. The last number is that of the row before a retry.</summary>
     public Journal(List<Row> rows, long floor = 0, long retriedAt = 0)
@@ -101,13 +122,20 @@ internal sealed class Journal
     /// <summary>More than the outcomes has decided the order of calls.</summary>
     public bool IsTimed { get; set; }
 
-    private static string? KindOfCall(Row row) => row.Kind switch
-    {
-        Kind.Failure => Kind.Step,
-        Kind.Wait => Kind.Signal,
-        Kind.Step or Kind.Sleep or Kind.Signal or Kind.Answer or Kind.Subtask or Kind.Result or Kind.Cleanup => row.Kind,
-        _ => null,
-    };
+    private static string? KindOfCall(Row row) =>
+        row.Kind switch
+        {
+            Kind.Failure => Kind.Step,
+            Kind.Wait => Kind.Signal,
+            Kind.Step
+            or Kind.Sleep
+            or Kind.Signal
+            or Kind.Answer
+            or Kind.Subtask
+            or Kind.Result
+            or Kind.Cleanup => row.Kind,
+            _ => null,
+        };
 
     private Recorded NewRecord(JournalEvent began)
     {
@@ -122,7 +150,11 @@ internal sealed class Journal
         {
             case JournalEvent.Call:
                 record ??= NewRecord(each);
-                (record.Began, record.IsSaved, record.IsRequired) = (each, isSaved, !each.Optional && !isSaved);
+                (record.Began, record.IsSaved, record.IsRequired) = (
+                    each,
+                    isSaved,
+                    !each.Optional && !isSaved
+                );
                 Last = Math.Max(Last, each.Id);
                 IsTimed |= each is { LateMs: > 0, Main: false };
                 break;
@@ -165,7 +197,11 @@ internal sealed class Journal
     private void MakeVoid(Recorded record)
     {
         var position = record.Dropped?.After ?? record.Ended?.At ?? Last + 1;
-        foreach (var later in Records.Skip(Records.LastIndexOf(record) + 1).Where(each => each.Began.After >= position))
+        foreach (
+            var later in Records
+                .Skip(Records.LastIndexOf(record) + 1)
+                .Where(each => each.Began.After >= position)
+        )
         {
             (later.IsRequired, later.IsAfterVoid, IsTimed) = (false, true, true);
         }
@@ -180,16 +216,35 @@ internal sealed class Journal
         var identity = (kind, name, key, isSaved);
         if (!_openByKey.TryGetValue(identity, out var record))
         {
-            var began = new JournalEvent(JournalEvent.Call, row.Number, kind, name, key, place, After: row.Number - 1);
+            var began = new JournalEvent(
+                JournalEvent.Call,
+                row.Number,
+                kind,
+                name,
+                key,
+                place,
+                After: row.Number - 1
+            );
             record = _openByKey[identity] = NewRecord(began);
             (record.IsByName, record.IsSaved) = (true, isSaved);
         }
         record.Rows.Add(row);
         Last = Math.Max(Last, row.Number);
-        var isError = row.Kind == Kind.Failure ? row.Ref == Row.LastTry : !string.IsNullOrEmpty(row.Error);
-        if (isError ? row.Number > _retriedAt : row.Kind is not (Kind.Failure or Kind.Wait or Kind.Sleep))
+        var isError =
+            row.Kind == Kind.Failure ? row.Ref == Row.LastTry : !string.IsNullOrEmpty(row.Error);
+        if (
+            isError
+                ? row.Number > _retriedAt
+                : row.Kind is not (Kind.Failure or Kind.Wait or Kind.Sleep)
+        )
         {
-            record.Ended = new(JournalEvent.End, record.Began.Id, At: row.Number, Error: isError, Final: isError);
+            record.Ended = new(
+                JournalEvent.End,
+                record.Began.Id,
+                At: row.Number,
+                Error: isError,
+                Final: isError
+            );
             _openByKey.Remove(identity);
         }
     }

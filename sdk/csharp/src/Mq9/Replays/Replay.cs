@@ -12,9 +12,10 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
     private const long FirstStallMs = 1000; // for code outside steps that was quick in the first run
     private const long NextStallMs = 20; // the order is lost already
 
-    private readonly List<JournalEvent> _events = version == journal.Version
-        ? [.. journal.Unwritten]
-        : [.. journal.Unwritten, new(JournalEvent.Mark, Last: journal.Last, Version: version)];
+    private readonly List<JournalEvent> _events =
+        version == journal.Version
+            ? [.. journal.Unwritten]
+            : [.. journal.Unwritten, new(JournalEvent.Mark, Last: journal.Last, Version: version)];
 
     private readonly HashSet<Call> _open = []; // neither delivered nor dropped
     private readonly List<Call> _held = []; // without a record
@@ -27,10 +28,14 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
     private readonly HashSet<Call> _delivered = [];
     private readonly List<Call> _calls = [];
     private readonly OrderedDictionary<Call, int> _errors = []; // and cancellations, each with the number of calls before it
-    private readonly Queue<Recorded> _expected =
-        new(journal.Records.Where(each => each.IsRequired).OrderBy(each => each.Began.After));
+    private readonly Queue<Recorded> _expected = new(
+        journal.Records.Where(each => each.IsRequired).OrderBy(each => each.Began.After)
+    );
 
-    private readonly long _lastAfter = journal.Records.Select(each => each.Began.After).DefaultIfEmpty().Max();
+    private readonly long _lastAfter = journal
+        .Records.Select(each => each.Began.After)
+        .DefaultIfEmpty()
+        .Max();
     private long _last = journal.Last;
     private long _position; // the highest one that the function has received
     private bool _hasStalled;
@@ -53,7 +58,8 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
 
     private IEnumerable<Call> OpenInOrder => _calls.Where(_open.Contains);
 
-    private IEnumerable<JournalEvent> MissingDrops => _undropped.Select(each => each.Record!.Dropped!);
+    private IEnumerable<JournalEvent> MissingDrops =>
+        _undropped.Select(each => each.Record!.Dropped!);
 
     /// <summary>The function makes a call.</summary>
     public void Add(Call call)
@@ -63,7 +69,9 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
         _held.Add(call);
         _calls.Add(call);
         Claim(call, Matcher.Exact(call));
-        var isTwin = call is { Blind: true, Kind: not Kind.Sleep } && !_blind.TryAdd(Matcher.Identity(call), call);
+        var isTwin =
+            call is { Blind: true, Kind: not Kind.Sleep }
+            && !_blind.TryAdd(Matcher.Identity(call), call);
         if (isTwin && call is { LateMs: > 0, Main: false })
         {
             OnTwins(_blind[Matcher.Identity(call)].Record, call);
@@ -86,7 +94,9 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
             {
                 throw new MismatchException(Difference.Canceled, record, call);
             }
-            _events.Add(record.Dropped = new(JournalEvent.Drop, call.Id, After: _position, LateMs: lateMs));
+            _events.Add(
+                record.Dropped = new(JournalEvent.Drop, call.Id, After: _position, LateMs: lateMs)
+            );
         }
     }
 
@@ -106,14 +116,22 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
     }
 
     /// <summary>Whether an earlier run has come further.</summary>
-    public bool IsBehind() => _position <= Journal.Last && Journal.Records.FindLast(
-        each => !each.IsClaimed && !(each.IsSaved && Matcher.HasReadSnapshot) && each.Began.After >= _position) is not null;
+    public bool IsBehind() =>
+        _position <= Journal.Last
+        && Journal.Records.FindLast(each =>
+            !each.IsClaimed
+            && !(each.IsSaved && Matcher.HasReadSnapshot)
+            && each.Began.After >= _position
+        )
+            is not null;
 
     /// <summary>A framework continues from its own checkpoint, and skips calls.</summary>
     public void IgnoreOrder()
     {
         Journal.Records.ForEach(each => each.IsRequired = false);
-        Journal.Records.FindAll(each => !each.IsClaimed && !each.IsSaved).ForEach(Matcher.FindByName);
+        Journal
+            .Records.FindAll(each => !each.IsClaimed && !each.IsSaved)
+            .ForEach(Matcher.FindByName);
     }
 
     /// <summary>The next row belongs to this call.</summary>
@@ -122,7 +140,15 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
     /// <summary>A call has its outcome. This one and all later ones wait for <see cref="Stored"/>.</summary>
     public void End(Call call, bool isError, bool isFinal)
     {
-        _events.Add(call.Record!.Ended = new(JournalEvent.End, call.Id, At: ++_last, Error: isError, Final: isFinal));
+        _events.Add(
+            call.Record!.Ended = new(
+                JournalEvent.End,
+                call.Id,
+                At: ++_last,
+                Error: isError,
+                Final: isFinal
+            )
+        );
         _unstored.Add(call);
         _outcomes.Enqueue(call, _last);
     }
@@ -147,7 +173,11 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
     public Call? ToDeliver()
     {
         _held.FindAll(each => each.Main).ForEach(each => Claim(each, Matcher.InSequence(each)));
-        if (NextOutcome() is not { } next || IsBlocked(next) || _unstored.Contains(_outcomes.Peek()))
+        if (
+            NextOutcome() is not { } next
+            || IsBlocked(next)
+            || _unstored.Contains(_outcomes.Peek())
+        )
         {
             return null;
         }
@@ -167,14 +197,20 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
     {
         var holdsCalls = _held.Count + _unstarted.Count + _undropped.Count > 0;
         var holdsOutcome = NextOutcome() is not null && Missing() is not null;
-        return holdsCalls || holdsOutcome ? (_hasStalled ? NextStallMs : FirstStallMs) + (2 * LateMs()) : null;
+        return holdsCalls || holdsOutcome
+            ? (_hasStalled ? NextStallMs : FirstStallMs) + (2 * LateMs())
+            : null;
     }
 
     /// <summary>How long the first run has needed for the calls and cancellations that are due.</summary>
     public long LateMs()
     {
-        var calls = _expected.TakeWhile(each => each.Began.After <= _position).Where(each => each.IsRequired && !each.IsClaimed);
-        var due = calls.Select(each => each.Began).Concat(MissingDrops.Where(each => each.After <= _position));
+        var calls = _expected
+            .TakeWhile(each => each.Began.After <= _position)
+            .Where(each => each.IsRequired && !each.IsClaimed);
+        var due = calls
+            .Select(each => each.Began)
+            .Concat(MissingDrops.Where(each => each.After <= _position));
         return due.Select(each => each.LateMs).DefaultIfEmpty().Max();
     }
 
@@ -183,10 +219,17 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
     public void Stall(bool? hidden)
     {
         _hasStalled = true;
-        var lost = Journal.Patches.Values.FirstOrDefault(each => !_patches.ContainsKey(each.Name!) && each.After == _position);
+        var lost = Journal.Patches.Values.FirstOrDefault(each =>
+            !_patches.ContainsKey(each.Name!) && each.After == _position
+        );
         if (lost is not null)
         {
-            throw new MismatchException(Difference.Patch, Missing(), _held.FirstOrDefault(), lost.Name);
+            throw new MismatchException(
+                Difference.Patch,
+                Missing(),
+                _held.FirstOrDefault(),
+                lost.Name
+            );
         }
         var next = NextOutcome();
         // Where timing counts, the other branches first get their outcomes, and claim their own records.
@@ -235,7 +278,11 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
     public void Mark()
     {
         _events.Add(new(JournalEvent.Mark, Last: _last, Version: version));
-        _events.AddRange(_patches.Where(each => each.Value).Select(each => new JournalEvent(JournalEvent.Patch, Name: each.Key)));
+        _events.AddRange(
+            _patches
+                .Where(each => each.Value)
+                .Select(each => new JournalEvent(JournalEvent.Patch, Name: each.Key))
+        );
     }
 
     /// <summary>Directly after that row is made: continues like a run that starts from the snapshot.</summary>
@@ -263,7 +310,10 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
     /// <summary>The function has returned.</summary>
     public void Complete()
     {
-        if (Matcher.PassedOver.Find(each => !each.IsClaimed && each.Ended is not null) is { } unclaimed)
+        if (
+            Matcher.PassedOver.Find(each => !each.IsClaimed && each.Ended is not null) is
+            { } unclaimed
+        )
         {
             throw new MismatchException(Difference.Ambiguous, unclaimed);
         }
@@ -289,8 +339,15 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
         // An error cancels the other branches of its group. If it runs again, so do they.
         var first = unhandled.Where(each => each.HasError).Min(each => each.Record!.Ended?.At);
         var canceled = _errors.Keys.Where(each => each.Record!.Dropped?.After >= first);
-        var again = unhandled.Union(canceled).Union(OpenInOrder.Where(each => each.HasError)).ToList();
-        again.ForEach(each => _events.Add(new(JournalEvent.Void, each.Id, Final: each.HasError && each.Record!.Ended!.Final)));
+        var again = unhandled
+            .Union(canceled)
+            .Union(OpenInOrder.Where(each => each.HasError))
+            .ToList();
+        again.ForEach(each =>
+            _events.Add(
+                new(JournalEvent.Void, each.Id, Final: each.HasError && each.Record!.Ended!.Final)
+            )
+        );
         return again;
     }
 
@@ -311,7 +368,8 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
     }
 
     /// <summary>Whether a call or a cancellation that has preceded this outcome is missing.</summary>
-    private bool IsBlocked(long at) => at > Journal.LastSaved && (LacksCall(at) || MissingDrops.Any(each => each.After < at));
+    private bool IsBlocked(long at) =>
+        at > Journal.LastSaved && (LacksCall(at) || MissingDrops.Any(each => each.After < at));
 
     private bool LacksCall(long at) => Missing()?.Began.After < at;
 
@@ -332,7 +390,13 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
         {
             return false;
         }
-        Warn(new(_held is [] ? Difference.Missing : Difference.Added, Missing(), _held.Concat(OpenInOrder).FirstOrDefault()));
+        Warn(
+            new(
+                _held is [] ? Difference.Missing : Difference.Added,
+                Missing(),
+                _held.Concat(OpenInOrder).FirstOrDefault()
+            )
+        );
         while (LacksCall(at))
         {
             Missing()!.IsRequired = false;
@@ -349,7 +413,11 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
         if (record.Input != call.Input && !call.Keyed)
         {
             var changed = new MismatchException(Difference.Changed, record, call);
-            Warn(MayHaveRaced && record.Began.Shape == call.Shape && !record.IsByName ? throw changed : changed);
+            Warn(
+                MayHaveRaced && record.Began.Shape == call.Shape && !record.IsByName
+                    ? throw changed
+                    : changed
+            );
             Matcher.OnChanged(record);
         }
         Matcher.Remove(record);
@@ -378,7 +446,8 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
         _unstarted.Add(call);
     }
 
-    private void Warn(MismatchException mismatch) => Warnings.Enqueue(isStrict ? throw mismatch : mismatch);
+    private void Warn(MismatchException mismatch) =>
+        Warnings.Enqueue(isStrict ? throw mismatch : mismatch);
 
     private bool IsHandled(Call call, List<Call> causes)
     {
@@ -387,6 +456,8 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
         {
             return later.Any();
         }
-        return later.Where(each => each.Joins || each.Follows == call).Any(each => _delivered.Contains(each) || causes is []);
+        return later
+            .Where(each => each.Joins || each.Follows == call)
+            .Any(each => _delivered.Contains(each) || causes is []);
     }
 }

@@ -6,52 +6,96 @@ using System.Text.Json;
 namespace Mq9.Replays;
 
 /// <summary>An exception as the value of a row, so that a replay takes the same <c>catch</c>.</summary>
-[UnconditionalSuppressMessage("Trimming", "IL2026", Justification = "A class that the program throws or catches is kept.")]
-[UnconditionalSuppressMessage("Trimming", "IL2070", Justification = "The fields of such a class are restored if they are kept.")]
+[UnconditionalSuppressMessage(
+    "Trimming",
+    "IL2026",
+    Justification = "A class that the program throws or catches is kept."
+)]
+[UnconditionalSuppressMessage(
+    "Trimming",
+    "IL2070",
+    Justification = "The fields of such a class are restored if they are kept."
+)]
 [UnconditionalSuppressMessage("Trimming", "IL2072", Justification = "No constructor runs.")]
 internal sealed record StoredError(
-    string? Type, string? Message, Dictionary<string, JsonElement>? Fields, string[]? Bases, StoredError[]? Causes, int Code)
+    string? Type,
+    string? Message,
+    Dictionary<string, JsonElement>? Fields,
+    string[]? Bases,
+    StoredError[]? Causes,
+    int Code
+)
 {
     private const int DepthMax = 4;
     private const int CharsMax = 16_384; // of the text, and of each field
     private const BindingFlags Own =
-        BindingFlags.Instance | BindingFlags.Public | BindingFlags.NonPublic | BindingFlags.DeclaredOnly;
+        BindingFlags.Instance
+        | BindingFlags.Public
+        | BindingFlags.NonPublic
+        | BindingFlags.DeclaredOnly;
 
     public static StoredError Of(Values values, Exception failure, int depth = 0)
     {
         Dictionary<string, JsonElement> fields = [];
         foreach (var field in FieldsOf(failure.GetType()))
         {
-            if (ToJson(values, field.GetValue(failure)) is { } json && json.GetRawText().Length <= CharsMax)
+            if (
+                ToJson(values, field.GetValue(failure)) is { } json
+                && json.GetRawText().Length <= CharsMax
+            )
             {
                 fields.TryAdd(field.Name, json);
             }
         }
         string[] names = [.. ClassesOf(failure.GetType()).Select(each => $"{each}")];
-        Exception?[] inner = failure is AggregateException group ? [.. group.InnerExceptions] : [failure.InnerException];
-        var causes = inner.OfType<Exception>().Where(_ => depth < DepthMax).Select(each => Of(values, each, depth + 1));
+        Exception?[] inner = failure is AggregateException group
+            ? [.. group.InnerExceptions]
+            : [failure.InnerException];
+        var causes = inner
+            .OfType<Exception>()
+            .Where(_ => depth < DepthMax)
+            .Select(each => Of(values, each, depth + 1));
         var text = TextOf(failure);
-        return new(names[0], text?[..Math.Min(text.Length, CharsMax)], fields, names[1..], [.. causes], failure.HResult);
+        return new(
+            names[0],
+            text?[..Math.Min(text.Length, CharsMax)],
+            fields,
+            names[1..],
+            [.. causes],
+            failure.HResult
+        );
     }
 
     /// <summary>With its class, or with the nearest base class that is loaded. No constructor of the program runs.</summary>
     public Exception Restore(Values values)
     {
         var causes = Array.ConvertAll(Causes ?? [], each => each.Restore(values));
-        var type = (Bases ?? []).Prepend(Type).Select(LoadedClass<Exception>).OfType<Type>().FirstOrDefault(typeof(Exception));
+        var type = (Bases ?? [])
+            .Prepend(Type)
+            .Select(LoadedClass<Exception>)
+            .OfType<Type>()
+            .FirstOrDefault(typeof(Exception));
         if (type.IsAssignableTo(typeof(AggregateException)))
         {
             return new AggregateException(Message, causes);
         }
         var failure = (Exception)RuntimeHelpers.GetUninitializedObject(type);
-        (TextOf(failure), CauseOf(failure), failure.HResult) = (Message, causes.FirstOrDefault(), Code);
+        (TextOf(failure), CauseOf(failure), failure.HResult) = (
+            Message,
+            causes.FirstOrDefault(),
+            Code
+        );
         foreach (var field in FieldsOf(type).Where(each => Fields?.ContainsKey(each.Name) == true))
         {
             try
             {
-                field.SetValue(failure, Fields![field.Name].Deserialize(values.TypeInfo(field.FieldType)));
+                field.SetValue(
+                    failure,
+                    Fields![field.Name].Deserialize(values.TypeInfo(field.FieldType))
+                );
             }
-            catch (Exception other) when (other is JsonException or NotSupportedException or RequestException)
+            catch (Exception other)
+                when (other is JsonException or NotSupportedException or RequestException)
             {
                 // The class has changed, and is still the right one to catch.
             }
@@ -82,10 +126,15 @@ internal sealed record StoredError(
     }
 
     /// <summary>This loads no assembly, so it ignores a name that contains one.</summary>
-    public static Type? LoadedClass<TBase>(string? name) => string.IsNullOrEmpty(name) || name.Contains(',')
-        ? null
-        : AppDomain.CurrentDomain.GetAssemblies().Select(assembly => assembly.GetType(name))
-            .FirstOrDefault(type => type is { IsAbstract: false } && type.IsAssignableTo(typeof(TBase)));
+    public static Type? LoadedClass<TBase>(string? name) =>
+        string.IsNullOrEmpty(name) || name.Contains(',')
+            ? null
+            : AppDomain
+                .CurrentDomain.GetAssemblies()
+                .Select(assembly => assembly.GetType(name))
+                .FirstOrDefault(type =>
+                    type is { IsAbstract: false } && type.IsAssignableTo(typeof(TBase))
+                );
 
     private static IEnumerable<Type> ClassesOf(Type type) =>
         type == typeof(Exception) ? [type] : ClassesOf(type.BaseType!).Prepend(type);

@@ -12,7 +12,9 @@ internal sealed class Asking<T>(Run run, object? value, AskOptions options)
 
     private readonly JsonObject? _rules = run.Link.HasTask
         ? options.ForBroker(run.Link.Client.Values, run.Link.IsSealed)
-        : throw new TaskFailedException("nobody can answer, because the message was not sent with SubmitAsync");
+        : throw new TaskFailedException(
+            "nobody can answer, because the message was not sent with SubmitAsync"
+        );
 
     private readonly JsonElement _question = run.Link.Client.Values.ToJson(value, "question");
 
@@ -32,7 +34,10 @@ internal sealed class Asking<T>(Run run, object? value, AskOptions options)
         }
         while (true)
         {
-            var answer = SavedAnswer() ?? await run.PerformAsync(NewCall(), OutcomeAsync, cancellation).ConfigureAwait(false);
+            var answer =
+                SavedAnswer()
+                ?? await run.PerformAsync(NewCall(), OutcomeAsync, cancellation)
+                    .ConfigureAwait(false);
             if (options.Accepts(Values, answer)) // otherwise the caller gets the question again
             {
                 return Converted(answer);
@@ -42,7 +47,11 @@ internal sealed class Asking<T>(Run run, object? value, AskOptions options)
 
     private Call NewCall()
     {
-        var call = run.Describe(Kind.Answer, options.Name ?? CallNames.Question, CallInput.Of(_question));
+        var call = run.Describe(
+            Kind.Answer,
+            options.Name ?? CallNames.Question,
+            CallInput.Of(_question)
+        );
         (call.Placed, call.Exact) = (options.Name is not null, options.Name is null);
         call.Blind = true; // equal words can concern different things
         return call;
@@ -62,8 +71,17 @@ internal sealed class Asking<T>(Run run, object? value, AskOptions options)
         {
             return await EndRunAsync(opened).ConfigureAwait(false);
         }
-        asked.Row = opened.Label.Row(Kind.Answer, answer with { Fits = ProblemOf(answer) is null }, asked.Row.Ref);
-        await opened.EndAtAsync(asked.TimeMs ?? Snapshot.Answered.IndexOf(asked), asked.Row).ConfigureAwait(false);
+        asked.Row = opened.Label.Row(
+            Kind.Answer,
+            answer with
+            {
+                Fits = ProblemOf(answer) is null,
+            },
+            asked.Row.Ref
+        );
+        await opened
+            .EndAtAsync(asked.TimeMs ?? Snapshot.Answered.IndexOf(asked), asked.Row)
+            .ConfigureAwait(false);
         return answer;
     }
 
@@ -85,7 +103,9 @@ internal sealed class Asking<T>(Run run, object? value, AskOptions options)
             return false;
         }
         var hasItsPlace = call.Main && label.Place != 0 && label.Place == began.Place;
-        return asked.Call != 0 ? asked.Call == began.Id : label.Key == began.Key || label == Unnamed || hasItsPlace;
+        return asked.Call != 0
+            ? asked.Call == began.Id
+            : label.Key == began.Key || label == Unnamed || hasItsPlace;
     }
 
     /// <summary>For a function that has saved before it became durable, and does not skip the question.</summary>
@@ -97,9 +117,14 @@ internal sealed class Asking<T>(Run run, object? value, AskOptions options)
         {
             return null;
         }
-        var newer = run.Store.Rows.Concat(bySaved[false].Select(each => each.Row)).Select(InputOf).ToHashSet();
-        var isLoop = newer.Count == 0 || bySaved[true].Any(each => newer.Contains(InputOf(each.Row)));
-        var asksAgain = Snapshot.IsRead && (isLoop || run.Dispatcher.With(replay => replay.Position != 0));
+        var newer = run
+            .Store.Rows.Concat(bySaved[false].Select(each => each.Row))
+            .Select(InputOf)
+            .ToHashSet();
+        var isLoop =
+            newer.Count == 0 || bySaved[true].Any(each => newer.Contains(InputOf(each.Row)));
+        var asksAgain =
+            Snapshot.IsRead && (isLoop || run.Dispatcher.With(replay => replay.Position != 0));
         asked.IsUsed = !asksAgain;
         return asksAgain ? null : asked.Row.Value;
 
@@ -112,7 +137,9 @@ internal sealed class Asking<T>(Run run, object? value, AskOptions options)
         try
         {
             Converted(answer);
-            return options.Accepts(Values, answer) ? null : "the question does not allow its answer";
+            return options.Accepts(Values, answer)
+                ? null
+                : "the question does not allow its answer";
         }
         catch (TaskFailedException invalid)
         {
@@ -129,7 +156,9 @@ internal sealed class Asking<T>(Run run, object? value, AskOptions options)
         }
         catch (JsonException failure)
         {
-            throw new TaskFailedException($"the answer to {_question.GetRawText()} has the wrong type: {failure.Message}");
+            throw new TaskFailedException(
+                $"the answer to {_question.GetRawText()} has the wrong type: {failure.Message}"
+            );
         }
     }
 
@@ -139,21 +168,26 @@ internal sealed class Asking<T>(Run run, object? value, AskOptions options)
         if (!run.Waits.IsDurable)
         {
             await Task.Delay(Waits.Settle, opened.Cancellation).ConfigureAwait(false); // another branch may begin with a step
-            var followsResults = !run.Dispatcher.IsSequential && run.Writer.Queue.Any(each => each.Row.Kind == Kind.Result);
+            var followsResults =
+                !run.Dispatcher.IsSequential
+                && run.Writer.Queue.Any(each => each.Row.Kind == Kind.Result);
             if (followsResults || opened.Path is not null) // only a journal can tell whose answer it is
             {
                 run.BecomeDurable();
             }
         }
         var wait = new Wait { Question = NewQuestion(opened) };
-        return await run.Waits.WaitForEndAsync<RowValue>(wait, opened.Cancellation).ConfigureAwait(false);
+        return await run
+            .Waits.WaitForEndAsync<RowValue>(wait, opened.Cancellation)
+            .ConfigureAwait(false);
     }
 
     /// <summary>A question that another wait has interrupted keeps its deadline.</summary>
     private Asked NewQuestion(OpenCall opened)
     {
         var isDurable = run.Waits.IsDurable;
-        var earlier = Snapshot.Interrupted is { } open && BelongsTo(open, opened.Call) ? open : null;
+        var earlier =
+            Snapshot.Interrupted is { } open && BelongsTo(open, opened.Call) ? open : null;
         // The record of a run that is not durable has no marks unless it needs them.
         var reference = isDurable ? Random.Shared.NextInt64(1, RefMax) : Snapshot.NextRef;
         var asked = new Asked(_question, opened.Label.Row(Kind.Answer, reference: reference))
@@ -165,7 +199,10 @@ internal sealed class Asking<T>(Run run, object? value, AskOptions options)
         if (isDurable && (long?)_rules?["timeout_ms"] is { } timeoutMs)
         {
             var nowMs = run.Store.NowMs;
-            asked.UntilMs = Math.Min(nowMs + timeoutMs, earlier is { UntilMs: > 0 } ? earlier.UntilMs : long.MaxValue);
+            asked.UntilMs = Math.Min(
+                nowMs + timeoutMs,
+                earlier is { UntilMs: > 0 } ? earlier.UntilMs : long.MaxValue
+            );
             _rules!["timeout_ms"] = Math.Max(asked.UntilMs - nowMs, 1);
         }
         return asked;

@@ -9,14 +9,21 @@ namespace Mq9.Runs;
 /// </remarks>
 internal static class Awaiters
 {
-    private static readonly FieldInfo? Continuation =
-        typeof(Task).GetField("m_continuationObject", BindingFlags.Instance | BindingFlags.NonPublic);
+    private static readonly FieldInfo? Continuation = typeof(Task).GetField(
+        "m_continuationObject",
+        BindingFlags.Instance | BindingFlags.NonPublic
+    );
 
     /// <summary>The task, and the async methods that wait for nothing else, from the innermost one to the function.</summary>
     public static List<Task> Stack(Task task, Task? function)
     {
         List<Task> stack = [task];
-        while (stack[^1] != function && Of(stack[^1]) is [Task next] && IsAwait(next) && !stack.Contains(next))
+        while (
+            stack[^1] != function
+            && Of(stack[^1]) is [Task next]
+            && IsAwait(next)
+            && !stack.Contains(next)
+        )
         {
             stack.Add(next);
         }
@@ -28,7 +35,8 @@ internal static class Awaiters
         Stack(task, function)[^1] is var top && top != function && Of(top) is [];
 
     /// <summary>The WhenAll or the like that waits for a task.</summary>
-    public static Task? Join(Task task) => Of(task).OfType<Task>().FirstOrDefault(each => !IsAwait(each));
+    public static Task? Join(Task task) =>
+        Of(task).OfType<Task>().FirstOrDefault(each => !IsAwait(each));
 
     /// <summary>Whether somebody blocks a thread until this task has ended.</summary>
     public static bool BlocksThread(Task task, Task? function) =>
@@ -51,9 +59,11 @@ internal static class Awaiters
         return reached;
     }
 
-    private static bool IsAwait(Task task) => task.GetType().Name is "AsyncStateMachineBox`1" or "UnwrapPromise`1";
+    private static bool IsAwait(Task task) =>
+        task.GetType().Name is "AsyncStateMachineBox`1" or "UnwrapPromise`1";
 
-    private static bool IsRace(object task) => task.GetType().Name is "TwoTaskWhenAnyPromise`1" or "CompleteOnInvokePromise`1";
+    private static bool IsRace(object task) =>
+        task.GetType().Name is "TwoTaskWhenAnyPromise`1" or "CompleteOnInvokePromise`1";
 
     private static object[] Of(Task task)
     {

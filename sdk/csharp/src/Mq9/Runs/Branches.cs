@@ -25,7 +25,8 @@ internal sealed class Branches(Run run)
     public void Describe(OpenCall opened, CallMatcher matcher)
     {
         var (call, stack) = (opened.Call, Awaiters.Stack(opened.Result, Function));
-        var last = stack.Select(each => _received.TryGetValue(each, out var found) ? found : null)
+        var last = stack
+            .Select(each => _received.TryGetValue(each, out var found) ? found : null)
             .FirstOrDefault(each => each is not null);
         var isFunction = stack[^1] == Function;
         (opened.Branch, opened.Join) = (stack[^1], isFunction ? null : Awaiters.Join(stack[^1]));
@@ -36,7 +37,10 @@ internal sealed class Branches(Run run)
             call.Follows = last?.Call ?? opened.Turn.Cause;
             call.Joins = isFunction && last != _latest;
         }
-        var since = Clock.Max(last?.Returned ?? run.Owner.Started, (_latest?.Returned - OverlapMax) ?? TimeSpan.Zero);
+        var since = Clock.Max(
+            last?.Returned ?? run.Owner.Started,
+            (_latest?.Returned - OverlapMax) ?? TimeSpan.Zero
+        );
         call.LateMs = opened.Turn.IsPrompt ? 0 : Run.AgeMs(Clock.Max(since, Stalled));
         var isQuestion = call.Kind == Kind.Answer; // its text is a better hint
         call.Blind &= !call.Main || isQuestion;
@@ -52,7 +56,9 @@ internal sealed class Branches(Run run)
     public void OnReceived(OpenCall opened)
     {
         _latest = opened;
-        Awaiters.Stack(opened.Result, Function).ForEach(each => _received.AddOrUpdate(each, opened));
+        Awaiters
+            .Stack(opened.Result, Function)
+            .ForEach(each => _received.AddOrUpdate(each, opened));
     }
 
     /// <summary>As in a run that starts from the snapshot.</summary>
@@ -73,7 +79,8 @@ internal sealed class Branches(Run run)
         }
         var reached = Awaiters.Reached(waits, Function);
         var isInRace = open.Any(each => each.Race is { } race && reached.Contains(race));
-        var mayWait = waits is [] || isInRace || reached.Any(each => each is not Task || each == Function);
+        var mayWait =
+            waits is [] || isInRace || reached.Any(each => each is not Task || each == Function);
         return mayWait ? Activity.Unknown : Activity.Busy;
     }
 
@@ -82,8 +89,10 @@ internal sealed class Branches(Run run)
     {
         if (_blind.TryGetValue(identity, out var twin))
         {
-            var isOrdered = twin.Turn == opened.Turn || (twin.Turn.IsPrompt && opened.Turn.IsPrompt);
-            var isSibling = twin.Join is not null && twin.Join == opened.Join && twin.Branch != opened.Branch;
+            var isOrdered =
+                twin.Turn == opened.Turn || (twin.Turn.IsPrompt && opened.Turn.IsPrompt);
+            var isSibling =
+                twin.Join is not null && twin.Join == opened.Join && twin.Branch != opened.Branch;
             opened.Call.Blind = !isOrdered && (twin.Returned is null || isSibling);
             opened.Call.LateMs = Math.Max(opened.Call.LateMs, opened.Call.Blind ? 1 : 0);
         }

@@ -11,21 +11,26 @@ internal static class CallInput
     public static byte[] Of(JsonElement value) => Encoding.UTF8.GetBytes(Json(value));
 
     /// <summary>The same for a value of the program. Throws INVALID_REQUEST if JSON cannot represent it.</summary>
-    public static byte[] Of(Values values, object? value) => Of(RowValue.Of(values, value, "input").Result);
+    public static byte[] Of(Values values, object? value) =>
+        Of(RowValue.Of(values, value, "input").Result);
 
-    private static string Json(JsonElement value) => value.ValueKind switch
-    {
-        JsonValueKind.Object => $"{{{string.Join(',', Members(value))}}}",
-        JsonValueKind.Array => $"[{string.Join(',', value.EnumerateArray().Select(Json))}]",
-        JsonValueKind.String when Values.FromJson(value) is string text => Quoted(text),
-        JsonValueKind.Number when !value.TryGetInt64(out _) && value.TryGetDouble(out var number) =>
-            number.ToString(CultureInfo.InvariantCulture),
-        _ => value.GetRawText(),
-    };
+    private static string Json(JsonElement value) =>
+        value.ValueKind switch
+        {
+            JsonValueKind.Object => $"{{{string.Join(',', Members(value))}}}",
+            JsonValueKind.Array => $"[{string.Join(',', value.EnumerateArray().Select(Json))}]",
+            JsonValueKind.String when Values.FromJson(value) is string text => Quoted(text),
+            JsonValueKind.Number
+                when !value.TryGetInt64(out _) && value.TryGetDouble(out var number) =>
+                number.ToString(CultureInfo.InvariantCulture),
+            _ => value.GetRawText(),
+        };
 
-    private static IEnumerable<string> Members(JsonElement value) => value.EnumerateObject()
-        .OrderBy(each => each.Name, StringComparer.Ordinal)
-        .Select(each => $"{Quoted(each.Name)}:{Json(each.Value)}");
+    private static IEnumerable<string> Members(JsonElement value) =>
+        value
+            .EnumerateObject()
+            .OrderBy(each => each.Name, StringComparer.Ordinal)
+            .Select(each => $"{Quoted(each.Name)}:{Json(each.Value)}");
 
     private static string Quoted(string text)
     {
@@ -33,7 +38,8 @@ internal static class CallInput
         foreach (var each in text)
         {
             var escape = "\"\\\b\f\n\r\t".IndexOf(each);
-            _ = escape >= 0 ? json.Append('\\').Append("\"\\bfnrt"[escape])
+            _ =
+                escape >= 0 ? json.Append('\\').Append("\"\\bfnrt"[escape])
                 : each < ' ' ? json.Append(CultureInfo.InvariantCulture, $"\\u{(int)each:x4}")
                 : json.Append(each);
         }

@@ -29,16 +29,22 @@ internal static class CallNames
     }
 
     public static string Digest(string secret, byte[] input) =>
-        Convert.ToHexStringLower(SHA256.HashData([.. Encoding.UTF8.GetBytes(secret), .. input]))[..16];
+        Convert.ToHexStringLower(SHA256.HashData([.. Encoding.UTF8.GetBytes(secret), .. input]))[
+            ..16
+        ];
 
     /// <summary>A digest of the field names in an input. A release changes these, and another item of a list does not.</summary>
     public static string? Shape(string secret, byte[]? input) =>
-        input is [_, ..] ? Digest(secret, Encoding.UTF8.GetBytes(FieldNames(Values.TryParse(input) ?? default))) : null;
+        input is [_, ..]
+            ? Digest(secret, Encoding.UTF8.GetBytes(FieldNames(Values.TryParse(input) ?? default)))
+            : null;
 
-    private static string FieldNames(JsonElement value) => value.ValueKind switch
-    {
-        JsonValueKind.Object => $"{{{string.Join(',', value.EnumerateObject().Select(f => f.Name + FieldNames(f.Value)))}}}",
-        JsonValueKind.Array => $"[{FieldNames(value.EnumerateArray().FirstOrDefault())}]",
-        _ => "",
-    };
+    private static string FieldNames(JsonElement value) =>
+        value.ValueKind switch
+        {
+            JsonValueKind.Object =>
+                $"{{{string.Join(',', value.EnumerateObject().Select(f => f.Name + FieldNames(f.Value)))}}}",
+            JsonValueKind.Array => $"[{FieldNames(value.EnumerateArray().FirstOrDefault())}]",
+            _ => "",
+        };
 }

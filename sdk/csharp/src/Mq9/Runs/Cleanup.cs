@@ -17,13 +17,18 @@ internal sealed class Cleanup : IEnding
 
     private Exception? _failure; // of the function
 
-    public Cleanup(RunningTask task, StepStore store, long floor) => Collecting = new(task, store, floor, this);
+    public Cleanup(RunningTask task, StepStore store, long floor) =>
+        Collecting = new(task, store, floor, this);
 
     /// <summary>The run of the function, with the rows of the first task.</summary>
     public Run Collecting { get; }
 
-    private List<Recorded> Missing => Collecting.Dispatcher.With(replay => replay.Journal.Records.FindAll(
-        each => each is { Began.Kind: Kind.Cleanup, Ended: not null, IsClaimed: false }));
+    private List<Recorded> Missing =>
+        Collecting.Dispatcher.With(replay =>
+            replay.Journal.Records.FindAll(each =>
+                each is { Began.Kind: Kind.Cleanup, Ended: not null, IsClaimed: false }
+            )
+        );
 
     /// <summary>The replay begins at the top, unless a snapshot has freed rows before an OnAbortAsync.</summary>
     public static async Task<Cleanup> LoadAsync(RunningTask task, string name)
@@ -48,7 +53,11 @@ internal sealed class Cleanup : IEnding
         var call = run.Describe(Kind.Cleanup, plan.Name, plan.Input);
         (call.Placed, call.Blind) = (true, false); // it has no outcome that could go to another call
         run.Cleanups.Push(plan);
-        return run.PerformAsync(call, opened => StoreAsync(opened).WithoutResultAsync(), cancellation);
+        return run.PerformAsync(
+            call,
+            opened => StoreAsync(opened).WithoutResultAsync(),
+            cancellation
+        );
 
         async Task StoreAsync(OpenCall opened)
         {
@@ -60,7 +69,11 @@ internal sealed class Cleanup : IEnding
             {
                 await opened.BeginNewWorkAsync().ConfigureAwait(false);
                 var hasFreed = run.Floor != 0 && run.Store.Rows.Count < run.Store.LastNumber;
-                var start = new RowValue { Floor = run.Floor, Snapshot = run.Owner.Stored.StoredValue };
+                var start = new RowValue
+                {
+                    Floor = run.Floor,
+                    Snapshot = run.Owner.Stored.StoredValue,
+                };
                 opened.End(new(opened.Label.Row(Kind.Cleanup, hasFreed ? start : null)));
             }
         }
@@ -73,12 +86,17 @@ internal sealed class Cleanup : IEnding
         {
             return;
         }
-        for (var renewal = Clock.Now; !run.Link.HasEnded || run.HasSteps; await Task.Delay(Poll).ConfigureAwait(false))
+        for (
+            var renewal = Clock.Now;
+            !run.Link.HasEnded || run.HasSteps;
+            await Task.Delay(Poll).ConfigureAwait(false)
+        )
         {
             if (Clock.Now >= renewal)
             {
                 renewal = Clock.Now + (lease.Length / 3);
-                await ReportAsync(isStopping: true).ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
+                await ReportAsync(isStopping: true)
+                    .ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
             }
         }
         await ReportAsync(isStopping: false).ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
@@ -88,7 +106,10 @@ internal sealed class Cleanup : IEnding
         {
             var body = new JsonObject { ["fence"] = lease.Fence, ["stopping"] = isStopping };
             body["ack_wait_ms"] = Wire.Milliseconds(lease.Length);
-            return run.Link.Client.CallAsync(new("TASK.UPDATE", body, lease.MailAddress, run.Link.Name), CancellationToken.None);
+            return run.Link.Client.CallAsync(
+                new("TASK.UPDATE", body, lease.MailAddress, run.Link.Name),
+                CancellationToken.None
+            );
         }
     }
 
@@ -105,12 +126,19 @@ internal sealed class Cleanup : IEnding
     /// <exception cref="TaskFailedException">Not all have ended well.</exception>
     public async Task<object?> RunAsync(WorkFunction function)
     {
-        if (await CollectAsync(function).ConfigureAwait(false) is { } mismatch && Missing is [_, ..])
+        if (
+            await CollectAsync(function).ConfigureAwait(false) is { } mismatch
+            && Missing is [_, ..]
+        )
         {
             await Collecting.Owner.OwnRun.Ending.PauseAsync(mismatch).ConfigureAwait(false);
             return null;
         }
-        if (_failure is not null && Missing is [_, ..] && Collecting.Link.Deciding(_failure) is not TaskFailedException)
+        if (
+            _failure is not null
+            && Missing is [_, ..]
+            && Collecting.Link.Deciding(_failure) is not TaskFailedException
+        )
         {
             ExceptionDispatchInfo.Throw(_failure); // the next attempt may get further
         }
@@ -124,7 +152,9 @@ internal sealed class Cleanup : IEnding
         {
             try
             {
-                await new Step<object?>(Collecting.Owner.OwnRun, plan, default).ResultAsync().ConfigureAwait(false);
+                await new Step<object?>(Collecting.Owner.OwnRun, plan, default)
+                    .ResultAsync()
+                    .ConfigureAwait(false);
             }
             catch (TaskFailedException failure)
             {
@@ -132,10 +162,15 @@ internal sealed class Cleanup : IEnding
             }
         }
         problems.AddRange(
-            Missing.Select(row => $"the function has not reached OnAbortAsync for {row.Label.Name}: its code has changed"));
+            Missing.Select(row =>
+                $"the function has not reached OnAbortAsync for {row.Label.Name}: its code has changed"
+            )
+        );
         return problems.Count == 0
             ? null
-            : throw new TaskFailedException($"the clean-up is not complete: {string.Join("; ", problems)}");
+            : throw new TaskFailedException(
+                $"the clean-up is not complete: {string.Join("; ", problems)}"
+            );
     }
 
     /// <summary>A run that collects a clean-up only ends.</summary>
@@ -143,9 +178,7 @@ internal sealed class Cleanup : IEnding
 
     public Task<bool> IsInAHurryAsync() => Task.FromResult(Missing.Count == 0);
 
-    public void OnSuspended()
-    {
-    }
+    public void OnSuspended() { }
 
     /// <summary>Runs the function until it ends, or needs something that its task has not stored.</summary>
     /// <returns>Why the task would pause.</returns>
@@ -155,7 +188,9 @@ internal sealed class Cleanup : IEnding
         waits.BecomeDurable();
         try
         {
-            await Collecting.Owner.StartAsync(() => function(Collecting.Owner, waits.Over)).ConfigureAwait(false);
+            await Collecting
+                .Owner.StartAsync(() => function(Collecting.Owner, waits.Over))
+                .ConfigureAwait(false);
         }
         catch (Exception failure) // the caller decides what it means
         {
@@ -163,6 +198,8 @@ internal sealed class Cleanup : IEnding
         }
         await waits.FinishAsync(TimeSpan.Zero).ConfigureAwait(false);
         Collecting.Link.Stopping.ThrowIfCancellationRequested();
-        return waits.IsSuspended ? Collecting.Dispatcher.Mismatch : Collecting.Ending.MismatchAfter(_failure);
+        return waits.IsSuspended
+            ? Collecting.Dispatcher.Mismatch
+            : Collecting.Ending.MismatchAfter(_failure);
     }
 }

@@ -15,7 +15,10 @@ internal sealed class Dispatcher(Run run, Replay replay)
     private readonly Queue<OpenCall> _new = []; // the calls of these turns
     private readonly HashSet<OpenCall> _looking = []; // waits that do not know yet whether they have ended
     private readonly PriorityQueue<(OpenCall Opened, Row? Row), long> _ready = new(); // those that have, by the broker's time
-    private readonly HashSet<Label> _warned = [.. run.Store.All(Kind.Warning).Select(row => row.Label)];
+    private readonly HashSet<Label> _warned =
+    [
+        .. run.Store.All(Kind.Warning).Select(row => row.Label),
+    ];
     private OpenCall? _receiver; // it has not taken its outcome yet
     private OpenCall? _endedWait; // the same for the latest one that was ready
     private int _holds;
@@ -77,34 +80,37 @@ internal sealed class Dispatcher(Run run, Replay replay)
         }
     }
 
-    public void Add(OpenCall opened) => Apply(_ =>
-    {
-        _open[opened.Call] = opened;
-        _new.Enqueue(opened);
-        Follow(opened.Turn);
-        run.Waits.OnNews();
-    });
+    public void Add(OpenCall opened) =>
+        Apply(_ =>
+        {
+            _open[opened.Call] = opened;
+            _new.Enqueue(opened);
+            Follow(opened.Turn);
+            run.Waits.OnNews();
+        });
 
     /// <summary>The caller continues. Without an outcome or a cancellation, a replay does the work of the call again.</summary>
-    public void Remove(OpenCall opened, Turn turn, bool isCanceled) => Apply(machine =>
-    {
-        var call = opened.Call;
-        var isDropped = replay.Open.Remove(call) && isCanceled && Mismatch is null && !run.Waits.IsOver;
-        _receiver = _receiver == opened ? null : _receiver;
-        _endedWait = _endedWait == opened ? null : _endedWait;
-        _open.TryRemove(call, out _);
-        _looking.Remove(opened);
-        Follow(turn);
-        opened.Returned = Clock.Now;
-        if (call.Record is not null && (isDropped || opened.IsDelivered))
+    public void Remove(OpenCall opened, Turn turn, bool isCanceled) =>
+        Apply(machine =>
         {
-            _branches.OnReceived(opened);
-        }
-        if (isDropped)
-        {
-            machine.Drop(call, Run.AgeMs(run.Owner.Started));
-        }
-    });
+            var call = opened.Call;
+            var isDropped =
+                replay.Open.Remove(call) && isCanceled && Mismatch is null && !run.Waits.IsOver;
+            _receiver = _receiver == opened ? null : _receiver;
+            _endedWait = _endedWait == opened ? null : _endedWait;
+            _open.TryRemove(call, out _);
+            _looking.Remove(opened);
+            Follow(turn);
+            opened.Returned = Clock.Now;
+            if (call.Record is not null && (isDropped || opened.IsDelivered))
+            {
+                _branches.OnReceived(opened);
+            }
+            if (isDropped)
+            {
+                machine.Drop(call, Run.AgeMs(run.Owner.Started));
+            }
+        });
 
     /// <summary>Stores a row with the events so far. It can belong to a call without being its outcome.</summary>
     public Task WriteAsync(RowWrite write, Call? owner = null)
@@ -140,25 +146,30 @@ internal sealed class Dispatcher(Run run, Replay replay)
     public void StopLooking(OpenCall opened) => Apply(_ => _looking.Remove(opened));
 
     /// <summary>Ends a wait after those that have ended earlier.</summary>
-    public void EndInOrder(OpenCall opened, long timeMs, Row? row) => Apply(_ =>
-    {
-        _ready.Enqueue((opened, row), timeMs);
-        _looking.Remove(opened);
-    });
+    public void EndInOrder(OpenCall opened, long timeMs, Row? row) =>
+        Apply(_ =>
+        {
+            _ready.Enqueue((opened, row), timeMs);
+            _looking.Remove(opened);
+        });
 
     /// <summary>The function has passed a save, and continues like a run that starts from it.</summary>
-    public void RestartCounts() => Apply(_ =>
-    {
-        replay.Matcher.RestartCounts();
-        _branches.Forget();
-    });
+    public void RestartCounts() =>
+        Apply(_ =>
+        {
+            replay.Matcher.RestartCounts();
+            _branches.Forget();
+        });
 
     /// <summary>What the function does beside so many waits.</summary>
-    public Activity ActivityBeside(int waitCount) => With(_ =>
-    {
-        var isReplaying = _turns.Count > 0 || _open.Values.Count(each => each.Race is not { IsCompleted: false }) > waitCount;
-        return isReplaying ? Activity.Replaying : _branches.ActivityBeside(_open.Values);
-    });
+    public Activity ActivityBeside(int waitCount) =>
+        With(_ =>
+        {
+            var isReplaying =
+                _turns.Count > 0
+                || _open.Values.Count(each => each.Race is not { IsCompleted: false }) > waitCount;
+            return isReplaying ? Activity.Replaying : _branches.ActivityBeside(_open.Values);
+        });
 
     private void Attach(Call call, Row row)
     {
@@ -201,7 +212,10 @@ internal sealed class Dispatcher(Run run, Replay replay)
     {
         if (_turns.Add(turn))
         {
-            turn.Ended.Task.ContinueWith(_ => Apply(_ => _turns.Remove(turn)), TaskScheduler.Default);
+            turn.Ended.Task.ContinueWith(
+                _ => Apply(_ => _turns.Remove(turn)),
+                TaskScheduler.Default
+            );
         }
     }
 
@@ -219,7 +233,9 @@ internal sealed class Dispatcher(Run run, Replay replay)
         lock (_gate)
         {
             _hasTimer = false;
-            var blocking = _new.Where(each => Awaiters.BlocksThread(each.Result, run.Owner.Function));
+            var blocking = _new.Where(each =>
+                Awaiters.BlocksThread(each.Result, run.Owner.Function)
+            );
             blocking.ToList().ForEach(each => each.Turn.Ended.Set());
             Advance();
         }
@@ -241,8 +257,12 @@ internal sealed class Dispatcher(Run run, Replay replay)
     {
         _turns.RemoveWhere(turn => turn.IsOver);
         // After Task.Run or Task.Yield, a branch can make its call before its parent awaits it.
-        var mayBeAwaitedSoon = _turns.Count == 0 && run.Owner.RunsElsewhere
-            && _new.Any(each => !each.Turn.IsOld && Awaiters.IsLoose(each.Result, run.Owner.Function));
+        var mayBeAwaitedSoon =
+            _turns.Count == 0
+            && run.Owner.RunsElsewhere
+            && _new.Any(each =>
+                !each.Turn.IsOld && Awaiters.IsLoose(each.Result, run.Owner.Function)
+            );
         if (_turns.Count > 0 || mayBeAwaitedSoon)
         {
             AdvanceLater();
@@ -285,7 +305,10 @@ internal sealed class Dispatcher(Run run, Replay replay)
         }
         replay.Journal.IsTimed |= opened.Call is { LateMs: > 0, Main: false };
         var mayFollowRace = opened.Call.Joins && (replay.Journal.IsTimed || opened.Call.LateMs > 0);
-        replay.MayHaveRaced |= mayFollowRace && replay.Missing() is { } next && (replay.Open.Count > 0 || !next.Began.Main);
+        replay.MayHaveRaced |=
+            mayFollowRace
+            && replay.Missing() is { } next
+            && (replay.Open.Count > 0 || !next.Began.Main);
         IsSequential &= opened.Call.Main;
         replay.Add(opened.Call);
         opened.IsRegistered = true;
@@ -324,7 +347,9 @@ internal sealed class Dispatcher(Run run, Replay replay)
             return;
         }
         var isBlocked = replay.Open.All(call => call.Main && call.Record?.Dropped is null);
-        var isDue = (isBlocked && replay.Missing() is { Began.Main: true }) || Run.AgeMs(_news) >= patienceMs;
+        var isDue =
+            (isBlocked && replay.Missing() is { Began.Main: true })
+            || Run.AgeMs(_news) >= patienceMs;
         if (isDue && (!run.Waits.HasWork || Clock.Now - _news > Waits.BusyMax))
         {
             ThrowIfOvertaken();
@@ -340,10 +365,16 @@ internal sealed class Dispatcher(Run run, Replay replay)
     /// <summary>A call without input and cause must not pass an equal one of the function: it may be that one.</summary>
     private void ThrowIfOvertaken()
     {
-        foreach (var call in replay.Open.Where(each => each is { Cause: 0, Shape: null, Record: not null }))
+        foreach (
+            var call in replay.Open.Where(each =>
+                each is { Cause: 0, Shape: null, Record: not null }
+            )
+        )
         {
             var missing = replay.Missing();
-            var isEqual = (missing?.Began.Kind, missing?.Began.Name, missing?.Input) == (call.Kind, call.Name, call.Input);
+            var isEqual =
+                (missing?.Began.Kind, missing?.Began.Name, missing?.Input)
+                == (call.Kind, call.Name, call.Input);
             if (isEqual && missing!.Began.Id < call.Id && missing.Began.Main != call.Main)
             {
                 throw new MismatchException(Difference.Ambiguous, missing, call);
@@ -362,8 +393,12 @@ internal sealed class Dispatcher(Run run, Replay replay)
         Warnings.Enqueue(warning.Message);
         if (!run.IsCollecting)
         {
-            run.Link.Client.Log.Warning($"replay of a task of {run.Link.Address}: {warning.Message}");
-            _ = WriteAsync(new(new Row(Kind.Warning, label) { Error = Wire.Reason(warning.Message) }));
+            run.Link.Client.Log.Warning(
+                $"replay of a task of {run.Link.Address}: {warning.Message}"
+            );
+            _ = WriteAsync(
+                new(new Row(Kind.Warning, label) { Error = Wire.Reason(warning.Message) })
+            );
         }
     }
 }

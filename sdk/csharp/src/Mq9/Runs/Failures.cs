@@ -4,20 +4,26 @@ namespace Mq9.Runs;
 internal static class Failures
 {
     /// <summary>For the broker.</summary>
-    public static string Describe(Exception failure) => $"{failure.GetType().Name}: {failure.Message}";
+    public static string Describe(Exception failure) =>
+        $"{failure.GetType().Name}: {failure.Message}";
 
     /// <summary>The exception and its causes.</summary>
-    public static IEnumerable<Exception> Chain(Exception? failure) => failure switch
-    {
-        null => [],
-        AggregateException group => group.InnerExceptions.SelectMany(Chain).Prepend(failure),
-        _ => Chain((failure as TaskFailedException)?.Origin ?? failure.InnerException).Prepend(failure),
-    };
+    public static IEnumerable<Exception> Chain(Exception? failure) =>
+        failure switch
+        {
+            null => [],
+            AggregateException group => group.InnerExceptions.SelectMany(Chain).Prepend(failure),
+            _ => Chain((failure as TaskFailedException)?.Origin ?? failure.InnerException)
+                .Prepend(failure),
+        };
 
     /// <summary>The exception that stands for a group: a final one, or the longest pause if there are no other errors.</summary>
     public static Exception Deciding(this TaskLink link, Exception failure)
     {
-        if (failure is not AggregateException group || group.Flatten().InnerExceptions is not [_, ..] leaves)
+        if (
+            failure is not AggregateException group
+            || group.Flatten().InnerExceptions is not [_, ..] leaves
+        )
         {
             return failure;
         }

@@ -37,9 +37,11 @@ internal sealed class HandOver(RunningTask task, TaskSnapshot snapshot) : IEndin
             body["event"] = Wire.Raw(asked.Question);
             body["ask"] = asked.Rules;
             asked.Call = run.Store.IsUnordered ? 0 : asked.Call;
-            body["question_key"] = asked.Call == 0 || run.Link.IsSealed ? null : $"{run.Store.Round}.{asked.Call}";
+            body["question_key"] =
+                asked.Call == 0 || run.Link.IsSealed ? null : $"{run.Store.Round}.{asked.Call}";
         }
-        body["snapshot"] = asked is not null || snapshot.IsRecord ? snapshot.ForNextRun(asked) : null;
+        body["snapshot"] =
+            asked is not null || snapshot.IsRecord ? snapshot.ForNextRun(asked) : null;
         var sends = Array.ConvertAll(unsent, each => each.Message);
         body["sends"] = Wire.List(await task.Link.EncodeAsync(sends).ConfigureAwait(false));
         await task.Output!.Sender.FlushAsync(task.Link.Stopping).ConfigureAwait(false);
@@ -48,7 +50,8 @@ internal sealed class HandOver(RunningTask task, TaskSnapshot snapshot) : IEndin
     }
 
     /// <summary>Other tasks wait for a worker.</summary>
-    public async Task<bool> IsInAHurryAsync() => await task.Link.ReadQueueAsync().ConfigureAwait(false) is { Backlog: true };
+    public async Task<bool> IsInAHurryAsync() =>
+        await task.Link.ReadQueueAsync().ConfigureAwait(false) is { Backlog: true };
 
     public void OnSuspended()
     {

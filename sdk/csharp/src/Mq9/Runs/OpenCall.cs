@@ -48,7 +48,12 @@ internal sealed class OpenCall(Run run, Call call, Task result, CancellationToke
     private bool HasOutcome => call.Record is { Ended: not null, Dropped: null };
 
     /// <summary>The body reads the outcome, or makes it if the call is new. The function gets it in its turn.</summary>
-    public static Task<T> PerformAsync<T>(Run run, Call call, Func<OpenCall, Task<T>> body, CancellationToken cancellation)
+    public static Task<T> PerformAsync<T>(
+        Run run,
+        Call call,
+        Func<OpenCall, Task<T>> body,
+        CancellationToken cancellation
+    )
     {
         var source = new TaskCompletionSource<T>(); // it continues the function at once, so the turn has an end
         var opened = new OpenCall(run, call, source.Task, cancellation);
@@ -62,10 +67,12 @@ internal sealed class OpenCall(Run run, Call call, Task result, CancellationToke
     public ValueTask<RowValue> ValueAsync() => run.ValueAsync(Rows[^1]);
 
     /// <summary>Stores a row that is not the outcome.</summary>
-    public Task NoteAsync(Row row, RowTimes times) => run.Dispatcher.WriteAsync(new(row, times), call);
+    public Task NoteAsync(Row row, RowTimes times) =>
+        run.Dispatcher.WriteAsync(new(row, times), call);
 
     /// <summary>Sets the outcome. After a final error, only a retry of the task repeats the call.</summary>
-    public void End(RowWrite? write, bool isFinal = false) => run.Dispatcher.End(this, write, isFinal);
+    public void End(RowWrite? write, bool isFinal = false) =>
+        run.Dispatcher.End(this, write, isFinal);
 
     /// <summary>The same for a wait that has ended at this time of the broker, perhaps while no run was active.</summary>
     public Task EndAtAsync(long timeMs, Row? row)
@@ -120,13 +127,17 @@ internal sealed class OpenCall(Run run, Call call, Task result, CancellationToke
         var isShort = remainingMs <= run.Link.Place.Linger.TotalMilliseconds;
         using var work = isShort ? await run.Waits.BeginWorkAsync().ConfigureAwait(false) : null;
         var wait = new Wait { UntilMs = dueMs, Name = call.Name };
-        await run.Waits.WaitAsync(wait, end => DelayAsync(dueMs, end), cancellation).ConfigureAwait(false);
+        await run
+            .Waits.WaitAsync(wait, end => DelayAsync(dueMs, end), cancellation)
+            .ConfigureAwait(false);
     }
 
     /// <summary>The present code cannot read the stored outcome. This does not return.</summary>
     public Task<T> PauseForTypeAsync<T>(string problem)
     {
-        run.Dispatcher.Apply(_ => throw new MismatchException(Difference.Type, call.Record, call, problem));
+        run.Dispatcher.Apply(_ =>
+            throw new MismatchException(Difference.Type, call.Record, call, problem)
+        );
         return run.Waits.HaltAsync<T>();
     }
 
@@ -135,17 +146,27 @@ internal sealed class OpenCall(Run run, Call call, Task result, CancellationToke
     {
         while (dueMs - run.Store.NowMs is > 0 and var remainingMs)
         {
-            await Task.Delay(Clock.Bounded(TimeSpan.FromMilliseconds(remainingMs)), end).ConfigureAwait(false);
+            await Task.Delay(Clock.Bounded(TimeSpan.FromMilliseconds(remainingMs)), end)
+                .ConfigureAwait(false);
         }
     }
 
-    private async Task CompleteAsync<T>(Func<OpenCall, Task<T>> body, TaskCompletionSource<T> source)
+    private async Task CompleteAsync<T>(
+        Func<OpenCall, Task<T>> body,
+        TaskCompletionSource<T> source
+    )
     {
         var outcome = OutcomeAsync(body);
-        await ((Task)outcome).ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing | ConfigureAwaitOptions.ForceYielding);
+        await ((Task)outcome).ConfigureAwait(
+            ConfigureAwaitOptions.SuppressThrowing | ConfigureAwaitOptions.ForceYielding
+        );
         Turn.Run(call, turn =>
         {
-            run.Dispatcher.Remove(this, turn, isCanceled: outcome.IsCanceled && cancellation.IsCancellationRequested);
+            run.Dispatcher.Remove(
+                this,
+                turn,
+                isCanceled: outcome.IsCanceled && cancellation.IsCancellationRequested
+            );
             source.SetFromTask(outcome);
         });
     }

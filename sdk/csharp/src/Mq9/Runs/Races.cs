@@ -6,10 +6,17 @@ namespace Mq9.Runs;
 internal static class Races
 {
     /// <summary>See <see cref="RunningTask.FirstAsync"/>.</summary>
-    public static Task<int> FirstAsync(Run run, string name, Task[] tasks, CancellationToken cancellation)
+    public static Task<int> FirstAsync(
+        Run run,
+        string name,
+        Task[] tasks,
+        CancellationToken cancellation
+    )
     {
         CallNames.CheckName(name, "a race");
-        var race = tasks is [] ? throw Errors.InvalidRequest("FirstAsync needs at least one task") : Task.WhenAny(tasks);
+        var race = tasks is []
+            ? throw Errors.InvalidRequest("FirstAsync needs at least one task")
+            : Task.WhenAny(tasks);
         run.BeginWait(nameof(RunningTask.FirstAsync));
         run.BecomeDurable();
         return run.PerformAsync(run.Describe(Kind.Step, name), OutcomeAsync, cancellation);
@@ -21,9 +28,14 @@ internal static class Races
                 await DecideAsync(run, opened, race, tasks).ConfigureAwait(false);
             }
             var stored = (await opened.ValueAsync().ConfigureAwait(false)).Result;
-            return stored.ValueKind == JsonValueKind.Number && stored.TryGetInt32(out var index) && index < tasks.Length
+            return
+                stored.ValueKind == JsonValueKind.Number
+                && stored.TryGetInt32(out var index)
+                && index < tasks.Length
                 ? index
-                : await opened.PauseForTypeAsync<int>($"there are only {tasks.Length} tasks").ConfigureAwait(false);
+                : await opened
+                    .PauseForTypeAsync<int>($"there are only {tasks.Length} tasks")
+                    .ConfigureAwait(false);
         }
     }
 
@@ -31,7 +43,10 @@ internal static class Races
     {
         await opened.BeginNewWorkAsync().ConfigureAwait(false);
         opened.Race = race;
-        using var end = CancellationTokenSource.CreateLinkedTokenSource(run.Waits.Over, opened.Cancellation);
+        using var end = CancellationTokenSource.CreateLinkedTokenSource(
+            run.Waits.Over,
+            opened.Cancellation
+        );
         var index = Array.IndexOf(tasks, await race.WaitAsync(end.Token).ConfigureAwait(false));
         using var work = await run.Waits.BeginWorkAsync().ConfigureAwait(false);
         opened.End(new(opened.Label.Row(Kind.Step, RowValue.Of(Values.Default, index, "index"))));

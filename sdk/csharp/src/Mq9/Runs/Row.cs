@@ -9,7 +9,8 @@ namespace Mq9.Runs;
     PropertyNamingPolicy = JsonKnownNamingPolicy.SnakeCaseLower,
     DefaultIgnoreCondition = JsonIgnoreCondition.WhenWritingDefault,
     GenerationMode = JsonSourceGenerationMode.Metadata,
-    MaxDepth = Values.DepthMax + 8)] // a reply contains values of programs
+    MaxDepth = Values.DepthMax + 8
+)] // a reply contains values of programs
 [JsonSerializable(typeof(RunReply))]
 [JsonSerializable(typeof(StepsReply))]
 [JsonSerializable(typeof(SignalsReply))]
@@ -129,9 +130,14 @@ internal sealed record RowValue
     public JsonElement Row { get; set; }
 
     /// <summary>The value for a result of the program. The name is what an error calls it.</summary>
-    public static RowValue Of(Values values, object? result, string name) => result is byte[] bytes
-        ? new() { Result = Values.Default.ToJson(Convert.ToBase64String(bytes), name), Bytes = true }
-        : new() { Result = values.ToJson(result, name) };
+    public static RowValue Of(Values values, object? result, string name) =>
+        result is byte[] bytes
+            ? new()
+            {
+                Result = Values.Default.ToJson(Convert.ToBase64String(bytes), name),
+                Bytes = true,
+            }
+            : new() { Result = values.ToJson(result, name) };
 
     public static RowValue Of(TaskFailedException failure) =>
         new() { Reason = Wire.Reason(failure.Reason) ?? "", State = Words.Of(failure.State) };
@@ -143,20 +149,42 @@ internal sealed record RowValue
 }
 
 internal sealed record WireRow(
-    long Number, string? Kind, string? Name, string? Key, long Place, long Ref, JsonElement? Value, bool Object, string? Error,
-    long DueMs, long TimeMs, long DurationMs, int Attempt, long? Round, JournalEvent[]? Order)
+    long Number,
+    string? Kind,
+    string? Name,
+    string? Key,
+    long Place,
+    long Ref,
+    JsonElement? Value,
+    bool Object,
+    string? Error,
+    long DueMs,
+    long TimeMs,
+    long DurationMs,
+    int Attempt,
+    long? Round,
+    JournalEvent[]? Order
+)
 {
-    public Row ToRow() => new(Kind ?? "", new(Name ?? "", Key ?? "", Place))
-    {
-        Stored = this,
-        Order = Order ?? [],
-        Number = Number,
-        Ref = Ref,
-        Error = Wire.Optional(Error),
-        DueMs = DueMs,
-    };
+    public Row ToRow() =>
+        new(Kind ?? "", new(Name ?? "", Key ?? "", Place))
+        {
+            Stored = this,
+            Order = Order ?? [],
+            Number = Number,
+            Ref = Ref,
+            Error = Wire.Optional(Error),
+            DueMs = DueMs,
+        };
 }
 
 internal sealed record StepsReply(
-    WireRow[]? Steps, long? Next, long NowMs, long Round, long RetriedAt, int? Journal, JsonElement? Snapshot,
-    bool SnapshotObject) : Reply;
+    WireRow[]? Steps,
+    long? Next,
+    long NowMs,
+    long Round,
+    long RetriedAt,
+    int? Journal,
+    JsonElement? Snapshot,
+    bool SnapshotObject
+) : Reply;

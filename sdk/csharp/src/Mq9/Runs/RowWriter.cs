@@ -9,7 +9,8 @@ namespace Mq9.Runs;
 internal sealed record RowWrite(Row Row, RowTimes Times = default, Outgoing[]? Sends = null)
 {
     /// <summary>It fails if the broker refuses the row. Nobody can cancel it, because it can stand for finished work.</summary>
-    public TaskCompletionSource Stored { get; } = new(TaskCreationOptions.RunContinuationsAsynchronously);
+    public TaskCompletionSource Stored { get; } =
+        new(TaskCreationOptions.RunContinuationsAsynchronously);
 }
 
 /// <summary>Writes the rows of a run in order. One request is in flight; rows that collect meanwhile share the next.</summary>
@@ -85,7 +86,9 @@ internal sealed class RowWriter(TaskLink link, StepStore store, Waits waits)
     {
         while (HasMore())
         {
-            await (Queue.TryPeek(out var first) ? WriteNextAsync(first) : ReportRunningAsync()).ConfigureAwait(false);
+            await (
+                Queue.TryPeek(out var first) ? WriteNextAsync(first) : ReportRunningAsync()
+            ).ConfigureAwait(false);
         }
     }
 
@@ -111,7 +114,8 @@ internal sealed class RowWriter(TaskLink link, StepStore store, Waits waits)
         await request.ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
     }
 
-    private RowWrite Dequeue() => Queue.TryDequeue(out var write) ? write : throw new InvalidOperationException("no row");
+    private RowWrite Dequeue() =>
+        Queue.TryDequeue(out var write) ? write : throw new InvalidOperationException("no row");
 
     private async Task WriteNextAsync(RowWrite first)
     {
@@ -125,7 +129,8 @@ internal sealed class RowWriter(TaskLink link, StepStore store, Waits waits)
         try
         {
             items = NextItems();
-            await link.OwnCallAsync(() => SendAsync(items, first.Sends ?? [])).ConfigureAwait(false);
+            await link.OwnCallAsync(() => SendAsync(items, first.Sends ?? []))
+                .ConfigureAwait(false);
         }
         catch (Exception failure) // the call gets it
         {
@@ -141,9 +146,18 @@ internal sealed class RowWriter(TaskLink link, StepStore store, Waits waits)
         foreach (var (row, times, sends) in Queue.Take(RowsMax))
         {
             var item = store.Item(row);
-            (item["duration_ms"], item["delay_ms"], item["at_ms"]) = (times.DurationMs, times.DelayMs, times.AtMs);
+            (item["duration_ms"], item["delay_ms"], item["at_ms"]) = (
+                times.DurationMs,
+                times.DelayMs,
+                times.AtMs
+            );
             sizeBytes += Wire.Json(item.WithoutNulls()).Length;
-            if (isSuspect || sends is [_, ..] || sizeBytes > link.Place.InlineBytesMax || store.IsUnordered)
+            if (
+                isSuspect
+                || sends is [_, ..]
+                || sizeBytes > link.Place.InlineBytesMax
+                || store.IsUnordered
+            )
             {
                 return items is [] ? [item] : items;
             }
@@ -155,7 +169,11 @@ internal sealed class RowWriter(TaskLink link, StepStore store, Waits waits)
     private async Task SendAsync(List<JsonObject> items, Outgoing[] sends)
     {
         Reference? reference = null;
-        if (items[0]["value"] is { } value && Wire.Json(value) is var json && json.Length > link.Place.InlineBytesMax)
+        if (
+            items[0]["value"] is { } value
+            && Wire.Json(value) is var json
+            && json.Length > link.Place.InlineBytesMax
+        )
         {
             reference = await link.UploadJsonAsync(json, link.Stopping).ConfigureAwait(false);
             items[0]["value"] = reference.ToJson();
@@ -165,9 +183,13 @@ internal sealed class RowWriter(TaskLink link, StepStore store, Waits waits)
             ["steps"] = Wire.List(items),
             ["sends"] = Wire.List(await link.EncodeAsync(sends).ConfigureAwait(false)),
         };
-        var reply = await link.SendUpdateAsync(body, reference, files: null, link.Stopping).ConfigureAwait(false);
-        var last = reply.LastStep
-            ?? throw new TaskFailedException("the broker cannot store steps: upgrade it, and then retry the task");
+        var reply = await link.SendUpdateAsync(body, reference, files: null, link.Stopping)
+            .ConfigureAwait(false);
+        var last =
+            reply.LastStep
+            ?? throw new TaskFailedException(
+                "the broker cannot store steps: upgrade it, and then retry the task"
+            );
         store.OnReply(reply.NowMs);
         store.Format ??= reply.Journal ?? 1;
         for (var number = last - items.Count + 1; number <= last; number++)
@@ -186,7 +208,11 @@ internal sealed class RowWriter(TaskLink link, StepStore store, Waits waits)
         {
             _aloneCount = count;
         }
-        else if (failure is Mq9Exception { Code: "INVALID_REQUEST" } && first.IsAboutReplay && store.Format is null)
+        else if (
+            failure is Mq9Exception { Code: "INVALID_REQUEST" }
+            && first.IsAboutReplay
+            && store.Format is null
+        )
         {
             store.Format = Journal.Format - 1;
         }

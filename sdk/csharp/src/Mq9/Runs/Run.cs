@@ -39,21 +39,33 @@ internal sealed class StepKeys(string own, bool isShared)
 }
 
 /// <summary>Where code runs: in which task, in which try of a step, and in which named branch.</summary>
-internal sealed record Scope(RunningTask Task, StepTry? Step, StepKeys? Keys = null, string? Path = null)
+internal sealed record Scope(
+    RunningTask Task,
+    StepTry? Step,
+    StepKeys? Keys = null,
+    string? Path = null
+)
 {
     private static readonly AsyncLocal<Scope?> Local = new(OnChanged);
 
-    public static Scope? Current { get => Local.Value; set => Local.Value = value; }
+    public static Scope? Current
+    {
+        get => Local.Value;
+        set => Local.Value = value;
+    }
 
     /// <summary>The task, unless the code belongs to a step.</summary>
     public RunningTask? OutsideSteps => Step is null ? Task : null;
 
-    public static StepTry? StepOf(RunningTask task) => Current is { } scope && scope.Task == task ? scope.Step : null;
+    public static StepTry? StepOf(RunningTask task) =>
+        Current is { } scope && scope.Task == task ? scope.Step : null;
 
     /// <summary>Those of the innermost step.</summary>
-    public static StepKeys? KeysOf(RunningTask task) => Current is { } scope && scope.Task == task ? scope.Keys : null;
+    public static StepKeys? KeysOf(RunningTask task) =>
+        Current is { } scope && scope.Task == task ? scope.Keys : null;
 
-    public static string? PathOf(RunningTask task) => Current is { } scope && scope.Task == task ? scope.Path : null;
+    public static string? PathOf(RunningTask task) =>
+        Current is { } scope && scope.Task == task ? scope.Path : null;
 
     /// <summary>The caller is in this scope until it disposes the result.</summary>
     public IDisposable Enter()
@@ -69,7 +81,10 @@ internal sealed record Scope(RunningTask Task, StepTry? Step, StepKeys? Keys = n
         {
             Turn.OnContextLeft();
         }
-        var (left, entered) = (change.PreviousValue?.OutsideSteps, change.CurrentValue?.OutsideSteps);
+        var (left, entered) = (
+            change.PreviousValue?.OutsideSteps,
+            change.CurrentValue?.OutsideSteps
+        );
         if (left != entered)
         {
             left?.CountThreads(-1);
@@ -152,7 +167,8 @@ internal sealed class Run
     public StepTry? Step => Scope.StepOf(Owner);
 
     /// <summary>Whether the function passes code that an earlier run has passed, and whose progress is known.</summary>
-    public bool IsRepeating => IsCollecting || (!HasNewWork && Dispatcher.With(replay => replay.IsBehind()));
+    public bool IsRepeating =>
+        IsCollecting || (!HasNewWork && Dispatcher.With(replay => replay.IsBehind()));
 
     /// <summary>At least 1.</summary>
     public static long AgeMs(TimeSpan since) => (long)(Clock.Now - since).TotalMilliseconds + 1;
@@ -164,28 +180,34 @@ internal sealed class Run
     }
 
     /// <summary>Returns if a branch may continue. Otherwise throws what ends it.</summary>
-    public Task EnterAsync() => Dispatcher.Mismatch is null ? Waits.EnterAsync().AsTask() : Waits.HaltAsync<bool>();
+    public Task EnterAsync() =>
+        Dispatcher.Mismatch is null ? Waits.EnterAsync().AsTask() : Waits.HaltAsync<bool>();
 
     public void CountSteps(int change) => Interlocked.Add(ref _stepCount, change);
 
-    public void OnSnapshotRead() => Dispatcher.With(replay => replay.Matcher.HasReadSnapshot = true);
+    public void OnSnapshotRead() =>
+        Dispatcher.With(replay => replay.Matcher.HasReadSnapshot = true);
 
     /// <summary>Throws an error if the function cannot wait here.</summary>
     public void BeginWait(string call)
     {
         if (!Link.HasTask)
         {
-            throw new TaskFailedException($"{call} needs a task, but the message was not sent with SubmitAsync");
+            throw new TaskFailedException(
+                $"{call} needs a task, but the message was not sent with SubmitAsync"
+            );
         }
         if (Step is not null)
         {
             throw new TaskFailedException(
-                $"{call} cannot be inside a step, because the step would begin again: call it between two steps");
+                $"{call} cannot be inside a step, because the step would begin again: call it between two steps"
+            );
         }
     }
 
     /// <summary>Names a step for other systems: the same text in each run, and another one for each call.</summary>
-    public string StableKey(Label call) => Head.NewId($"{Link.Current.TaskId}\n{Store.Round}\n{Floor}\n{call.Name}\n{call.Key}");
+    public string StableKey(Label call) =>
+        Head.NewId($"{Link.Current.TaskId}\n{Store.Round}\n{Floor}\n{call.Name}\n{call.Key}");
 
     /// <summary>A call that the caller is about to make.</summary>
     public Call Describe(string kind, string name, byte[]? input = null)
@@ -197,23 +219,30 @@ internal sealed class Run
 
     /// <summary>The cause of the calls in a named branch.</summary>
     public long NumberFor(string path) =>
-        Convert.ToInt64(CallNames.Digest(Secret, Encoding.UTF8.GetBytes(path))[..ScopeDigits], 16) + 1;
+        Convert.ToInt64(CallNames.Digest(Secret, Encoding.UTF8.GetBytes(path))[..ScopeDigits], 16)
+        + 1;
 
     /// <summary>Whether an earlier run has made a call with this name, and with the same fields in its input.</summary>
     public bool KnowsShape(Call call) => _shapes.Contains((call.Name, call.Shape));
 
     /// <inheritdoc cref="OpenCall.PerformAsync"/>
-    public Task<T> PerformAsync<T>(Call call, Func<OpenCall, Task<T>> body, CancellationToken cancellation) =>
-        OpenCall.PerformAsync(this, call, body, cancellation);
+    public Task<T> PerformAsync<T>(
+        Call call,
+        Func<OpenCall, Task<T>> body,
+        CancellationToken cancellation
+    ) => OpenCall.PerformAsync(this, call, body, cancellation);
 
     public async ValueTask<RowValue> ValueAsync(Row row)
     {
-        using var work = row.Stored is { Object: true } ? await Waits.BeginWorkAsync().ConfigureAwait(false) : null;
+        using var work = row.Stored is { Object: true }
+            ? await Waits.BeginWorkAsync().ConfigureAwait(false)
+            : null;
         return await Store.ValueAsync(row).ConfigureAwait(false);
     }
 
     /// <summary>A durable run stores the events that no row has carried.</summary>
-    public Task FlushAsync() => Waits.IsDurable && !IsCollecting && Dispatcher.With(replay => replay.HasEvents)
-        ? Dispatcher.WriteAsync(new(Row.Calls()))
-        : Writer.FlushAsync();
+    public Task FlushAsync() =>
+        Waits.IsDurable && !IsCollecting && Dispatcher.With(replay => replay.HasEvents)
+            ? Dispatcher.WriteAsync(new(Row.Calls()))
+            : Writer.FlushAsync();
 }

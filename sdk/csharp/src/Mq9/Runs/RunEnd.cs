@@ -11,7 +11,8 @@ internal sealed class RunEnd(Run run)
     private static readonly TimeSpan Pause = TimeSpan.FromSeconds(30); // with an older broker, the task returns after this time
 
     /// <summary>The exceptions that are the outcomes of calls.</summary>
-    public ConcurrentDictionary<Exception, Call> Thrown { get; } = new(ReferenceEqualityComparer.Instance);
+    public ConcurrentDictionary<Exception, Call> Thrown { get; } =
+        new(ReferenceEqualityComparer.Instance);
 
     /// <summary>The run is over, but the worker must still return its message.</summary>
     public RetryLaterException? Release { get; set; }
@@ -41,11 +42,22 @@ internal sealed class RunEnd(Run run)
             run.Dispatcher.Apply(replay => replay.Complete());
             return run.Dispatcher.Mismatch;
         }
-        return run.Dispatcher.Mismatch ?? run.Dispatcher.With(replay =>
-        {
-            var isNew = !run.HasNewWork && replay.IsBehind() && (run.Owner.IsChecking || BlamesRelease(replay, failure));
-            return isNew ? new MismatchException(Difference.Raised, replay.Missing(), null, Failures.Describe(failure)) : null;
-        });
+        return run.Dispatcher.Mismatch
+            ?? run.Dispatcher.With(replay =>
+            {
+                var isNew =
+                    !run.HasNewWork
+                    && replay.IsBehind()
+                    && (run.Owner.IsChecking || BlamesRelease(replay, failure));
+                return isNew
+                    ? new MismatchException(
+                        Difference.Raised,
+                        replay.Missing(),
+                        null,
+                        Failures.Describe(failure)
+                    )
+                    : null;
+            });
     }
 
     public async Task PauseAsync(MismatchException mismatch)
@@ -56,17 +68,35 @@ internal sealed class RunEnd(Run run)
         {
             ["reason"] = mismatch.Reason,
             ["expected"] = mismatch.Expected,
-            ["actual"] = Wire.Reason(link.IsSealed ? mismatch.Actual : mismatch.Actual + mismatch.Detail),
+            ["actual"] = Wire.Reason(
+                link.IsSealed ? mismatch.Actual : mismatch.Actual + mismatch.Detail
+            ),
         };
-        var reply = await link.SendUpdateAsync(new() { ["pause"] = fields }, stored: null, files: null, CancellationToken.None)
+        var reply = await link.SendUpdateAsync(
+                new() { ["pause"] = fields },
+                stored: null,
+                files: null,
+                CancellationToken.None
+            )
             .ConfigureAwait(false);
         Release = reply.Journal is null ? new(Pause, mismatch.Message) : null;
         IsPaused = true;
     }
 
-    private static bool IsBug(Exception failure) => failure is NullReferenceException or InvalidCastException or ArgumentException
-        or IndexOutOfRangeException or KeyNotFoundException or ArithmeticException or FormatException or JsonException
-        or NotImplementedException or NotSupportedException or MissingMemberException or TypeLoadException;
+    private static bool IsBug(Exception failure) =>
+        failure
+            is NullReferenceException
+                or InvalidCastException
+                or ArgumentException
+                or IndexOutOfRangeException
+                or KeyNotFoundException
+                or ArithmeticException
+                or FormatException
+                or JsonException
+                or NotImplementedException
+                or NotSupportedException
+                or MissingMemberException
+                or TypeLoadException;
 
     private List<Call> CallsBehind(Exception failure) =>
         [.. Failures.Chain(failure).Select(each => Thrown.GetValueOrDefault(each)).OfType<Call>()];
@@ -76,23 +106,36 @@ internal sealed class RunEnd(Run run)
     {
         var isSuspect = run.Link.Place.IsStrict || run.Link.Place.Version != replay.Journal.Version;
         var wasHandled = CallsBehind(failure) is [_, ..] && replay.Missing() is not null;
-        return wasHandled || Failures.Chain(failure).Any(
-            each => each is TaskFailedException ? isSuspect : IsBug(each) || run.Link.IsFinal(each));
+        return wasHandled
+            || Failures
+                .Chain(failure)
+                .Any(each =>
+                    each is TaskFailedException ? isSuspect : IsBug(each) || run.Link.IsFinal(each)
+                );
     }
 
     /// <summary>Lets the calls run again whose errors have ended the attempt.</summary>
     private async Task RecordFailureAsync(Exception failure)
     {
         var causes = CallsBehind(failure);
-        var mayDiffer = run.Dispatcher.With(
-            replay => replay.Fail(causes).Exists(causes.Contains) || replay.Missing() is not null);
+        var mayDiffer = run.Dispatcher.With(replay =>
+            replay.Fail(causes).Exists(causes.Contains) || replay.Missing() is not null
+        );
         await run.FlushAsync().ConfigureAwait(false);
         var reason = run.Link.Deciding(failure);
-        if (causes is [var call, ..] && !mayDiffer && reason is not (TaskFailedException or RetryLaterException))
+        if (
+            causes is [var call, ..]
+            && !mayDiffer
+            && reason is not (TaskFailedException or RetryLaterException)
+        )
         {
             var advice = call.Kind == Kind.Step ? "give the step Attempts" : "call it in a loop";
-            var text = $"{Failures.Describe(reason)}; the function has reacted to this error of \"{call.Name}\", so it is final";
-            throw new TaskFailedException($"{text}. To retry before catch or finally, {advice}") { Origin = failure };
+            var text =
+                $"{Failures.Describe(reason)}; the function has reacted to this error of \"{call.Name}\", so it is final";
+            throw new TaskFailedException($"{text}. To retry before catch or finally, {advice}")
+            {
+                Origin = failure,
+            };
         }
     }
 }

@@ -12,7 +12,11 @@ internal sealed class OutputSource(OutputSource? outer)
 
     public List<(JsonElement Json, OutputSource Source)> Parts { get; } = [];
 
-    public bool IsVoid { get => field || outer is { IsVoid: true }; set; }
+    public bool IsVoid
+    {
+        get => field || outer is { IsVoid: true };
+        set;
+    }
 }
 
 /// <summary>The live output of one run, and where each part comes from: a try of a step, or the output of a subtask.</summary>
@@ -84,5 +88,7 @@ internal sealed class RunOutput(TaskLink link)
     private static int SizeOf(JsonElement json) => JsonMarshal.GetRawUtf8Value(json).Length;
 
     private JsonNode AsSent(JsonElement json) =>
-        link.IsSealed ? link.SealForCaller(link.HeadOf("part", Head.NewId()), Wire.Raw(json)) : Wire.Raw(json);
+        link.IsSealed
+            ? link.SealForCaller(link.HeadOf("part", Head.NewId()), Wire.Raw(json))
+            : Wire.Raw(json);
 }

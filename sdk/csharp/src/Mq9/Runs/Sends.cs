@@ -10,7 +10,9 @@ namespace Mq9.Runs;
 internal sealed class Sends(Run run)
 {
     private readonly List<Outgoing> _new = []; // its lock also protects the next fields
-    private readonly ILookup<string, Row> _sent = run.Store.All(Kind.Send).ToLookup(row => row.Label.Name); // by earlier runs
+    private readonly ILookup<string, Row> _sent = run
+        .Store.All(Kind.Send)
+        .ToLookup(row => row.Label.Name); // by earlier runs
     private readonly HashSet<Row> _taken = [];
     private readonly Dictionary<(string Name, string Digest), long> _counts = [];
     private readonly List<(Outgoing Message, Row Row)> _unsent = [];
@@ -30,10 +32,14 @@ internal sealed class Sends(Run run)
     {
         lock (_new)
         {
-            var floorForKeys = run.Dispatcher.With(replay => replay.Matcher.UsesSaved) ? 0 : run.Floor;
+            var floorForKeys = run.Dispatcher.With(replay => replay.Matcher.UsesSaved)
+                ? 0
+                : run.Floor;
             var changed = _new.ConvertAll(message => (Message: message, Row: Counted(message)))
                 .FindAll(each => !TakeRow(each.Row, label => label.Key, floorForKeys));
-            _unsent.AddRange(changed.FindAll(each => !TakeRow(each.Row, label => label.Place, run.Floor)));
+            _unsent.AddRange(
+                changed.FindAll(each => !TakeRow(each.Row, label => label.Place, run.Floor))
+            );
             _new.Clear();
             return [.. _unsent];
         }
@@ -55,12 +61,21 @@ internal sealed class Sends(Run run)
     {
         var input = message.Options.SealFor is null ? (byte[])message.Value! : []; // the broker could guess a sealed payload
         input = [.. Encoding.UTF8.GetBytes(message.Selection), .. input];
-        var (name, digest) = (CallNames.StoredName(run.Secret, message.RowName), CallNames.Digest(run.Secret, input));
+        var (name, digest) = (
+            CallNames.StoredName(run.Secret, message.RowName),
+            CallNames.Digest(run.Secret, input)
+        );
         return new Label(name, $"{digest}.{Next((name, digest))}", Next((name, ""))).Row(Kind.Send);
 
         long Next((string, string) index) => _counts[index] = _counts.GetValueOrDefault(index) + 1;
     }
 
-    private bool TakeRow<T>(Row wanted, Func<Label, T> field, long floor) where T : IEquatable<T> => _sent[wanted.Label.Name]
-        .Any(row => row.Number > floor && field(row.Label).Equals(field(wanted.Label)) && _taken.Add(row));
+    private bool TakeRow<T>(Row wanted, Func<Label, T> field, long floor)
+        where T : IEquatable<T> =>
+        _sent[wanted.Label.Name]
+            .Any(row =>
+                row.Number > floor
+                && field(row.Label).Equals(field(wanted.Label))
+                && _taken.Add(row)
+            );
 }

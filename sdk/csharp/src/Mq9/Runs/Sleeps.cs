@@ -10,27 +10,56 @@ internal static class Sleeps
     private static long NowMs => DateTimeOffset.UtcNow.ToUnixTimeMilliseconds();
 
     /// <summary>The milliseconds of a time that a task waits. Throws INVALID_REQUEST, with this name.</summary>
-    public static long CheckedMs(TimeSpan time, string name) => time >= TimeSpan.Zero && time <= DurationMax
-        ? Wire.Milliseconds(time)!.Value
-        : throw Errors.InvalidRequest($"{name} can last 0 to {DurationMax.Days} days; it is {time}");
+    public static long CheckedMs(TimeSpan time, string name) =>
+        time >= TimeSpan.Zero && time <= DurationMax
+            ? Wire.Milliseconds(time)!.Value
+            : throw Errors.InvalidRequest(
+                $"{name} can last 0 to {DurationMax.Days} days; it is {time}"
+            );
 
-    public static Task SleepAsync(Run run, string name, TimeSpan duration, CancellationToken cancellation) =>
-        SleepAsync(run, name, new RowTimes(DelayMs: CheckedMs(duration, "a sleep")), cancellation);
+    public static Task SleepAsync(
+        Run run,
+        string name,
+        TimeSpan duration,
+        CancellationToken cancellation
+    ) => SleepAsync(run, name, new RowTimes(DelayMs: CheckedMs(duration, "a sleep")), cancellation);
 
-    public static Task SleepAsync(Run run, string name, DateTimeOffset end, CancellationToken cancellation)
+    public static Task SleepAsync(
+        Run run,
+        string name,
+        DateTimeOffset end,
+        CancellationToken cancellation
+    )
     {
         CheckedMs(Clock.Max(TimeSpan.Zero, end - DateTimeOffset.UtcNow), "a sleep");
-        return SleepAsync(run, name, new RowTimes(AtMs: Math.Max(1, end.ToUnixTimeMilliseconds())), cancellation);
+        return SleepAsync(
+            run,
+            name,
+            new RowTimes(AtMs: Math.Max(1, end.ToUnixTimeMilliseconds())),
+            cancellation
+        );
     }
 
-    private static async Task SleepAsync(Run run, string name, RowTimes times, CancellationToken cancellation)
+    private static async Task SleepAsync(
+        Run run,
+        string name,
+        RowTimes times,
+        CancellationToken cancellation
+    )
     {
         CallNames.CheckName(name, "a sleep");
         run.BeginWait(nameof(RunningTask.SleepAsync));
         run.BecomeDurable();
         var call = run.Describe(Kind.Sleep, name);
-        call.Hint = CallNames.Digest(run.Secret, CallInput.Of(Values.Default, times.DelayMs ?? times.AtMs));
-        await run.PerformAsync(call, opened => EndAsync(run, opened, times).WithoutResultAsync(), cancellation)
+        call.Hint = CallNames.Digest(
+            run.Secret,
+            CallInput.Of(Values.Default, times.DelayMs ?? times.AtMs)
+        );
+        await run.PerformAsync(
+                call,
+                opened => EndAsync(run, opened, times).WithoutResultAsync(),
+                cancellation
+            )
             .ConfigureAwait(false);
     }
 
@@ -43,8 +72,12 @@ internal static class Sleeps
         if (opened.Rows is [])
         {
             await opened.BeginNewWorkAsync().ConfigureAwait(false);
-            var value = run.Link.IsSealed ? new RowValue { EndMs = times.AtMs ?? NowMs + times.DelayMs!.Value } : null;
-            await opened.NoteAsync(opened.Label.Row(Kind.Sleep, value), times).ConfigureAwait(false);
+            var value = run.Link.IsSealed
+                ? new RowValue { EndMs = times.AtMs ?? NowMs + times.DelayMs!.Value }
+                : null;
+            await opened
+                .NoteAsync(opened.Label.Row(Kind.Sleep, value), times)
+                .ConfigureAwait(false);
         }
         var row = opened.Rows[0];
         if (run.IsCollecting && row.Order is [_, ..]) // the task has not seen its end. Format 1 does not say this

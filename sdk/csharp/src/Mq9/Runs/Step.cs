@@ -6,14 +6,26 @@ using Mq9.Replays;
 namespace Mq9.Runs;
 
 /// <summary>One call of a step, as the program has written it.</summary>
-internal sealed record StepPlan(string Name, Func<CancellationToken, Task<object?>> Function, StepOptions Options, byte[]? Input)
+internal sealed record StepPlan(
+    string Name,
+    Func<CancellationToken, Task<object?>> Function,
+    StepOptions Options,
+    byte[]? Input
+)
 {
     // Those of the attempts of an agent.
-    private static readonly TimeSpan[] RetryDelays =
-        Array.ConvertAll([1, 2, 5, 10, 30, 60], (long each) => TimeSpan.FromSeconds(each));
+    private static readonly TimeSpan[] RetryDelays = Array.ConvertAll(
+        [1, 2, 5, 10, 30, 60],
+        (long each) => TimeSpan.FromSeconds(each)
+    );
 
     /// <summary>Throws INVALID_REQUEST.</summary>
-    public static StepPlan Of(Values values, string name, Func<CancellationToken, Task<object?>> function, StepOptions? options)
+    public static StepPlan Of(
+        Values values,
+        string name,
+        Func<CancellationToken, Task<object?>> function,
+        StepOptions? options
+    )
     {
         CallNames.CheckName(name, "a step");
         options ??= new();
@@ -29,11 +41,17 @@ internal sealed record StepPlan(string Name, Func<CancellationToken, Task<object
         {
             Sleeps.CheckedMs(pause, "RetryDelay");
         }
-        return new(name, function, options, options.Input is null ? null : CallInput.Of(values, options.Input));
+        return new(
+            name,
+            function,
+            options,
+            options.Input is null ? null : CallInput.Of(values, options.Input)
+        );
     }
 
     /// <summary>The pause after so many failed tries.</summary>
-    public TimeSpan Delay(int failures) => (Options.RetryDelay ?? RetryDelays).Take(failures).LastOrDefault();
+    public TimeSpan Delay(int failures) =>
+        (Options.RetryDelay ?? RetryDelays).Take(failures).LastOrDefault();
 }
 
 /// <summary>Runs one step: it returns the stored result, or calls the function of the step and stores its result.</summary>
@@ -65,15 +83,23 @@ internal sealed class Step<T>(Run run, StepPlan plan, CancellationToken cancella
         call.Shape = CallNames.Shape(run.Secret, plan.Input);
         // A text or a number names an item, for example of a set whose order differs between runs.
         call.Exact = plan.Input is [not ((byte)'{' or (byte)'['), ..] && run.KnowsShape(call);
-        var result = await run
-            .PerformAsync(call, opened => opened.IsNew ? TryUntilEndedAsync(opened) : ReplayedAsync(opened), cancellation)
+        var result = await run.PerformAsync(
+                call,
+                opened => opened.IsNew ? TryUntilEndedAsync(opened) : ReplayedAsync(opened),
+                cancellation
+            )
             .ConfigureAwait(false);
-        Array.ForEach(run.IsCollecting ? [] : _parts, part => run.Owner.Output!.Add(part, source: null));
+        Array.ForEach(run.IsCollecting ? [] : _parts, part =>
+            run.Owner.Output!.Add(part, source: null)
+        );
         return result;
     }
 
     /// <summary>Whether the type belongs to the program, so that its subclasses can be the cases of a union.</summary>
-    private static bool IsOwn(Type type) => !type.IsGenericType && !type.IsArray && !type.Assembly.IsDynamic
+    private static bool IsOwn(Type type) =>
+        !type.IsGenericType
+        && !type.IsArray
+        && !type.Assembly.IsDynamic
         && type.Namespace?.Split('.')[0] != nameof(System);
 
     private async Task<T> ReplayedAsync(OpenCall opened)
@@ -104,12 +130,16 @@ internal sealed class Step<T>(Run run, StepPlan plan, CancellationToken cancella
             {
                 return Values.Convert<T>(value.ToResult());
             }
-            var type = StoredError.LoadedClass<T>(value.Class) ?? throw new JsonException($"it is a {value.Class}");
+            var type =
+                StoredError.LoadedClass<T>(value.Class)
+                ?? throw new JsonException($"it is a {value.Class}");
             return (T)value.Result.Deserialize(Values.TypeInfo(type))!;
         }
         catch (Exception failure) // a constructor can throw anything
         {
-            throw new TaskFailedException($"the result of the step {plan.Name} does not have its type: {failure.Message}");
+            throw new TaskFailedException(
+                $"the result of the step {plan.Name} does not have its type: {failure.Message}"
+            );
         }
     }
 
@@ -121,7 +151,9 @@ internal sealed class Step<T>(Run run, StepPlan plan, CancellationToken cancella
         while (true)
         {
             var failures = opened.Rows.FindAll(each => each.Number > run.Store.RetriedAt);
-            await opened.SleepUntilAsync(failures.LastOrDefault()?.DueMs ?? 0).ConfigureAwait(false);
+            await opened
+                .SleepUntilAsync(failures.LastOrDefault()?.DueMs ?? 0)
+                .ConfigureAwait(false);
             await opened.BeginNewWorkAsync().ConfigureAwait(false);
             if (Link.Place.IsDraining)
             {
@@ -156,11 +188,18 @@ internal sealed class Step<T>(Run run, StepPlan plan, CancellationToken cancella
     /// <summary>Calls the function once. Stores and throws a failure, or returns null if there is a further try.</summary>
     private async Task<RowWrite?> TryAsync(OpenCall opened, int number)
     {
-        var (step, start, output) = (new StepTry(run.StableKey(opened.Label)), Clock.Now, run.Owner.Output!);
+        var (step, start, output) = (
+            new StepTry(run.StableKey(opened.Label)),
+            Clock.Now,
+            run.Owner.Output!
+        );
         RowValue value;
         try
         {
-            value = await run.Writer.WhileRunningAsync(opened.Call, () => CallFunctionAsync(step, new(step.Key, _sharesKey)))
+            value = await run
+                .Writer.WhileRunningAsync(opened.Call, () =>
+                    CallFunctionAsync(step, new(step.Key, _sharesKey))
+                )
                 .ConfigureAwait(false);
         }
         catch (Exception failure)
@@ -181,21 +220,39 @@ internal sealed class Step<T>(Run run, StepPlan plan, CancellationToken cancella
     /// <summary>Not if the function was told to stop, or wants the whole task to wait.</summary>
     private bool IsFailedTry(Exception failure)
     {
-        var isCanceled = failure is OperationCanceledException && cancellation.IsCancellationRequested;
-        return !isCanceled && !run.Waits.Over.IsCancellationRequested && Link.Deciding(failure) is not RetryLaterException;
+        var isCanceled =
+            failure is OperationCanceledException && cancellation.IsCancellationRequested;
+        return !isCanceled
+            && !run.Waits.Over.IsCancellationRequested
+            && Link.Deciding(failure) is not RetryLaterException;
     }
 
-    private async Task OnFailureAsync(OpenCall opened, int number, Exception failure, TimeSpan duration)
+    private async Task OnFailureAsync(
+        OpenCall opened,
+        int number,
+        Exception failure,
+        TimeSpan duration
+    )
     {
-        var (reason, times) = (Link.Deciding(failure), new RowTimes(DurationMs: Wire.Milliseconds(duration)));
+        var (reason, times) = (
+            Link.Deciding(failure),
+            new RowTimes(DurationMs: Wire.Milliseconds(duration))
+        );
         var final = FinalFailure(reason, number);
-        var value = (final is null ? new RowValue() : RowValue.Of(final)) with { NestedKeys = !_sharesKey };
+        var value = (final is null ? new RowValue() : RowValue.Of(final)) with
+        {
+            NestedKeys = !_sharesKey,
+        };
         var row = opened.Label.Row(Kind.Failure, value, final is null ? 0 : Row.LastTry);
         row.Error = Link.IsSealed ? reason.GetType().Name : Wire.Reason(Failures.Describe(reason));
         if (final is null && plan.Options.Attempts is not null)
         {
-            Link.Client.Log.Warning($"try {number} of the step {row.Label.Name} has failed: {row.Error}");
-            await opened.NoteAsync(row, times with { DelayMs = Wire.Milliseconds(plan.Delay(number)) }).ConfigureAwait(false);
+            Link.Client.Log.Warning(
+                $"try {number} of the step {row.Label.Name} has failed: {row.Error}"
+            );
+            await opened
+                .NoteAsync(row, times with { DelayMs = Wire.Milliseconds(plan.Delay(number)) })
+                .ConfigureAwait(false);
             return;
         }
         value.Exception = StoredError.Of(Values, final ?? failure);
@@ -205,14 +262,22 @@ internal sealed class Step<T>(Run run, StepPlan plan, CancellationToken cancella
 
     /// <summary>What the caller gets if the step has no further try.</summary>
     private TaskFailedException? FinalFailure(Exception reason, int number) =>
-        reason as TaskFailedException ?? (number >= plan.Options.Attempts
-            ? new($"the step {plan.Name} has failed in try {number}: {Failures.Describe(reason)}")
-            : null);
+        reason as TaskFailedException
+        ?? (
+            number >= plan.Options.Attempts
+                ? new(
+                    $"the step {plan.Name} has failed in try {number}: {Failures.Describe(reason)}"
+                )
+                : null
+        );
 
     /// <summary>The step is inside another one, or there is no task.</summary>
     private async Task<RowValue> TryWithoutRowsAsync()
     {
-        using var end = CancellationTokenSource.CreateLinkedTokenSource(run.Waits.Over, cancellation);
+        using var end = CancellationTokenSource.CreateLinkedTokenSource(
+            run.Waits.Over,
+            cancellation
+        );
         var keys = Scope.KeysOf(run.Owner)?.Nested(plan.Name, plan.Input);
         for (var number = 1; ; number++)
         {
@@ -220,7 +285,8 @@ internal sealed class Step<T>(Run run, StepPlan plan, CancellationToken cancella
             {
                 return await CallFunctionAsync(run.Step, keys?.ForNextTry()).ConfigureAwait(false);
             }
-            catch (Exception failure) when (plan.Options.Attempts is not null && IsFailedTry(failure))
+            catch (Exception failure)
+                when (plan.Options.Attempts is not null && IsFailedTry(failure))
             {
                 if (FinalFailure(Link.Deciding(failure), number) is { } final)
                 {
@@ -234,18 +300,28 @@ internal sealed class Step<T>(Run run, StepPlan plan, CancellationToken cancella
     private async Task<RowValue> CallFunctionAsync(StepTry? step, StepKeys? keys)
     {
         Scope.Current = new(run.Owner, step, keys);
-        using var end = CancellationTokenSource.CreateLinkedTokenSource(run.Waits.Over, cancellation);
-        var running = plan.Options.Timeout is { Ticks: > 0 } limit ? CallWithLimitAsync(limit, end) : CallCountedAsync(end.Token);
+        using var end = CancellationTokenSource.CreateLinkedTokenSource(
+            run.Waits.Over,
+            cancellation
+        );
+        var running = plan.Options.Timeout is { Ticks: > 0 } limit
+            ? CallWithLimitAsync(limit, end)
+            : CallCountedAsync(end.Token);
         var result = await running.ConfigureAwait(false);
         try
         {
             var type = result?.GetType() ?? typeof(T);
             var isCase = type != typeof(T) && IsOwn(typeof(T)) && IsOwn(type);
-            return RowValue.Of(Values, result, "its result") with { Class = isCase ? $"{type}" : null };
+            return RowValue.Of(Values, result, "its result") with
+            {
+                Class = isCase ? $"{type}" : null,
+            };
         }
         catch (RequestException invalid) // another try would repeat the work, and return the same kind of value
         {
-            throw new TaskFailedException($"the step {plan.Name} has ended, but cannot be stored: {invalid.Text}");
+            throw new TaskFailedException(
+                $"the step {plan.Name} has ended, but cannot be stored: {invalid.Text}"
+            );
         }
     }
 

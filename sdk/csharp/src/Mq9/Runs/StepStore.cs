@@ -7,7 +7,11 @@ using Mq9.Sealing;
 namespace Mq9.Runs;
 
 /// <summary>The times of a new row.</summary>
-internal readonly record struct RowTimes(long? DurationMs = null, long? DelayMs = null, long? AtMs = null);
+internal readonly record struct RowTimes(
+    long? DurationMs = null,
+    long? DelayMs = null,
+    long? AtMs = null
+);
 
 /// <summary>Reads and encodes the rows of a task in the mailbox of the link.</summary>
 /// <remarks>Large values are objects, and those of a sealed task are sealed for this agent.</remarks>
@@ -50,7 +54,9 @@ internal sealed class StepStore(TaskLink link, string name)
     public void Add(Row row) => ImmutableInterlocked.Update(ref _rows, rows => rows.Add(row));
 
     public void Remove(long first, long last) =>
-        ImmutableInterlocked.Update(ref _rows, rows => rows.RemoveAll(row => row.Number >= first && row.Number <= last));
+        ImmutableInterlocked.Update(ref _rows, rows =>
+            rows.RemoveAll(row => row.Number >= first && row.Number <= last)
+        );
 
     public async Task<StepStore> LoadAsync()
     {
@@ -58,13 +64,18 @@ internal sealed class StepStore(TaskLink link, string name)
         do
         {
             var command = new Command("TASK.STEPS", new() { ["after"] = after, ["values"] = true });
-            var reply = await link.ReadAsync(command, name, RunJson.Default.StepsReply, link.Stopping).ConfigureAwait(false);
+            var reply = await link.ReadAsync(
+                    command,
+                    name,
+                    RunJson.Default.StepsReply,
+                    link.Stopping
+                )
+                .ConfigureAwait(false);
             OnReply(reply.NowMs);
             Format = reply.Journal ?? 1;
             _rows = _rows.AddRange((reply.Steps ?? []).Select(each => each.ToRow()));
             (Round, RetriedAt, after) = (reply.Round, reply.RetriedAt, reply.Next);
-        }
-        while (after > 0);
+        } while (after > 0);
         foreach (var row in link.IsSealed ? _rows : []) // the replay relies on their order
         {
             row.Value = await ValueAsync(row).ConfigureAwait(false);
@@ -79,40 +90,62 @@ internal sealed class StepStore(TaskLink link, string name)
         {
             return row.Value ?? new();
         }
-        var json = stored.Object ? await link.DownloadJsonAsync(stored.Value).ConfigureAwait(false) : stored.Value;
+        var json = stored.Object
+            ? await link.DownloadJsonAsync(stored.Value).ConfigureAwait(false)
+            : stored.Value;
         if (link.Current.Head is not { } first)
         {
             return json?.Deserialize(RunJson.Default.RowValue) ?? new();
         }
         var sealer = link.Client.Sealer;
-        var (content, head) = sealer.OpenValue(json, "step", new(first.To, link.First.SealedId, sealer.OwnName));
+        var (content, head) = sealer.OpenValue(
+            json,
+            "step",
+            new(first.To, link.First.SealedId, sealer.OwnName)
+        );
         var value = content.Deserialize(RunJson.Default.RowValue)!;
         var hasItsOrder = row.Order is [] || row.Order.SequenceEqual(value.Order ?? []);
-        return head.Caller == link.First.Sender && JsonElement.DeepEquals(value.Row, SignedFields(row)) && hasItsOrder
+        return
+            head.Caller == link.First.Sender
+            && JsonElement.DeepEquals(value.Row, SignedFields(row))
+            && hasItsOrder
             ? value
             : throw Errors.NotSealed("the value belongs to another step");
     }
 
     /// <summary>A row as an element of <c>steps</c>.</summary>
-    public JsonObject Item(Row row) => new JsonObject
-    {
-        ["kind"] = row.Kind,
-        ["name"] = row.Label.Name,
-        ["key"] = Wire.Optional(row.Label.Key),
-        ["place"] = Wire.Optional(row.Label.Place),
-        ["ref"] = Wire.Optional(row.Ref),
-        ["error"] = row.Error,
-        ["order"] = IsUnordered || row.Order is []
-            ? null
-            : JsonSerializer.SerializeToNode(row.Order, RunJson.Default.JournalEventArray),
-        ["value"] = link.IsSealed ? Sealed(row) : row.Value is null ? null : Json(row.Value),
-    }.WithoutNulls();
+    public JsonObject Item(Row row) =>
+        new JsonObject
+        {
+            ["kind"] = row.Kind,
+            ["name"] = row.Label.Name,
+            ["key"] = Wire.Optional(row.Label.Key),
+            ["place"] = Wire.Optional(row.Label.Place),
+            ["ref"] = Wire.Optional(row.Ref),
+            ["error"] = row.Error,
+            ["order"] =
+                IsUnordered || row.Order is []
+                    ? null
+                    : JsonSerializer.SerializeToNode(row.Order, RunJson.Default.JournalEventArray),
+            ["value"] =
+                link.IsSealed ? Sealed(row)
+                : row.Value is null ? null
+                : Json(row.Value),
+        }.WithoutNulls();
 
-    private static JsonNode Json(RowValue value) => Wire.Raw(JsonSerializer.SerializeToElement(value, RunJson.Default.RowValue));
+    private static JsonNode Json(RowValue value) =>
+        Wire.Raw(JsonSerializer.SerializeToElement(value, RunJson.Default.RowValue));
 
     private static JsonElement SignedFields(Row row) =>
-        JsonElement.Parse(Wire.Json(new JsonArray(row.Kind, row.Label.Name, row.Label.Key, row.Label.Place, row.Ref)).Span);
+        JsonElement.Parse(
+            Wire.Json(
+                new JsonArray(row.Kind, row.Label.Name, row.Label.Key, row.Label.Place, row.Ref)
+            ).Span
+        );
 
-    private JsonObject Sealed(Row row) => link.SealForSelf(
-        link.HeadOf("step", Head.NewId()), Json((row.Value ?? new()) with { Row = SignedFields(row), Order = row.Order }));
+    private JsonObject Sealed(Row row) =>
+        link.SealForSelf(
+            link.HeadOf("step", Head.NewId()),
+            Json((row.Value ?? new()) with { Row = SignedFields(row), Order = row.Order })
+        );
 }

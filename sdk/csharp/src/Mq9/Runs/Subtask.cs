@@ -14,16 +14,25 @@ internal sealed class Subtask(Run run, Label? label, RunReply? receipt)
     /// <summary>False if the task has only a result.</summary>
     public bool HasOutput => !run.IsCollecting;
 
-    public static Call ResultCall(Label label) => new(Kind.Result, label.Name, label.Key) { Keyed = true };
+    public static Call ResultCall(Label label) =>
+        new(Kind.Result, label.Name, label.Key) { Keyed = true };
 
     /// <summary>The run does not end meanwhile, because its task would not continue for a part or a file.</summary>
     public async ValueTask<IDisposable?> BeginReadingAsync() =>
         run.Link.HasEnded ? null : await run.Waits.BeginWorkAsync().ConfigureAwait(false);
 
     /// <summary>Throws a <see cref="TaskFailedException"/> if the task has no result.</summary>
-    public Task<Mq9TaskStatus> WaitCompletedAsync(Mq9Task task, TimeSpan? timeout, CancellationToken cancellation)
+    public Task<Mq9TaskStatus> WaitCompletedAsync(
+        Mq9Task task,
+        TimeSpan? timeout,
+        CancellationToken cancellation
+    )
     {
-        if (_latest is { IsCompletedSuccessfully: true } or { Exception.InnerException: TaskFailedException })
+        if (
+            _latest
+            is { IsCompletedSuccessfully: true }
+                or { Exception.InnerException: TaskFailedException }
+        )
         {
             return _latest;
         }
@@ -32,11 +41,18 @@ internal sealed class Subtask(Run run, Label? label, RunReply? receipt)
             return FollowAsync(task, timeout, cancellation);
         }
         return _latest = run.PerformAsync(
-            ResultCall(label), opened => opened.IsNew ? RecordEndAsync(opened, task, timeout) : ReplayedAsync(opened, task),
-            cancellation);
+            ResultCall(label),
+            opened =>
+                opened.IsNew ? RecordEndAsync(opened, task, timeout) : ReplayedAsync(opened, task),
+            cancellation
+        );
     }
 
-    private async Task<Mq9TaskStatus> FollowAsync(Mq9Task task, TimeSpan? timeout, CancellationToken cancellation)
+    private async Task<Mq9TaskStatus> FollowAsync(
+        Mq9Task task,
+        TimeSpan? timeout,
+        CancellationToken cancellation
+    )
     {
         using var work = await BeginReadingAsync().ConfigureAwait(false);
         var following = work is null
@@ -50,23 +66,44 @@ internal sealed class Subtask(Run run, Label? label, RunReply? receipt)
         {
             { Exception: { } late } => throw late.Restore(Values.Default),
             { Reason: not null } failure => throw failure.ToFailure(),
-            { Result.ValueKind: JsonValueKind.Undefined } => await FollowAsync(task, null, default).ConfigureAwait(false),
-            var outcome => new(task.Id, TaskState.Completed, 0, 0, default, default, null, "", "", outcome.ToResult()),
+            { Result.ValueKind: JsonValueKind.Undefined } => await FollowAsync(task, null, default)
+                .ConfigureAwait(false),
+            var outcome => new(
+                task.Id,
+                TaskState.Completed,
+                0,
+                0,
+                default,
+                default,
+                null,
+                "",
+                "",
+                outcome.ToResult()
+            ),
         };
 
-    private async Task<Mq9TaskStatus> RecordEndAsync(OpenCall opened, Mq9Task task, TimeSpan? timeout)
+    private async Task<Mq9TaskStatus> RecordEndAsync(
+        OpenCall opened,
+        Mq9Task task,
+        TimeSpan? timeout
+    )
     {
         await opened.BeginNewWorkAsync().ConfigureAwait(false);
         var endMs = await EndMsAsync(task, opened.Cancellation).ConfigureAwait(false);
         Mq9TaskStatus status;
         try
         {
-            var ending = endMs is null ? WaitForEndAsync(opened, task, timeout) : FollowAsync(task, timeout, opened.Cancellation);
+            var ending = endMs is null
+                ? WaitForEndAsync(opened, task, timeout)
+                : FollowAsync(task, timeout, opened.Cancellation);
             status = await ending.ConfigureAwait(false);
         }
         catch (RequestTimeoutException late)
         {
-            var row = opened.Label.Row(Kind.Calls, new() { Exception = StoredError.Of(Values.Default, late) });
+            var row = opened.Label.Row(
+                Kind.Calls,
+                new() { Exception = StoredError.Of(Values.Default, late) }
+            );
             row.Error = late.Code;
             opened.End(new(row));
             throw;
@@ -77,15 +114,22 @@ internal sealed class Subtask(Run run, Label? label, RunReply? receipt)
             throw;
         }
         var isPlain = !status.ResultFiles && !status.ResultObject; // others stay with the child
-        await EndAsync(isPlain ? RowValue.Of(Values.Default, status.Result, "result") : new()).ConfigureAwait(false);
+        await EndAsync(isPlain ? RowValue.Of(Values.Default, status.Result, "result") : new())
+            .ConfigureAwait(false);
         return status;
 
         Task EndAsync(RowValue value)
         {
             var isSecret = task.IsSealed && !run.Link.IsSealed; // the rows of a plain parent are plain
-            var shown = (isSecret ? new RowValue() : value) with { Id = task.Id, Node = receipt?.Node };
+            var shown = (isSecret ? new RowValue() : value) with
+            {
+                Id = task.Id,
+                Node = receipt?.Node,
+            };
             return opened.EndAtAsync(
-                endMs ?? run.Store.NowMs, new(Kind.Result, opened.Label) { Value = shown, Error = value.State });
+                endMs ?? run.Store.NowMs,
+                new(Kind.Result, opened.Label) { Value = shown, Error = value.State }
+            );
         }
     }
 
@@ -93,7 +137,11 @@ internal sealed class Subtask(Run run, Label? label, RunReply? receipt)
     {
         opened.BeginWaiting();
         return timeout is null && Wire.Optional(receipt?.Node) is { } node
-            ? run.Waits.WaitAsync(new() { Child = node }, end => task.FollowAsync(timeout, end), opened.Cancellation)
+            ? run.Waits.WaitAsync(
+                new() { Child = node },
+                end => task.FollowAsync(timeout, end),
+                opened.Cancellation
+            )
             : FollowAsync(task, timeout, opened.Cancellation);
     }
 

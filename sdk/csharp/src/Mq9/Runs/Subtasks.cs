@@ -23,7 +23,11 @@ internal sealed class Subtasks(Run run)
     private static readonly TimeSpan FirstCheck = TimeSpan.FromMilliseconds(50);
     private static readonly TimeSpan CheckMax = TimeSpan.FromSeconds(1);
 
-    private long _number = run.Store.All(Kind.Subtask).Select(row => row.Ref).DefaultIfEmpty().Max();
+    private long _number = run
+        .Store.All(Kind.Subtask)
+        .Select(row => row.Ref)
+        .DefaultIfEmpty()
+        .Max();
     private bool _isWatched;
 
     private TaskLink Link => run.Link;
@@ -36,34 +40,49 @@ internal sealed class Subtasks(Run run)
         Check(given.Options);
         if (run.Step is { } step)
         {
-            return await SubmitInStepAsync(await InputOfAsync(given, cancellation).ConfigureAwait(false), step, cancellation)
+            return await SubmitInStepAsync(
+                    await InputOfAsync(given, cancellation).ConfigureAwait(false),
+                    step,
+                    cancellation
+                )
                 .ConfigureAwait(false);
         }
         var finding = given.Options.Name is { } name
             ? SubmitNamedAsync(given, name, cancellation)
             : SubmitUnnamedAsync(given, cancellation);
         var found = await finding.ConfigureAwait(false);
-        return found.Task ?? await run
-            .PerformAsync(Subtask.ResultCall(found.Result), opened => ThrowRefusalAsync(opened, found.Refusal), cancellation)
-            .ConfigureAwait(false);
+        return found.Task
+            ?? await run.PerformAsync(
+                    Subtask.ResultCall(found.Result),
+                    opened => ThrowRefusalAsync(opened, found.Refusal),
+                    cancellation
+                )
+                .ConfigureAwait(false);
     }
 
     /// <summary>Without what differs between processes: the order of the keys in a dictionary, and the ids of files.</summary>
-    private static JsonNode Stable(JsonElement json) => json.ValueKind switch
-    {
-        _ when Reference.Is(json) && Reference.From(json) is var file => $"{file.Sha256} {file.Name}",
-        JsonValueKind.Object => new JsonObject(json.EnumerateObject().DistinctBy(each => each.Name)
-            .OrderBy(each => each.Name, StringComparer.Ordinal)
-            .Select(each => KeyValuePair.Create(each.Name, (JsonNode?)Stable(each.Value)))),
-        JsonValueKind.Array => new JsonArray([.. json.EnumerateArray().Select(Stable)]),
-        _ => Wire.Raw(json),
-    };
+    private static JsonNode Stable(JsonElement json) =>
+        json.ValueKind switch
+        {
+            _ when Reference.Is(json) && Reference.From(json) is var file =>
+                $"{file.Sha256} {file.Name}",
+            JsonValueKind.Object => new JsonObject(
+                json.EnumerateObject()
+                    .DistinctBy(each => each.Name)
+                    .OrderBy(each => each.Name, StringComparer.Ordinal)
+                    .Select(each => KeyValuePair.Create(each.Name, (JsonNode?)Stable(each.Value)))
+            ),
+            JsonValueKind.Array => new JsonArray([.. json.EnumerateArray().Select(Stable)]),
+            _ => Wire.Raw(json),
+        };
 
     private void Check(SendOptions options)
     {
         if (!Link.HasTask)
         {
-            throw new TaskFailedException("a subtask needs a task, but the message was not sent with SubmitAsync");
+            throw new TaskFailedException(
+                "a subtask needs a task, but the message was not sent with SubmitAsync"
+            );
         }
         if (options is { Name: not null, MsgId: [_, ..] })
         {
@@ -71,25 +90,44 @@ internal sealed class Subtasks(Run run)
         }
         if (options is { SealFor: not null, Name: null, MsgId: null or "" })
         {
-            throw Errors.InvalidRequest("a sealed subtask needs a Name or a MsgId, by which the next run finds it");
+            throw Errors.InvalidRequest(
+                "a sealed subtask needs a Name or a MsgId, by which the next run finds it"
+            );
         }
     }
 
     /// <summary>Uploads the files of a message, and finds its address.</summary>
     private async Task<Outgoing> InputOfAsync(Outgoing given, CancellationToken cancellation)
     {
-        using var ending = CancellationTokenSource.CreateLinkedTokenSource(run.Waits.Over, cancellation);
+        using var ending = CancellationTokenSource.CreateLinkedTokenSource(
+            run.Waits.Over,
+            cancellation
+        );
         var stop = ending.Token;
-        var input = await Client.InputOfAsync(given with { Parent = Link }, stop).ConfigureAwait(false);
-        return input.At(await Link.RepeatAsync(_ => Client.VerifyAsync(given.Address, stop), stop).ConfigureAwait(false));
+        var input = await Client
+            .InputOfAsync(given with { Parent = Link }, stop)
+            .ConfigureAwait(false);
+        return input.At(
+            await Link.RepeatAsync(_ => Client.VerifyAsync(given.Address, stop), stop)
+                .ConfigureAwait(false)
+        );
     }
 
-    private Task<Found> SubmitNamedAsync(Outgoing message, string name, CancellationToken cancellation)
+    private Task<Found> SubmitNamedAsync(
+        Outgoing message,
+        string name,
+        CancellationToken cancellation
+    )
     {
         CallNames.CheckName(name, "a subtask");
         run.BecomeDurable();
         var outline = Outline(message);
-        byte[] input = [.. CallInput.Of(Client.Values, message.RowName + message.Selection), (byte)',', .. outline];
+        byte[] input =
+        [
+            .. CallInput.Of(Client.Values, message.RowName + message.Selection),
+            (byte)',',
+            .. outline,
+        ];
         var call = run.Describe(Kind.Subtask, name, input);
         (call.Placed, call.Shape) = (true, CallNames.Shape(run.Secret, outline));
         call.Blind = outline is [] || message.Options.SealFor is not null;
@@ -106,7 +144,11 @@ internal sealed class Subtasks(Run run)
                 await write.Stored.Task.ConfigureAwait(false);
             }
             var result = new Label(call.Name, $"{opened.Rows[^1].Ref}");
-            return await FindAsync(result, () => InputOfAsync(message, CancellationToken.None), $"{result.Name}.{result.Key}")
+            return await FindAsync(
+                    result,
+                    () => InputOfAsync(message, CancellationToken.None),
+                    $"{result.Name}.{result.Key}"
+                )
                 .ConfigureAwait(false);
         }
     }
@@ -116,7 +158,10 @@ internal sealed class Subtasks(Run run)
     {
         try
         {
-            return CallInput.Of(Client.Values, message.Options.SealFor is null ? message.Value : null);
+            return CallInput.Of(
+                Client.Values,
+                message.Options.SealFor is null ? message.Value : null
+            );
         }
         catch (RequestException)
         {
@@ -127,9 +172,11 @@ internal sealed class Subtasks(Run run)
     private string Hash(Outgoing input)
     {
         var (payload, headers) = input.Encode(Client.Values, Client.Sealer, msgId: null);
-        return Head.NewId(Values.Decode(payload, headers) is JsonElement json
-            ? Stable(json).ToJsonString()
-            : $"bytes {Convert.ToBase64String(payload.Span)}");
+        return Head.NewId(
+            Values.Decode(payload, headers) is JsonElement json
+                ? Stable(json).ToJsonString()
+                : $"bytes {Convert.ToBase64String(payload.Span)}"
+        );
     }
 
     /// <summary>The start of the key of a child that has no row.</summary>
@@ -139,9 +186,10 @@ internal sealed class Subtasks(Run run)
     /// <summary>A snapshot must not change the counts of other calls. Neither must a named branch.</summary>
     private async Task<Found> SubmitUnnamedAsync(Outgoing given, CancellationToken cancellation)
     {
-        var preparing = run.Owner.IsChecking && Outline(given) is []
-            ? run.Waits.HaltAsync<Outgoing>() // it must not upload files
-            : run.Dispatcher.HoldingAsync(() => InputOfAsync(given, cancellation));
+        var preparing =
+            run.Owner.IsChecking && Outline(given) is []
+                ? run.Waits.HaltAsync<Outgoing>() // it must not upload files
+                : run.Dispatcher.HoldingAsync(() => InputOfAsync(given, cancellation));
         var input = await preparing.ConfigureAwait(false);
         var stem = Stem(input);
         var call = run.Describe(Kind.Subtask, input.RowName, Encoding.UTF8.GetBytes(stem));
@@ -152,8 +200,11 @@ internal sealed class Subtasks(Run run)
         {
             var scope = opened.Path is null ? "" : $".{call.Input}";
             var floor = run.Floor == 0 ? "" : $".{run.Floor}";
-            var key = Wire.Optional(input.Options.MsgId) ?? $"{stem}{scope}{floor}{opened.Label.Key[call.Input.Length..]}";
-            var found = await FindAsync(opened.Label, () => Task.FromResult(input), key).ConfigureAwait(false);
+            var key =
+                Wire.Optional(input.Options.MsgId)
+                ?? $"{stem}{scope}{floor}{opened.Label.Key[call.Input.Length..]}";
+            var found = await FindAsync(opened.Label, () => Task.FromResult(input), key)
+                .ConfigureAwait(false);
             if (opened.IsNew)
             {
                 opened.End(null);
@@ -163,11 +214,19 @@ internal sealed class Subtasks(Run run)
     }
 
     /// <summary>The row of the step has what it makes of the result. If it is skipped, other calls keep their counts.</summary>
-    private async Task<Mq9Task> SubmitInStepAsync(Outgoing input, StepTry step, CancellationToken cancellation)
+    private async Task<Mq9Task> SubmitInStepAsync(
+        Outgoing input,
+        StepTry step,
+        CancellationToken cancellation
+    )
     {
         var start = $"{step.Key}.{Stem(input)}";
-        var key = Wire.Optional(input.Options.MsgId) ?? Enumerable.InfiniteSequence(1, 1).Select(count => $"{start}.{count}")
-            .First(each => step.Subtasks.TryAdd((input.RowName, each), true));
+        var key =
+            Wire.Optional(input.Options.MsgId)
+            ?? Enumerable
+                .InfiniteSequence(1, 1)
+                .Select(count => $"{start}.{count}")
+                .First(each => step.Subtasks.TryAdd((input.RowName, each), true));
         try
         {
             return await StartAsync(input, key, result: null, cancellation).ConfigureAwait(false);
@@ -182,22 +241,31 @@ internal sealed class Subtasks(Run run)
     /// <summary>This needs no request if an earlier run has seen the end of the child.</summary>
     private async Task<Found> FindAsync(Label result, Func<Task<Outgoing>> prepare, string key)
     {
-        var record = run.Dispatcher.With(replay => replay.Matcher.Keyed(Subtask.ResultCall(result)));
+        var record = run.Dispatcher.With(replay =>
+            replay.Matcher.Keyed(Subtask.ResultCall(result))
+        );
         var id = record is { Ended: not null, Dropped: null, Rows: [.., var row] }
             ? (await run.ValueAsync(row).ConfigureAwait(false)).Id
             : null;
         id ??= run.IsCollecting ? $"{Link.Address}/unknown" : null; // the function may need nothing but the object
         if (id is not null)
         {
-            return new(result, id is "" ? null : new(Client, id) { AsChild = new(run, result, receipt: null) });
+            return new(
+                result,
+                id is "" ? null : new(Client, id) { AsChild = new(run, result, receipt: null) }
+            );
         }
         using var work = await run.Waits.BeginWorkAsync().ConfigureAwait(false);
         try
         {
             var input = await prepare().ConfigureAwait(false);
-            return new(result, await StartAsync(input, key, result, run.Waits.Over).ConfigureAwait(false));
+            return new(
+                result,
+                await StartAsync(input, key, result, run.Waits.Over).ConfigureAwait(false)
+            );
         }
-        catch (Mq9Exception refusal) when (refusal is RequestException or CapacityException && !run.Waits.IsOver)
+        catch (Mq9Exception refusal)
+            when (refusal is RequestException or CapacityException && !run.Waits.IsOver)
         {
             return new(result, Task: null, refusal);
         }
@@ -208,14 +276,28 @@ internal sealed class Subtasks(Run run)
         if (opened.IsNew && refusal is not null)
         {
             var candidates = (refusal as NotFoundException)?.Candidates.ToArray();
-            var value = new RowValue { Id = "", State = "failed", Reason = refusal.Text, Candidates = candidates };
+            var value = new RowValue
+            {
+                Id = "",
+                State = "failed",
+                Reason = refusal.Text,
+                Candidates = candidates,
+            };
             var row = opened.Label.Row(Kind.Result, value);
             row.Error = refusal.Code;
             opened.End(new(row), isFinal: refusal.Code == NotFoundException.NoAgent);
         }
-        var (code, outcome) = (opened.Rows[^1].Error ?? "", await opened.ValueAsync().ConfigureAwait(false));
+        var (code, outcome) = (
+            opened.Rows[^1].Error ?? "",
+            await opened.ValueAsync().ConfigureAwait(false)
+        );
         throw code == NotFoundException.NoAgent
-            ? Link.AsFinal(new NotFoundException(code, outcome.Reason ?? "") { Candidates = outcome.Candidates ?? [] })
+            ? Link.AsFinal(
+                new NotFoundException(code, outcome.Reason ?? "")
+                {
+                    Candidates = outcome.Candidates ?? [],
+                }
+            )
             : refusal ?? Errors.Create(code, outcome.Reason ?? "");
     }
 
@@ -225,15 +307,25 @@ internal sealed class Subtasks(Run run)
         var round = run.Store.Round;
         if (round != 0)
         {
-            var kept = run.Store.All(Kind.Subtask).FirstOrDefault(row => first == $"{row.Label.Name}.{row.Ref}");
+            var kept = run
+                .Store.All(Kind.Subtask)
+                .FirstOrDefault(row => first == $"{row.Label.Name}.{row.Ref}");
             round = kept?.Stored?.Round ?? round;
         }
         var key = round == 0 ? first : $"{first}.r{round}";
-        var isTooLong = Encoding.UTF8.GetByteCount(key) > CallNames.NameBytesMax && key != options.MsgId;
-        return isTooLong ? Convert.ToHexStringLower(SHA256.HashData(Encoding.UTF8.GetBytes(key))) : key;
+        var isTooLong =
+            Encoding.UTF8.GetByteCount(key) > CallNames.NameBytesMax && key != options.MsgId;
+        return isTooLong
+            ? Convert.ToHexStringLower(SHA256.HashData(Encoding.UTF8.GetBytes(key)))
+            : key;
     }
 
-    private async Task<Mq9Task> StartAsync(Outgoing input, string firstKey, Label? result, CancellationToken cancellation)
+    private async Task<Mq9Task> StartAsync(
+        Outgoing input,
+        string firstKey,
+        Label? result,
+        CancellationToken cancellation
+    )
     {
         var key = KeyInRound(firstKey, input.Options);
         // Without the priority, all waiting parents would start before the first child.
@@ -241,10 +333,18 @@ internal sealed class Subtasks(Run run)
         var message = input.WithHeader("mq9-priority", isOwn ? "urgent" : null) with
         {
             Options = input.Options with { MsgId = null },
-            Head = input.Head is { } head ? head with { Id = Head.NewId($"{Link.Current.TaskId}/{key}") } : null,
+            Head = input.Head is { } head
+                ? head with
+                {
+                    Id = Head.NewId($"{Link.Current.TaskId}/{key}"),
+                }
+                : null,
         };
         var sends = await Link.EncodeAsync([message]).ConfigureAwait(false);
-        var command = new Command("TASK.SUBMIT", new() { ["key"] = key, ["sends"] = Wire.List(sends) });
+        var command = new Command(
+            "TASK.SUBMIT",
+            new() { ["key"] = key, ["sends"] = Wire.List(sends) }
+        );
         var reply = await Link.CommandAsync(command, cancellation).ConfigureAwait(false);
         if (isOwn || reply.MailAddress == Link.Address)
         {
@@ -254,7 +354,11 @@ internal sealed class Subtasks(Run run)
         {
             _ = MakeRoomWhenBlockedAsync();
         }
-        var child = Client.Submitted(message, reply.Task, input.IsCapability ? reply.MailAddress : null);
+        var child = Client.Submitted(
+            message,
+            reply.Task,
+            input.IsCapability ? reply.MailAddress : null
+        );
         return new(Client, child.Id) { AsChild = new(run, result, reply) };
     }
 
@@ -263,12 +367,16 @@ internal sealed class Subtasks(Run run)
     {
         for (var pause = FirstCheck; ; pause = Clock.Min(2 * pause, CheckMax))
         {
-            await Task.Delay(pause, run.Waits.Over).ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
+            await Task.Delay(pause, run.Waits.Over)
+                .ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
             if (run.Waits.Over.IsCancellationRequested)
             {
                 return;
             }
-            if (!run.Waits.CanEnd && await Link.ReadQueueAsync().ConfigureAwait(false) is { Blocked: true })
+            if (
+                !run.Waits.CanEnd
+                && await Link.ReadQueueAsync().ConfigureAwait(false) is { Blocked: true }
+            )
             {
                 Link.GiveUpPlace();
                 return;

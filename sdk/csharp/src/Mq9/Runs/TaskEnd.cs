@@ -31,7 +31,8 @@ internal sealed class TaskEnd(TaskLink link)
         try
         {
             var shown = isSealed ? nameof(TaskFailedException) : reason;
-            await EndAsync(failure.State, shown, isSealed ? reason ?? "" : null, traceback).ConfigureAwait(false);
+            await EndAsync(failure.State, shown, isSealed ? reason ?? "" : null, traceback)
+                .ConfigureAwait(false);
         }
         catch (ForbiddenException refusal) when (refusal.Code == "POLICY_VIOLATION")
         {
@@ -54,13 +55,15 @@ internal sealed class TaskEnd(TaskLink link)
         var json = files.Collect(() => link.Client.Values.ToJson(result, "result"));
         if (!files.IsEmpty)
         {
-            (var stored, listed) = await files.StoreAsync($"{json}", () => link.NewUpload(isSealed), Stopping)
+            (var stored, listed) = await files
+                .StoreAsync($"{json}", () => link.NewUpload(isSealed), Stopping)
                 .ConfigureAwait(false);
             json = JsonElement.Parse(stored, Values.Reading);
         }
         try
         {
-            await link.UpdateAsync(BodyWith(Wire.Raw(json)), Stopping, files: listed).ConfigureAwait(false);
+            await link.UpdateAsync(BodyWith(Wire.Raw(json)), Stopping, files: listed)
+                .ConfigureAwait(false);
         }
         catch (RequestException failure) when (failure.Code == "PAYLOAD_TOO_LARGE")
         {
@@ -71,28 +74,62 @@ internal sealed class TaskEnd(TaskLink link)
         async Task UploadAsync(ReadOnlyMemory<byte> start, Stream rest, string type)
         {
             var upload = link.NewUpload(isSealed);
-            var reference = await upload.StoreAsync(start, rest, Stopping).ConfigureAwait(false) with { Type = type };
-            await link.UpdateAsync(BodyWith(reference.ToJson()), Stopping, reference, listed).ConfigureAwait(false);
+            var reference = await upload
+                .StoreAsync(start, rest, Stopping)
+                .ConfigureAwait(false) with
+            {
+                Type = type,
+            };
+            await link.UpdateAsync(BodyWith(reference.ToJson()), Stopping, reference, listed)
+                .ConfigureAwait(false);
         }
 
         JsonObject BodyWith(JsonNode value) =>
-            new() { ["state"] = "completed", ["result"] = value, ["sends"] = Wire.List(sends.Select(item => item.DeepClone())) };
+            new()
+            {
+                ["state"] = "completed",
+                ["result"] = value,
+                ["sends"] = Wire.List(sends.Select(item => item.DeepClone())),
+            };
     }
 
     /// <summary>Ends the task or the message without a result. The caller of a sealed task also gets the secret reason.</summary>
-    private Task EndAsync(TaskState state, string? reason, string? secretReason, string? traceback) => link.HasTask
-        ? link.UpdateAsync(
-            new() { ["state"] = Words.Of(state), ["reason"] = reason, ["result"] = secretReason, ["traceback"] = traceback },
-            Stopping)
-        : AcknowledgeAsync(new() { Outcome = Outcome.Dead, Reason = reason }, []);
+    private Task EndAsync(
+        TaskState state,
+        string? reason,
+        string? secretReason,
+        string? traceback
+    ) =>
+        link.HasTask
+            ? link.UpdateAsync(
+                new()
+                {
+                    ["state"] = Words.Of(state),
+                    ["reason"] = reason,
+                    ["result"] = secretReason,
+                    ["traceback"] = traceback,
+                },
+                Stopping
+            )
+            : AcknowledgeAsync(new() { Outcome = Outcome.Dead, Reason = reason }, []);
 
-    private Task<bool> AcknowledgeAsync(AckOptions options, JsonObject[] sends) => link.RepeatAsync(
-        async lease =>
-        {
-            var ack = new Acknowledgement(
-                lease.MailAddress, lease.GroupName, [link.Current.MsgId], options with { Fence = lease.Fence }, sends);
-            await link.Client.AckAsync(ack, Stopping).ConfigureAwait(false);
-            return true;
-        },
-        Stopping);
+    private Task<bool> AcknowledgeAsync(AckOptions options, JsonObject[] sends) =>
+        link.RepeatAsync(
+            async lease =>
+            {
+                var ack = new Acknowledgement(
+                    lease.MailAddress,
+                    lease.GroupName,
+                    [link.Current.MsgId],
+                    options with
+                    {
+                        Fence = lease.Fence,
+                    },
+                    sends
+                );
+                await link.Client.AckAsync(ack, Stopping).ConfigureAwait(false);
+                return true;
+            },
+            Stopping
+        );
 }

@@ -46,8 +46,20 @@ internal interface IWorkplace
 
 /// <summary>The reply to a TASK.GET, a TASK.UPDATE or a TASK.SUBMIT of a worker.</summary>
 internal sealed record RunReply(
-    JsonElement? Snapshot, bool SnapshotObject, long Steps, bool Backlog, bool Blocked, long? LastStep, long NowMs, string? Task,
-    string? Node, bool Duplicate, bool SharedKeys, string? MailAddress, int? Journal) : Reply;
+    JsonElement? Snapshot,
+    bool SnapshotObject,
+    long Steps,
+    bool Backlog,
+    bool Blocked,
+    long? LastStep,
+    long NowMs,
+    string? Task,
+    string? Node,
+    bool Duplicate,
+    bool SharedKeys,
+    string? MailAddress,
+    int? Journal
+) : Reply;
 
 /// <summary>The requests of one run about its task, with the fencing token. Their values are sealed if the task is.</summary>
 /// <remarks>While the broker is not available, all methods wait and retry. They give up only when the lease has ended.</remarks>
@@ -73,7 +85,8 @@ internal sealed class TaskLink(IWorkplace place, Message message)
     public Message First { get; set; } = message;
 
     /// <summary>When the time limit of the attempt ends, if it has one.</summary>
-    public TimeSpan? LimitEnd { get; } = TimeLimits.Of(message) is { } limit ? place.LeaseOf(message)?.Arrived + limit : null;
+    public TimeSpan? LimitEnd { get; } =
+        TimeLimits.Of(message) is { } limit ? place.LeaseOf(message)?.Arrived + limit : null;
 
     /// <summary>The function has ended.</summary>
     public bool HasEnded { get; set; }
@@ -134,8 +147,15 @@ internal sealed class TaskLink(IWorkplace place, Message message)
     /// <summary>Remembers the error of a call of the running task, if no attempt can repair it.</summary>
     public Mq9Exception OnCallFailed(Mq9Exception failure)
     {
-        var isTreeFull = failure.Code == "LIMIT_EXCEEDED" && failure.Text.Contains("subtasks", StringComparison.Ordinal);
-        var isWrong = failure.Code is "INVALID_REQUEST" or "INVALID_HEADER" or "INVALID_ADDRESS" or "PAYLOAD_TOO_LARGE";
+        var isTreeFull =
+            failure.Code == "LIMIT_EXCEEDED"
+            && failure.Text.Contains("subtasks", StringComparison.Ordinal);
+        var isWrong =
+            failure.Code
+            is "INVALID_REQUEST"
+                or "INVALID_HEADER"
+                or "INVALID_ADDRESS"
+                or "PAYLOAD_TOO_LARGE";
         return isTreeFull || isWrong ? AsFinal(failure) : failure;
     }
 
@@ -148,19 +168,36 @@ internal sealed class TaskLink(IWorkplace place, Message message)
 
     /// <summary>Whether another run would repeat the work, and get this error again.</summary>
     public bool IsFinal(Exception failure) =>
-        failure is TaskFailedException or Mq9Exception { Code: "POLICY_VIOLATION" } || _finalErrors.Contains(failure);
+        failure is TaskFailedException or Mq9Exception { Code: "POLICY_VIOLATION" }
+        || _finalErrors.Contains(failure);
 
     /// <summary>The head for a value of a sealed task.</summary>
-    public Head HeadOf(string kind, string id) => Head.Now(kind, Current.Head!.To, id) with { Re = First.SealedId };
+    public Head HeadOf(string kind, string id) =>
+        Head.Now(kind, Current.Head!.To, id) with
+        {
+            Re = First.SealedId,
+        };
 
     public JsonObject SealForCaller(Head head, JsonNode value) =>
         Client.Sealer.SealValue(First.Sender, head, Wire.Json(value).Span);
 
     public JsonObject SealForSelf(Head head, JsonNode value) =>
-        Client.Sealer.SealValue(Client.Sealer.OwnName, head with { Caller = First.Sender }, Wire.Json(value).Span);
+        Client.Sealer.SealValue(
+            Client.Sealer.OwnName,
+            head with
+            {
+                Caller = First.Sender,
+            },
+            Wire.Json(value).Span
+        );
 
     /// <summary>A snapshot that is too large for the request becomes an object.</summary>
-    public async Task UpdateAsync(JsonObject body, CancellationToken cancellation, Reference? result = null, string? files = null)
+    public async Task UpdateAsync(
+        JsonObject body,
+        CancellationToken cancellation,
+        Reference? result = null,
+        string? files = null
+    )
     {
         if (IsSealed)
         {
@@ -170,8 +207,11 @@ internal sealed class TaskLink(IWorkplace place, Message message)
         {
             await SendUpdateAsync(body, result, files, cancellation).ConfigureAwait(false);
         }
-        catch (RequestException failure) when (failure.Code == "PAYLOAD_TOO_LARGE"
-            && body["snapshot"] is { } snapshot && Wire.Json(snapshot) is { Length: > ReferenceBytes } json)
+        catch (RequestException failure)
+            when (failure.Code == "PAYLOAD_TOO_LARGE"
+                && body["snapshot"] is { } snapshot
+                && Wire.Json(snapshot) is { Length: > ReferenceBytes } json
+            )
         {
             var reference = await UploadJsonAsync(json, cancellation).ConfigureAwait(false);
             body["snapshot"] = reference.ToJson();
@@ -187,47 +227,104 @@ internal sealed class TaskLink(IWorkplace place, Message message)
     }
 
     /// <summary>Sends these fields as they are.</summary>
-    public Task<RunReply> SendUpdateAsync(JsonObject body, Reference? stored, string? files, CancellationToken cancellation) =>
-        CommandAsync(new("TASK.UPDATE", body) { MsgId = Client.Ids.Next(), Object = stored, Files = files }, cancellation);
+    public Task<RunReply> SendUpdateAsync(
+        JsonObject body,
+        Reference? stored,
+        string? files,
+        CancellationToken cancellation
+    ) =>
+        CommandAsync(
+            new("TASK.UPDATE", body)
+            {
+                MsgId = Client.Ids.Next(),
+                Object = stored,
+                Files = files,
+            },
+            cancellation
+        );
 
     /// <summary>The elements of <c>sends</c>.</summary>
     public async Task<JsonObject[]> EncodeAsync(IReadOnlyCollection<Outgoing> sends) =>
-        sends.Count == 0 ? [] : await RepeatAsync(_ => Client.EncodeAsync(sends, Stopping), Stopping).ConfigureAwait(false);
+        sends.Count == 0
+            ? []
+            : await RepeatAsync(_ => Client.EncodeAsync(sends, Stopping), Stopping)
+                .ConfigureAwait(false);
 
     public Upload NewUpload(bool isSealed)
     {
         var address = Client.OwnAgents.Complete(Client.KnownAddress(place.MailAddress));
-        return new(Client, address, isSealed) { ForTask = Name, Send = (put, ending) => RepeatAsync(_ => put(), ending) };
+        return new(Client, address, isSealed)
+        {
+            ForTask = Name,
+            Send = (put, ending) => RepeatAsync(_ => put(), ending),
+        };
     }
 
     /// <summary>Stores a snapshot or the value of a row. In a sealed task, it is sealed already.</summary>
-    public async Task<Reference> UploadJsonAsync(ReadOnlyMemory<byte> json, CancellationToken cancellation) =>
-        await NewUpload(isSealed: false).StoreAsync(json, Stream.Null, cancellation).ConfigureAwait(false) with { Type = "json" };
+    public async Task<Reference> UploadJsonAsync(
+        ReadOnlyMemory<byte> json,
+        CancellationToken cancellation
+    ) =>
+        await NewUpload(isSealed: false)
+            .StoreAsync(json, Stream.Null, cancellation)
+            .ConfigureAwait(false) with
+        {
+            Type = "json",
+        };
 
     /// <summary>The inverse of <see cref="UploadJsonAsync"/>, for the reference in a reply.</summary>
     public async Task<JsonElement> DownloadJsonAsync(JsonElement? value)
     {
         var reference = Reference.From(value);
-        var content = await RepeatAsync(_ => Download.LoadAsync(Client, reference, "OBJECT.GET", Stopping), Stopping)
+        var content = await RepeatAsync(
+                _ => Download.LoadAsync(Client, reference, "OBJECT.GET", Stopping),
+                Stopping
+            )
             .ConfigureAwait(false);
         return Values.TryParse(content) ?? throw Reference.Damaged("it is not JSON");
     }
 
     /// <summary>Sends a command about the task, with the fencing token of its current message.</summary>
-    public Task<RunReply> CommandAsync(Command command, CancellationToken cancellation) => RepeatAsync(
-        lease =>
-        {
-            command.Body["fence"] = lease.Fence;
-            command.Body["ack_wait_ms"] = command.Name == "TASK.UPDATE" ? Wire.Milliseconds(lease.Length) : null;
-            return Client.CallAsync(command with { Tokens = [lease.MailAddress, Name] }, RunJson.Default.RunReply, cancellation);
-        },
-        cancellation,
-        waitsForRoom: command.Body["steps"] is not null); // the work in a step is finished, as that in a result is
+    public Task<RunReply> CommandAsync(Command command, CancellationToken cancellation) =>
+        RepeatAsync(
+            lease =>
+            {
+                command.Body["fence"] = lease.Fence;
+                command.Body["ack_wait_ms"] =
+                    command.Name == "TASK.UPDATE" ? Wire.Milliseconds(lease.Length) : null;
+                return Client.CallAsync(
+                    command with
+                    {
+                        Tokens = [lease.MailAddress, Name],
+                    },
+                    RunJson.Default.RunReply,
+                    cancellation
+                );
+            },
+            cancellation,
+            waitsForRoom: command.Body["steps"] is not null
+        ); // the work in a step is finished, as that in a result is
 
     /// <summary>Sends a command that needs no fencing token, about a task of this mailbox.</summary>
-    public Task<T> ReadAsync<T>(Command command, string task, JsonTypeInfo<T> type, CancellationToken cancellation)
-        where T : Reply => RepeatAsync(
-            lease => Client.CallAsync(command with { Tokens = [lease.MailAddress, task] }, type, cancellation), cancellation);
+    public Task<T> ReadAsync<T>(
+        Command command,
+        string task,
+        JsonTypeInfo<T> type,
+        CancellationToken cancellation
+    )
+        where T : Reply =>
+        RepeatAsync(
+            lease =>
+                Client.CallAsync(
+                    command with
+                    {
+                        Tokens = [lease.MailAddress, task],
+                    },
+                    type,
+                    cancellation
+                ),
+            cancellation
+        );
 
     /// <summary>Whether other tasks wait for a worker, and whether the subtasks are blocked. Null after an error.</summary>
     public async Task<RunReply?> ReadQueueAsync()
@@ -235,7 +332,8 @@ internal sealed class TaskLink(IWorkplace place, Message message)
         try
         {
             var command = new Command("TASK.GET", new() { ["limit"] = 0, ["queue"] = true });
-            return await ReadAsync(command, Name, RunJson.Default.RunReply, Stopping).ConfigureAwait(false);
+            return await ReadAsync(command, Name, RunJson.Default.RunReply, Stopping)
+                .ConfigureAwait(false);
         }
         catch (Exception failure) when (failure is Mq9Exception or OperationCanceledException) // the end of the run reports it
         {
@@ -245,28 +343,44 @@ internal sealed class TaskLink(IWorkplace place, Message message)
 
     /// <summary>Repeats a request until the broker has replied, or the lease has ended.</summary>
     /// <remarks>After the end of the function, the work is done, so this also waits for a broker that has no room.</remarks>
-    public async Task<T> RepeatAsync<T>(Func<Lease, Task<T>> request, CancellationToken cancellation, bool waitsForRoom = false)
+    public async Task<T> RepeatAsync<T>(
+        Func<Lease, Task<T>> request,
+        CancellationToken cancellation,
+        bool waitsForRoom = false
+    )
     {
         var start = Clock.Now;
-        for (var pauses = new Backoff(); ; await Task.Delay(pauses.Next(), cancellation).ConfigureAwait(false))
+        for (
+            var pauses = new Backoff();
+            ;
+            await Task.Delay(pauses.Next(), cancellation).ConfigureAwait(false)
+        )
         {
             Stopping.ThrowIfCancellationRequested();
-            var lease = place.LeaseOf(Current)
+            var lease =
+                place.LeaseOf(Current)
                 ?? throw Errors.Create("DELIVERY_LOST", "the lease of this message has ended");
             try
             {
                 return await request(lease).ConfigureAwait(false);
             }
-            catch (Mq9Exception failure) when (failure is DeliveryLostException or TaskEndedException)
+            catch (Mq9Exception failure)
+                when (failure is DeliveryLostException or TaskEndedException)
             {
                 Stop();
                 throw;
             }
-            catch (Mq9Exception failure) when (failure is UnavailableException
-                ? failure.Retryable
-                : (HasEnded || waitsForRoom) && failure is not RequestException && Clock.Now - start < RoomLimit)
+            catch (Mq9Exception failure)
+                when (failure is UnavailableException
+                        ? failure.Retryable
+                        : (HasEnded || waitsForRoom)
+                            && failure is not RequestException
+                            && Clock.Now - start < RoomLimit
+                )
             {
-                Client.Log.Verbose($"cannot report to {lease.MailAddress}; retrying: {failure.Message}");
+                Client.Log.Verbose(
+                    $"cannot report to {lease.MailAddress}; retrying: {failure.Message}"
+                );
             }
         }
     }

@@ -20,22 +20,33 @@ internal sealed class TaskSignals(Run run)
 
     private long Last => Volatile.Read(ref _last);
 
-    public async Task<T> WaitForAsync<T>(string name, TimeSpan? timeout, T otherwise, CancellationToken cancellation)
+    public async Task<T> WaitForAsync<T>(
+        string name,
+        TimeSpan? timeout,
+        T otherwise,
+        CancellationToken cancellation
+    )
     {
         CallNames.CheckName(name, "a signal");
-        long? timeoutMs = timeout is { } time ? Sleeps.CheckedMs(time, "the wait for a signal") : null;
+        long? timeoutMs = timeout is { } time
+            ? Sleeps.CheckedMs(time, "the wait for a signal")
+            : null;
         run.BeginWait(nameof(RunningTask.WaitForAsync));
         run.BecomeDurable();
-        return await run.PerformAsync(run.Describe(Kind.Signal, name), OutcomeAsync, cancellation).ConfigureAwait(false);
+        return await run.PerformAsync(run.Describe(Kind.Signal, name), OutcomeAsync, cancellation)
+            .ConfigureAwait(false);
 
         async Task<T> OutcomeAsync(OpenCall opened)
         {
             if (opened.IsNew)
             {
                 await opened.BeginNewWorkAsync().ConfigureAwait(false);
-                await EndAsync(opened, await NextAsync<T>(opened, timeoutMs).ConfigureAwait(false)).ConfigureAwait(false);
+                await EndAsync(opened, await NextAsync<T>(opened, timeoutMs).ConfigureAwait(false))
+                    .ConfigureAwait(false);
             }
-            return opened.Rows[^1].Ref == NoSignal ? otherwise : await ValueAsync<T>(opened).ConfigureAwait(false);
+            return opened.Rows[^1].Ref == NoSignal
+                ? otherwise
+                : await ValueAsync<T>(opened).ConfigureAwait(false);
         }
     }
 
@@ -44,7 +55,8 @@ internal sealed class TaskSignals(Run run)
     {
         lock (_gate)
         {
-            var numbers = rows.Where(row => row is { Kind: Kind.Signal, Ref: not NoSignal }).Select(row => row.Ref);
+            var numbers = rows.Where(row => row is { Kind: Kind.Signal, Ref: not NoSignal })
+                .Select(row => row.Ref);
             return [.. numbers.Where(_taken.Contains)];
         }
     }
@@ -63,7 +75,9 @@ internal sealed class TaskSignals(Run run)
     /// <summary>The signal of a canceled call is free again.</summary>
     private static IEnumerable<Row> ReadRows(Run run)
     {
-        var dropped = run.Dispatcher.With(replay => replay.Journal.Records.FindAll(each => each.Dropped is not null));
+        var dropped = run.Dispatcher.With(replay =>
+            replay.Journal.Records.FindAll(each => each.Dropped is not null)
+        );
         return run.Store.All(Kind.Signal).Except(dropped.SelectMany(each => each.Rows));
     }
 
@@ -77,10 +91,15 @@ internal sealed class TaskSignals(Run run)
 
     private async Task EndAsync(OpenCall opened, long number)
     {
-        var timeMs = number == NoSignal ? opened.Rows.LastOrDefault()?.DueMs ?? run.Store.NowMs : Find(number).TimeMs;
+        var timeMs =
+            number == NoSignal
+                ? opened.Rows.LastOrDefault()?.DueMs ?? run.Store.NowMs
+                : Find(number).TimeMs;
         try
         {
-            await opened.EndAtAsync(timeMs, opened.Label.Row(Kind.Signal, reference: number)).ConfigureAwait(false);
+            await opened
+                .EndAtAsync(timeMs, opened.Label.Row(Kind.Signal, reference: number))
+                .ConfigureAwait(false);
         }
         catch (OperationCanceledException) when (number != NoSignal)
         {
@@ -117,7 +136,12 @@ internal sealed class TaskSignals(Run run)
         while (true)
         {
             var (call, begun) = (opened.Call, opened.Rows.LastOrDefault());
-            var wait = new Wait { Signal = call.Name, SignalsAfter = Last, UntilMs = begun?.DueMs ?? 0 };
+            var wait = new Wait
+            {
+                Signal = call.Name,
+                SignalsAfter = Last,
+                UntilMs = begun?.DueMs ?? 0,
+            };
             var number = Take<T>(call.Name, wait.UntilMs);
             var isOnlyLooking = begun is null && timeoutMs == 0;
             var isLate = wait.UntilMs != 0 && wait.UntilMs <= run.Store.NowMs;
@@ -127,12 +151,16 @@ internal sealed class TaskSignals(Run run)
             }
             if (begun is null)
             {
-                await opened.NoteAsync(opened.Label.Row(Kind.Wait), new(DelayMs: timeoutMs)).ConfigureAwait(false);
+                await opened
+                    .NoteAsync(opened.Label.Row(Kind.Wait), new(DelayMs: timeoutMs))
+                    .ConfigureAwait(false);
             }
             else
             {
                 opened.BeginWaiting();
-                await run.Waits.WaitAsync(wait, end => WaitForNameAsync(wait, end), opened.Cancellation).ConfigureAwait(false);
+                await run
+                    .Waits.WaitAsync(wait, end => WaitForNameAsync(wait, end), opened.Cancellation)
+                    .ConfigureAwait(false);
             }
         }
     }
@@ -142,7 +170,8 @@ internal sealed class TaskSignals(Run run)
     {
         lock (_gate)
         {
-            var inTime = Untaken(name).TakeWhile(each => dueMs == 0 || _byNumber[each].TimeMs <= dueMs);
+            var inTime = Untaken(name)
+                .TakeWhile(each => dueMs == 0 || _byNumber[each].TimeMs <= dueMs);
             var number = inTime.FirstOrDefault(each => Fits<T>(_byNumber[each]), NoSignal);
             Untaken(name).Remove(number);
             _taken.Add(number);
@@ -160,21 +189,28 @@ internal sealed class TaskSignals(Run run)
         catch (JsonException failure)
         {
             var problem = run.Link.IsSealed ? "" : $": {failure.Message}";
-            run.Link.Client.Log.Warning($"signal {signal.Number} of a task is ignored: it is no {typeof(T).Name}{problem}");
+            run.Link.Client.Log.Warning(
+                $"signal {signal.Number} of a task is ignored: it is no {typeof(T).Name}{problem}"
+            );
             return false;
         }
     }
 
-    private T Converted<T>(WireSignal signal) => run.Link.Client.Values.Convert<T>(Values.FromJson(signal.Value));
+    private T Converted<T>(WireSignal signal) =>
+        run.Link.Client.Values.Convert<T>(Values.FromJson(signal.Value));
 
     /// <summary>Returns when there is a new signal with this name, or the deadline has passed.</summary>
     private async Task WaitForNameAsync(Wait wait, CancellationToken cancellation)
     {
         while (!HasNews(wait))
         {
-            var remaining = wait.UntilMs == 0 ? Mq9Task.Wait : TimeSpan.FromMilliseconds(wait.UntilMs - run.Store.NowMs);
+            var remaining =
+                wait.UntilMs == 0
+                    ? Mq9Task.Wait
+                    : TimeSpan.FromMilliseconds(wait.UntilMs - run.Store.NowMs);
             var time = Clock.Min(Clock.Max(remaining, TimeSpan.Zero), Mq9Task.Wait);
-            var hasMore = await ReadAsync(wait.SignalsAfter, time, cancellation).ConfigureAwait(false);
+            var hasMore = await ReadAsync(wait.SignalsAfter, time, cancellation)
+                .ConfigureAwait(false);
             if (time == TimeSpan.Zero && !hasMore)
             {
                 return;
@@ -205,9 +241,20 @@ internal sealed class TaskSignals(Run run)
     /// <summary>Reads the next page. Returns whether there is a further one.</summary>
     private async Task<bool> ReadAsync(long after, TimeSpan wait, CancellationToken cancellation)
     {
-        var command = new Command("TASK.SIGNALS", new() { ["after"] = after, ["max_wait_ms"] = Wire.Milliseconds(wait) });
-        var reply = await run.Link
-            .ReadAsync(command with { Wait = wait }, run.Store.Name, RunJson.Default.SignalsReply, cancellation)
+        var command = new Command(
+            "TASK.SIGNALS",
+            new() { ["after"] = after, ["max_wait_ms"] = Wire.Milliseconds(wait) }
+        );
+        var reply = await run
+            .Link.ReadAsync(
+                command with
+                {
+                    Wait = wait,
+                },
+                run.Store.Name,
+                RunJson.Default.SignalsReply,
+                cancellation
+            )
             .ConfigureAwait(false);
         run.Store.OnReply(reply.NowMs);
         lock (_gate)
@@ -223,7 +270,11 @@ internal sealed class TaskSignals(Run run)
 
     private void Add(WireSignal? signal)
     {
-        if (signal is not null && _byNumber.TryAdd(signal.Number, signal) && !_taken.Contains(signal.Number))
+        if (
+            signal is not null
+            && _byNumber.TryAdd(signal.Number, signal)
+            && !_taken.Contains(signal.Number)
+        )
         {
             Untaken(signal.Name ?? "").Add(signal.Number);
         }
@@ -236,16 +287,27 @@ internal sealed class TaskSignals(Run run)
         try
         {
             var (json, head) = link.Client.Sealer.OpenValue(
-                signal.Value, "signal", new(link.Current.Head!.To, link.First.SealedId, link.First.Sender));
+                signal.Value,
+                "signal",
+                new(link.Current.Head!.To, link.First.SealedId, link.First.Sender)
+            );
             var content = json.Deserialize(RunJson.Default.WireSignal);
-            return content?.Name == signal.Name && _envelopes.Add(head.Id) ? signal with { Value = content?.Value } : null;
+            return content?.Name == signal.Name && _envelopes.Add(head.Id)
+                ? signal with
+                {
+                    Value = content?.Value,
+                }
+                : null;
         }
         catch (Mq9Exception refusal)
         {
-            link.Client.Log.Warning($"signal {signal.Number} of a sealed task is ignored: {refusal.Text}");
+            link.Client.Log.Warning(
+                $"signal {signal.Number} of a sealed task is ignored: {refusal.Text}"
+            );
             return null;
         }
     }
 
-    private SortedSet<long> Untaken(string name) => _untaken.GetValueOrDefault(name) ?? (_untaken[name] = []);
+    private SortedSet<long> Untaken(string name) =>
+        _untaken.GetValueOrDefault(name) ?? (_untaken[name] = []);
 }

@@ -12,11 +12,23 @@ namespace Mq9.Runs;
 /// <param name="Marks">One for each question.</param>
 /// <param name="Steps">The snapshot replaces the rows up to this number.</param>
 internal sealed record TaskRecord(
-    WireMessage? Message, JsonElement[][] Questions, JsonElement? Snapshot, Marks[]? Marks, long Steps);
+    WireMessage? Message,
+    JsonElement[][] Questions,
+    JsonElement? Snapshot,
+    Marks[]? Marks,
+    long Steps
+);
 
 /// <summary>What a record knows of a question beside its text. Without a ref, that of its row is its position, from 1.</summary>
 internal sealed record Marks(
-    string? Name = null, string? Key = null, long Place = 0, long Ref = 0, long UntilMs = 0, bool Saved = false, long Call = 0);
+    string? Name = null,
+    string? Key = null,
+    long Place = 0,
+    long Ref = 0,
+    long UntilMs = 0,
+    bool Saved = false,
+    long Call = 0
+);
 
 /// <summary>A question of the task. Its row has a value if it has an answer.</summary>
 internal sealed class Asked(JsonElement question, Row row)
@@ -50,15 +62,25 @@ internal sealed class Asked(JsonElement question, Row row)
     public bool IsUsed { get; set; }
 
     /// <summary>Its element of <c>questions</c>.</summary>
-    public JsonArray ToEntry() => Row.Value switch
-    {
-        null => new(Wire.Raw(Question)),
-        { Bytes: false, Default: false } value => new(Wire.Raw(Question), Wire.Raw(value.Result)),
-        var value => new(Wire.Raw(Question), Wire.Raw(value.Result), value.Bytes ? Base64 : Default),
-    };
+    public JsonArray ToEntry() =>
+        Row.Value switch
+        {
+            null => new(Wire.Raw(Question)),
+            { Bytes: false, Default: false } value => new(
+                Wire.Raw(Question),
+                Wire.Raw(value.Result)
+            ),
+            var value => new(
+                Wire.Raw(Question),
+                Wire.Raw(value.Result),
+                value.Bytes ? Base64 : Default
+            ),
+        };
 
     public Marks ToMarks(int position, bool isSaving) =>
-        (Row.Label.Place == 0 ? new Marks() : new(Row.Label.Name, Row.Label.Key, Row.Label.Place)) with
+        (
+            Row.Label.Place == 0 ? new Marks() : new(Row.Label.Name, Row.Label.Key, Row.Label.Place)
+        ) with
         {
             Ref = Row.Ref == position ? 0 : Row.Ref,
             UntilMs = Row.Value is null ? UntilMs : 0,
@@ -104,7 +126,8 @@ internal sealed class TaskSnapshot(TaskLink link)
     public long NextRef => _answered.Select(each => each.Row.Ref).DefaultIfEmpty().Max() + 1;
 
     public static TaskRecord? RecordIn(JsonElement? snapshot) =>
-        snapshot is { ValueKind: JsonValueKind.Object } fields && fields.TryGetProperty(RecordKey, out var record)
+        snapshot is { ValueKind: JsonValueKind.Object } fields
+        && fields.TryGetProperty(RecordKey, out var record)
             ? record.Deserialize(RunJson.Default.TaskRecord)
             : null;
 
@@ -121,17 +144,22 @@ internal sealed class TaskSnapshot(TaskLink link)
         await run.EnterAsync().ConfigureAwait(false);
         if (run.IsRepeating)
         {
-            run.Floor = run.IsCollecting ? run.Floor : run.Dispatcher.With(run.Trimming.RecordedFloor);
+            run.Floor = run.IsCollecting
+                ? run.Floor
+                : run.Dispatcher.With(run.Trimming.RecordedFloor);
         }
         else
         {
-            await run.Dispatcher.HoldingAsync(() => StoreAsync(run, cancellation).WithoutResultAsync()).ConfigureAwait(false);
+            await run
+                .Dispatcher.HoldingAsync(() => StoreAsync(run, cancellation).WithoutResultAsync())
+                .ConfigureAwait(false);
         }
         run.Dispatcher.RestartCounts();
     }
 
     /// <summary>For the end of a run. Without a question, the next run gets the first message, and no answer.</summary>
-    public JsonNode ForNextRun(Asked? question) => Stored(question, needsMessage: question is not null, newFloor: null);
+    public JsonNode ForNextRun(Asked? question) =>
+        Stored(question, needsMessage: question is not null, newFloor: null);
 
     /// <summary>Also sets the first message. Throws NOT_SEALED if the message and the snapshot do not belong together.</summary>
     public async Task LoadAsync()
@@ -149,7 +177,8 @@ internal sealed class TaskSnapshot(TaskLink link)
             HasRows = reply.Steps > 0;
             HasSharedKeys = reply.SharedKeys;
         }
-        await LoadAsync(reply?.Snapshot, reply?.SnapshotObject ?? false, isContinued).ConfigureAwait(false);
+        await LoadAsync(reply?.Snapshot, reply?.SnapshotObject ?? false, isContinued)
+            .ConfigureAwait(false);
     }
 
     /// <summary>The same from a reply. If the task is continued, the current message is the first one, and no answer.</summary>
@@ -171,10 +200,24 @@ internal sealed class TaskSnapshot(TaskLink link)
             : new(marks.Name, marks.Key ?? "", marks.Place);
         var remark = entry is [_, _, var word] ? word.GetString() : null;
         var value = entry is [_, var answer, ..]
-            ? new RowValue { Result = answer, Bytes = remark == Asked.Base64, Default = remark == Asked.Default }
+            ? new RowValue
+            {
+                Result = answer,
+                Bytes = remark == Asked.Base64,
+                Default = remark == Asked.Default,
+            }
             : null;
-        var row = new Row(Kind.Answer, call) { Value = value, Ref = Wire.Optional(marks.Ref) ?? position };
-        return new(entry[0], row) { UntilMs = marks.UntilMs, Call = marks.Call, IsSaved = marks.Saved };
+        var row = new Row(Kind.Answer, call)
+        {
+            Value = value,
+            Ref = Wire.Optional(marks.Ref) ?? position,
+        };
+        return new(entry[0], row)
+        {
+            UntilMs = marks.UntilMs,
+            Call = marks.Call,
+            IsSaved = marks.Saved,
+        };
     }
 
     private async Task StoreAsync(Run run, CancellationToken cancellation)
@@ -187,7 +230,11 @@ internal sealed class TaskSnapshot(TaskLink link)
             var (replaced, value) = (run.Trimming.ReplacedRows(floor), Value);
             var body = new JsonObject
             {
-                ["snapshot"] = Stored(question: null, needsMessage: link.First != link.Current, newFloor: floor),
+                ["snapshot"] = Stored(
+                    question: null,
+                    needsMessage: link.First != link.Current,
+                    newFloor: floor
+                ),
                 ["sends"] = Wire.List(sends),
                 ["free"] = await run.Trimming.FreeFieldsAsync(replaced).ConfigureAwait(false),
             };
@@ -206,21 +253,28 @@ internal sealed class TaskSnapshot(TaskLink link)
     private JsonNode Stored(Asked? question, bool needsMessage, long? newFloor)
     {
         // The record needs no answer that has a row in the broker, or whose question the function has skipped.
-        var kept = _answered.FindAll(each => each.Row.Number == 0 && (each.IsUsed || !each.IsSaved));
+        var kept = _answered.FindAll(each =>
+            each.Row.Number == 0 && (each.IsUsed || !each.IsSaved)
+        );
         kept.AddRange(question is null ? [] : [question]);
         var (floor, value) = newFloor is null ? (Floor, StoredValue) : (newFloor.Value, Value);
         if (kept.Count == 0 && floor == 0 && !needsMessage)
         {
             return Wire.Raw(value);
         }
-        var marks = kept.Select((each, index) => each.ToMarks(index + 1, isSaving: newFloor is not null)).ToArray();
+        var marks = kept.Select(
+                (each, index) => each.ToMarks(index + 1, isSaving: newFloor is not null)
+            )
+            .ToArray();
         var needsMarks = marks.Any(each => each != new Marks());
         var record = new JsonObject
         {
             ["message"] = needsMessage ? WireMessage.From(link.First) : null,
             ["questions"] = Wire.List(kept.Select(each => each.ToEntry())) ?? [],
             ["snapshot"] = Wire.Raw(value),
-            ["marks"] = needsMarks ? JsonSerializer.SerializeToNode(marks, RunJson.Default.MarksArray) : null,
+            ["marks"] = needsMarks
+                ? JsonSerializer.SerializeToNode(marks, RunJson.Default.MarksArray)
+                : null,
             ["steps"] = Wire.Optional(floor),
         };
         return new JsonObject { [RecordKey] = record.WithoutNulls() };
@@ -236,7 +290,10 @@ internal sealed class TaskSnapshot(TaskLink link)
             MessageContext.Take(link.First);
         }
         _answered.AddRange(
-            record.Questions.Select((entry, index) => AskedOf(entry, record.Marks?[index] ?? new(), index + 1, firstId)));
+            record.Questions.Select(
+                (entry, index) => AskedOf(entry, record.Marks?[index] ?? new(), index + 1, firstId)
+            )
+        );
         if (_answered is not [.., { Row.Value: null } open])
         {
             return;
@@ -259,18 +316,26 @@ internal sealed class TaskSnapshot(TaskLink link)
     {
         if (link.Current.Head is not { } head)
         {
-            return Sealer.IsSealed(Value) ? throw Errors.NotSealed("a message of a sealed task is plain") : "";
+            return Sealer.IsSealed(Value)
+                ? throw Errors.NotSealed("a message of a sealed task is plain")
+                : "";
         }
         var (isAnswer, sealer) = (head.Kind == "answer", link.Client.Sealer);
         if (Value is null && !isAnswer)
         {
             return head.Id;
         }
-        (Value, var saved) = sealer.OpenValue(Value, "snapshot", new(head.To, isAnswer ? null : head.Id, sealer.OwnName));
+        (Value, var saved) = sealer.OpenValue(
+            Value,
+            "snapshot",
+            new(head.To, isAnswer ? null : head.Id, sealer.OwnName)
+        );
         var record = RecordIn(Value);
         var expectsAnswer = record?.Message is not null && !isContinued;
-        var isForOtherQuestion = expectsAnswer && record?.Questions is [.., [_]] && head.Re != saved.Id;
-        return saved.Caller == link.Current.Sender && expectsAnswer == isAnswer && !isForOtherQuestion
+        var isForOtherQuestion =
+            expectsAnswer && record?.Questions is [.., [_]] && head.Re != saved.Id;
+        return
+            saved.Caller == link.Current.Sender && expectsAnswer == isAnswer && !isForOtherQuestion
             ? saved.Re
             : throw Errors.NotSealed("the message and the snapshot do not belong together");
     }

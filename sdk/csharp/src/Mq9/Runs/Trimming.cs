@@ -52,8 +52,12 @@ internal sealed class Trimming(Run run)
             return [];
         }
         var rows = run.Store.Rows.Where(row => row.Number > kept && row.Number < floor).ToList();
-        var older = rows.Where(row => row.Number <= run.Floor && !row.IsAboutReplay).Select(row => row.Label.Name).ToHashSet();
-        var newer = rows.FindAll(row => row.Number > run.Floor || (row.Number == run.Floor && row.Kind == Kind.Calls));
+        var older = rows.Where(row => row.Number <= run.Floor && !row.IsAboutReplay)
+            .Select(row => row.Label.Name)
+            .ToHashSet();
+        var newer = rows.FindAll(row =>
+            row.Number > run.Floor || (row.Number == run.Floor && row.Kind == Kind.Calls)
+        );
         var isLoop = floor > KeptRowsMax || newer.Exists(row => older.Contains(row.Label.Name));
         return isLoop && !rows.Exists(row => row.Kind == Kind.Cleanup) ? newer : [];
     }
@@ -66,12 +70,16 @@ internal sealed class Trimming(Run run)
         {
             nodes.Add(Wire.Optional((await run.ValueAsync(row).ConfigureAwait(false)).Node));
         }
-        return rows is [] ? null : new JsonObject
-        {
-            ["steps"] = new JsonArray(new JsonArray(rows[0].Number, rows[^1].Number)),
-            ["signals"] = Wire.List(run.Signals.TakenIn(rows).Select(JsonNode? (number) => number)),
-            ["children"] = Wire.List(nodes.OfType<string>()),
-        }.WithoutNulls();
+        return rows is []
+            ? null
+            : new JsonObject
+            {
+                ["steps"] = new JsonArray(new JsonArray(rows[0].Number, rows[^1].Number)),
+                ["signals"] = Wire.List(
+                    run.Signals.TakenIn(rows).Select(JsonNode? (number) => number)
+                ),
+                ["children"] = Wire.List(nodes.OfType<string>()),
+            }.WithoutNulls();
     }
 
     public void OnFreed(List<Row> rows)
@@ -105,7 +113,12 @@ internal sealed class Trimming(Run run)
     }
 
     /// <summary>Null if all rows must stay.</summary>
-    private long? LastKept(Replay replay) => replay.NextOutcome() is null && replay.Matcher.HasReadSnapshot
-        ? BeforeSnapshot.SelectMany(call => call.Record?.Rows ?? []).Select(row => row.Number).DefaultIfEmpty().Max()
-        : null;
+    private long? LastKept(Replay replay) =>
+        replay.NextOutcome() is null && replay.Matcher.HasReadSnapshot
+            ? BeforeSnapshot
+                .SelectMany(call => call.Record?.Rows ?? [])
+                .Select(row => row.Number)
+                .DefaultIfEmpty()
+                .Max()
+            : null;
 }

@@ -32,7 +32,9 @@ internal sealed class Wait
 
     /// <summary>The question that is open, or else the oldest. Later runs ask the others.</summary>
     public static Wait? FirstQuestion(IEnumerable<Wait> waits) =>
-        waits.Where(wait => wait.Question is not null).MinBy(wait => wait.Question!.IsOpen ? 0 : wait.Question.Call);
+        waits
+            .Where(wait => wait.Question is not null)
+            .MinBy(wait => wait.Question!.IsOpen ? 0 : wait.Question.Call);
 
     /// <summary>The field <c>wait</c>. The results of children can wait for an answer, but a time and a signal cannot.</summary>
     public static JsonObject? Fields(Wait[] waits, bool isAsking)
@@ -43,7 +45,9 @@ internal sealed class Wait
         {
             ["until_ms"] = first?.UntilMs,
             ["name"] = first?.Name,
-            ["children"] = isAsking ? null : Wire.List(waits.Select(wait => wait.Child).OfType<string>().Distinct()),
+            ["children"] = isAsking
+                ? null
+                : Wire.List(waits.Select(wait => wait.Child).OfType<string>().Distinct()),
             ["signals"] = Wire.List(forSignals.Select(wait => wait.Signal!).Distinct()),
             ["signals_after"] = forSignals.Min(wait => (long?)wait.SignalsAfter),
         };
@@ -88,7 +92,8 @@ internal sealed class Waits(IEnding ending, Run run)
     public static readonly TimeSpan QuestionMax = TimeSpan.FromSeconds(10); // then the steps beside a question let the run end
     private static readonly TimeSpan BusyInAHurry = TimeSpan.FromSeconds(2); // somebody waits for a question, or for a test
 
-    private readonly CancellationTokenSource _over = CancellationTokenSource.CreateLinkedTokenSource(run.Link.Stopping);
+    private readonly CancellationTokenSource _over =
+        CancellationTokenSource.CreateLinkedTokenSource(run.Link.Stopping);
     private readonly Lock _gate = new(); // protects the next fields
     private readonly Dictionary<Wait, CancellationTokenSource> _waits = []; // with the ends of their outcomes
     private readonly Signal _hasNoWork = new();
@@ -145,15 +150,20 @@ internal sealed class Waits(IEnding ending, Run run)
     public async ValueTask<Work> BeginWorkAsync()
     {
         await AfterHandOverAsync(() =>
-        {
-            ThrowIfClosed();
-            AddWork(1);
-        }).ConfigureAwait(false);
+            {
+                ThrowIfClosed();
+                AddWork(1);
+            })
+            .ConfigureAwait(false);
         return new(this);
     }
 
     /// <summary>Returns the outcome if it arrives while the run lasts.</summary>
-    public async Task<T> WaitAsync<T>(Wait wait, Func<CancellationToken, Task<T>> outcome, CancellationToken cancellation)
+    public async Task<T> WaitAsync<T>(
+        Wait wait,
+        Func<CancellationToken, Task<T>> outcome,
+        CancellationToken cancellation
+    )
     {
         using var end = CancellationTokenSource.CreateLinkedTokenSource(Over, cancellation);
         end.Token.ThrowIfCancellationRequested();
@@ -167,12 +177,17 @@ internal sealed class Waits(IEnding ending, Run run)
         {
             return default!;
         }
-        return await (wait.Failure is { } failure ? Task.FromException<T>(failure) : result).ConfigureAwait(false);
+        return await (
+            wait.Failure is { } failure ? Task.FromException<T>(failure) : result
+        ).ConfigureAwait(false);
     }
 
     /// <summary>The same for an outcome without a value.</summary>
-    public Task WaitAsync(Wait wait, Func<CancellationToken, Task> outcome, CancellationToken cancellation) =>
-        WaitAsync(wait, end => outcome(end).WithoutResultAsync(), cancellation);
+    public Task WaitAsync(
+        Wait wait,
+        Func<CancellationToken, Task> outcome,
+        CancellationToken cancellation
+    ) => WaitAsync(wait, end => outcome(end).WithoutResultAsync(), cancellation);
 
     /// <summary>Waits for the end of the run, which it throws.</summary>
     public Task<T> WaitForEndAsync<T>(Wait wait, CancellationToken cancellation) =>
@@ -182,41 +197,46 @@ internal sealed class Waits(IEnding ending, Run run)
     public Task<T> HaltAsync<T>() => WaitForEndAsync<T>(new(), CancellationToken.None);
 
     /// <summary>The waits for this signal return without an outcome.</summary>
-    public void Wake(string signal) => Change(() =>
-    {
-        foreach (var (wait, end) in _waits.Where(each => each.Key.Signal == signal))
+    public void Wake(string signal) =>
+        Change(() =>
         {
-            (wait.IsWoken, wait.HasOutcome) = (true, true);
-            _ = end.CancelAsync();
-        }
-    });
+            foreach (var (wait, end) in _waits.Where(each => each.Key.Signal == signal))
+            {
+                (wait.IsWoken, wait.HasOutcome) = (true, true);
+                _ = end.CancelAsync();
+            }
+        });
 
     /// <summary>The function has ended. Begins nothing new, and gives the steps that still run this time to end.</summary>
     public async Task FinishAsync(TimeSpan time)
     {
         Close();
         var idle = Task.CompletedTask;
-        await AfterHandOverAsync(() => idle = _workCount > 0 ? _hasNoWork.Task : idle).ConfigureAwait(false);
+        await AfterHandOverAsync(() => idle = _workCount > 0 ? _hasNoWork.Task : idle)
+            .ConfigureAwait(false);
         await idle.WaitAsync(time, Over).ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
         _ = _over.CancelAsync();
     }
 
     /// <summary>Ends the branches that wait.</summary>
-    public void Close() => Change(() =>
-    {
-        _isClosed = true;
-        run.Dispatcher.WakeAll();
-        foreach (var end in _waits.Values)
+    public void Close() =>
+        Change(() =>
         {
-            _ = end.CancelAsync();
-        }
-    });
+            _isClosed = true;
+            run.Dispatcher.WakeAll();
+            foreach (var end in _waits.Values)
+            {
+                _ = end.CancelAsync();
+            }
+        });
 
     private void ThrowIfSuspended()
     {
         if (IsSuspended)
         {
-            throw new OperationCanceledException("The task waits, and the function runs again afterwards.");
+            throw new OperationCanceledException(
+                "The task waits, and the function runs again afterwards."
+            );
         }
     }
 
@@ -230,28 +250,30 @@ internal sealed class Waits(IEnding ending, Run run)
         }
     }
 
-    public void AddWork(int count) => Change(() =>
-    {
-        _workCount += count;
-        if (_workCount == 0)
+    public void AddWork(int count) =>
+        Change(() =>
         {
-            _hasNoWork.Set();
-        }
-        else
-        {
-            _hasNoWork.Clear();
-        }
-    });
+            _workCount += count;
+            if (_workCount == 0)
+            {
+                _hasNoWork.Set();
+            }
+            else
+            {
+                _hasNoWork.Clear();
+            }
+        });
 
-    private void Add(Wait wait, CancellationTokenSource end) => Change(() =>
-    {
-        ThrowIfClosed();
-        _waits.Add(wait, end);
-        if (wait.Question is not null && !IsDurable)
+    private void Add(Wait wait, CancellationTokenSource end) =>
+        Change(() =>
         {
-            BeginHandOver();
-        }
-    });
+            ThrowIfClosed();
+            _waits.Add(wait, end);
+            if (wait.Question is not null && !IsDurable)
+            {
+                BeginHandOver();
+            }
+        });
 
     /// <summary>Calls the action with the lock, when the broker is not getting the waits.</summary>
     private async ValueTask AfterHandOverAsync(Action action)
@@ -286,7 +308,8 @@ internal sealed class Waits(IEnding ending, Run run)
 
     private async Task WatchAsync(CancellationToken news)
     {
-        const ConfigureAwaitOptions Later = ConfigureAwaitOptions.SuppressThrowing | ConfigureAwaitOptions.ForceYielding;
+        const ConfigureAwaitOptions Later =
+            ConfigureAwaitOptions.SuppressThrowing | ConfigureAwaitOptions.ForceYielding;
         await Task.Delay(Settle, news).ConfigureAwait(Later);
         if (!news.IsCancellationRequested && !IsUrgent)
         {
@@ -312,8 +335,15 @@ internal sealed class Waits(IEnding ending, Run run)
         }
         var (place, hasQuestion) = (run.Link.Place, Wait.FirstQuestion(waits) is not null);
         var isInAHurry = hasQuestion || await ending.IsInAHurryAsync().ConfigureAwait(false);
-        var busyMax = hasQuestion || place.Linger == TimeSpan.Zero || run.IsCollecting ? BusyInAHurry : BusyMax;
-        for (var (start, active) = (Clock.Now, Clock.Now); !news.IsCancellationRequested && !IsOver;)
+        var busyMax =
+            hasQuestion || place.Linger == TimeSpan.Zero || run.IsCollecting
+                ? BusyInAHurry
+                : BusyMax;
+        for (
+            var (start, active) = (Clock.Now, Clock.Now);
+            !news.IsCancellationRequested && !IsOver;
+
+        )
         {
             var activity = run.Dispatcher.ActivityBeside(waits.Length);
             var isActive = activity is Activity.Busy or Activity.Replaying;
@@ -322,7 +352,9 @@ internal sealed class Waits(IEnding ending, Run run)
             var isOverdue = activity == Activity.Busy && Clock.Now - start >= busyMax;
             if (isOverdue && !run.IsCollecting)
             {
-                place.Client.Log.Warning("a task waits, although its function awaits something else: put such work into a step");
+                place.Client.Log.Warning(
+                    "a task waits, although its function awaits something else: put such work into a step"
+                );
             }
             if (hasLingered || isOverdue || (isInAHurry && activity == Activity.Blocked))
             {
@@ -368,7 +400,9 @@ internal sealed class Waits(IEnding ending, Run run)
         }
         catch (Exception failure) // the branches get it
         {
-            Change(() => Refuse(Wait.FirstQuestion(waits) is { } asking ? [asking] : waits, failure));
+            Change(() =>
+                Refuse(Wait.FirstQuestion(waits) is { } asking ? [asking] : waits, failure)
+            );
         }
         Change(() => _handOver = null);
     }

@@ -16,15 +16,24 @@ namespace Mq9.Sealing;
 /// <param name="Caller">Of a snapshot: the agent that has submitted the task.</param>
 /// <param name="Object">Whether the body is the reference to an object.</param>
 internal sealed record Head(
-    string Id, long? Time, string To, string Kind, string Re = "", string Type = "", string Caller = "", bool Object = false)
+    string Id,
+    long? Time,
+    string To,
+    string Kind,
+    string Re = "",
+    string Type = "",
+    string Caller = "",
+    bool Object = false
+)
 {
     /// <summary>Whether the references inside the body are files.</summary>
     public bool Files { get; init; }
 
     /// <summary>A caller that submits again with the same id of a message gets the same one, as it gets the same task.</summary>
-    public static string NewId(string? msgId = null) => string.IsNullOrEmpty(msgId)
-        ? RandomNumberGenerator.GetHexString(32, lowercase: true)
-        : Convert.ToHexStringLower(SHA256.HashData(Encoding.UTF8.GetBytes(msgId)))[..32];
+    public static string NewId(string? msgId = null) =>
+        string.IsNullOrEmpty(msgId)
+            ? RandomNumberGenerator.GetHexString(32, lowercase: true)
+            : Convert.ToHexStringLower(SHA256.HashData(Encoding.UTF8.GetBytes(msgId)))[..32];
 
     /// <summary>An address without the owner token, and without the cluster, whose name a reader does not know.</summary>
     public static string SignedAddress(string address) => address.Split(['~', '@'], 2)[0];
@@ -39,7 +48,10 @@ internal sealed record Head(
         try
         {
             var head = JsonSerializer.Deserialize(json, WireJson.Default.Head);
-            return head is { Id: { }, Time: { }, To: { }, Kind: { }, Re: { }, Type: { }, Caller: { } } ? head : null;
+            return
+                head is { Id: { }, Time: { }, To: { }, Kind: { }, Re: { }, Type: { }, Caller: { } }
+                ? head
+                : null;
         }
         catch (JsonException)
         {
@@ -47,18 +59,21 @@ internal sealed record Head(
         }
     }
 
-    public ReadOnlyMemory<byte> Encode() => Wire.Body(new JsonObject
-    {
-        ["id"] = Id,
-        ["time"] = Time,
-        ["to"] = To,
-        ["kind"] = Kind,
-        ["re"] = Wire.Optional(Re),
-        ["type"] = Wire.Optional(Type),
-        ["caller"] = Wire.Optional(Caller),
-        ["object"] = Wire.Optional(Object),
-        ["files"] = Wire.Optional(Files),
-    });
+    public ReadOnlyMemory<byte> Encode() =>
+        Wire.Body(
+            new JsonObject
+            {
+                ["id"] = Id,
+                ["time"] = Time,
+                ["to"] = To,
+                ["kind"] = Kind,
+                ["re"] = Wire.Optional(Re),
+                ["type"] = Wire.Optional(Type),
+                ["caller"] = Wire.Optional(Caller),
+                ["object"] = Wire.Optional(Object),
+                ["files"] = Wire.Optional(Files),
+            }
+        );
 }
 
 /// <summary>The content of an envelope, and the agent that has signed it.</summary>
@@ -81,31 +96,57 @@ internal static class Envelope
         {
             throw Errors.InvalidRequest("the address or the type of the message is too long");
         }
-        byte[] signed = [.. sender.Public, (byte)(json.Length >> 8), (byte)json.Length, .. json, .. body];
-        return Hpke.Seal(recipient.Point, Info, [.. sender.Sign(SignedText(recipient, signed)), .. signed]);
+        byte[] signed =
+        [
+            .. sender.Public,
+            (byte)(json.Length >> 8),
+            (byte)json.Length,
+            .. json,
+            .. body,
+        ];
+        return Hpke.Seal(
+            recipient.Point,
+            Info,
+            [.. sender.Sign(SignedText(recipient, signed)), .. signed]
+        );
     }
 
     /// <summary>Throws NOT_SEALED, with a reason that contains nothing from inside the envelope.</summary>
     public static Opened Open(Keyring keys, string keyId, ReadOnlySpan<byte> envelope)
     {
-        var own = keys.Own.FirstOrDefault(each => each.Id == keyId)
+        var own =
+            keys.Own.FirstOrDefault(each => each.Id == keyId)
             ?? throw Errors.NotSealed("it is for a key that this program does not have");
-        if (Hpke.Open(own.Decrypting!, own.Point, Info, [], envelope) is not { Length: >= HeadStart } content)
+        if (
+            Hpke.Open(own.Decrypting!, own.Point, Info, [], envelope)
+            is not { Length: >= HeadStart } content
+        )
         {
             throw Errors.NotSealed("it is altered");
         }
-        var sender = keys.Known.FirstOrDefault(each => content.AsSpan(SignatureBytes).StartsWith(each.Public))
-            ?? throw Errors.NotSealed("the key of its sender is not in the list of agents");
-        if (!sender.HasSigned(SignedText(own, content.AsSpan(SignatureBytes)), content[..SignatureBytes]))
+        var sender =
+            keys.Known.FirstOrDefault(each =>
+                content.AsSpan(SignatureBytes).StartsWith(each.Public)
+            ) ?? throw Errors.NotSealed("the key of its sender is not in the list of agents");
+        if (
+            !sender.HasSigned(
+                SignedText(own, content.AsSpan(SignatureBytes)),
+                content[..SignatureBytes]
+            )
+        )
         {
             throw Errors.NotSealed("its signature is wrong");
         }
-        var bodyStart = HeadStart + BinaryPrimitives.ReadUInt16BigEndian(content.AsSpan(LengthStart));
-        return bodyStart <= content.Length && Head.Decode(content.AsSpan(HeadStart..bodyStart)) is { } head
+        var bodyStart =
+            HeadStart + BinaryPrimitives.ReadUInt16BigEndian(content.AsSpan(LengthStart));
+        return
+            bodyStart <= content.Length
+            && Head.Decode(content.AsSpan(HeadStart..bodyStart)) is { } head
             ? new(sender.Name, head, content.AsMemory(bodyStart))
             : throw Errors.NotSealed("its head is invalid");
     }
 
     /// <summary>It includes the key of the recipient, so that a recipient cannot pass the content on to another agent.</summary>
-    private static byte[] SignedText(Key recipient, ReadOnlySpan<byte> signed) => [.. Info, 0, .. recipient.Point, .. signed];
+    private static byte[] SignedText(Key recipient, ReadOnlySpan<byte> signed) =>
+        [.. Info, 0, .. recipient.Point, .. signed];
 }

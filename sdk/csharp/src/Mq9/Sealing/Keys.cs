@@ -24,9 +24,18 @@ internal sealed class Key
             ECDiffieHellman.Create(Hpke.Parameters(Point)).Dispose(); // checks the point
             return;
         }
-        _signing = ECDsa.Create(new ECParameters { Curve = ECCurve.NamedCurves.nistP256, D = data[PublicBytes..^32] });
-        Decrypting = ECDiffieHellman.Create(new ECParameters { Curve = ECCurve.NamedCurves.nistP256, D = data[^32..] });
-        if (!Public.SequenceEqual([.. Hpke.PointOf(_signing)[1..], .. Hpke.PointOf(Decrypting)[1..]]))
+        _signing = ECDsa.Create(
+            new ECParameters { Curve = ECCurve.NamedCurves.nistP256, D = data[PublicBytes..^32] }
+        );
+        Decrypting = ECDiffieHellman.Create(
+            new ECParameters { Curve = ECCurve.NamedCurves.nistP256, D = data[^32..] }
+        );
+        if (
+            !Public.SequenceEqual([
+                .. Hpke.PointOf(_signing)[1..],
+                .. Hpke.PointOf(Decrypting)[1..],
+            ])
+        )
         {
             throw new CryptographicException("The secret numbers do not belong to the points.");
         }
@@ -73,7 +82,9 @@ internal sealed partial class Keyring
     {
         Own = Read(key, PrivatePrefix, nameof(ConnectOptions.Key));
         Known = [.. Own, .. Read(agents, PublicPrefix, nameof(ConnectOptions.Agents))];
-        foreach (var names in Known.GroupBy(each => Convert.ToHexString(each.Public), each => each.Name))
+        foreach (
+            var names in Known.GroupBy(each => Convert.ToHexString(each.Public), each => each.Name)
+        )
         {
             if (names.Distinct().ToArray() is [var one, var other, ..])
             {
@@ -84,8 +95,12 @@ internal sealed partial class Keyring
         {
             throw Errors.InvalidRequest("the lines of a key file must have the same name");
         }
-        if (key is not null && !IsContent(key) && !OperatingSystem.IsWindows()
-            && (File.GetUnixFileMode(key) & (UnixFileMode.GroupRead | UnixFileMode.OtherRead)) != 0)
+        if (
+            key is not null
+            && !IsContent(key)
+            && !OperatingSystem.IsWindows()
+            && (File.GetUnixFileMode(key) & (UnixFileMode.GroupRead | UnixFileMode.OtherRead)) != 0
+        )
         {
             log.Warning($"other users can read the key file {key}: run `chmod 600` on it");
         }
@@ -117,7 +132,9 @@ internal sealed partial class Keyring
         }
         catch (RequestException) when (MayBeKey(path))
         {
-            throw Errors.InvalidRequest($"`{option}` is neither a readable text file nor `NAME {prefix}...` with a complete key");
+            throw Errors.InvalidRequest(
+                $"`{option}` is neither a readable text file nor `NAME {prefix}...` with a complete key"
+            );
         }
     }
 
@@ -130,10 +147,14 @@ internal sealed partial class Keyring
         var (place, text) = IsContent(source)
             ? ($"`{option}`", source.TrimStart('\ufeff'))
             : (source, ReadFile(source, prefix, option));
-        Key[] keys = [..
-            from line in text.Replace("\r\n", "\n").Split(['\r', '\n'], StringSplitOptions.TrimEntries).Index()
+        Key[] keys =
+        [
+            .. from line in text.Replace("\r\n", "\n")
+                .Split(['\r', '\n'], StringSplitOptions.TrimEntries)
+                .Index()
             where line.Item is not ("" or ['#', ..])
-            select Parse(line.Item, prefix, $"line {line.Index + 1} of {place}")];
+            select Parse(line.Item, prefix, $"line {line.Index + 1} of {place}"),
+        ];
         return keys.Length > 0 ? keys : throw Errors.InvalidRequest($"{place} contains no key");
     }
 
@@ -141,14 +162,17 @@ internal sealed partial class Keyring
     {
         var start = line.LastIndexOfAny([' ', '\t']) + 1;
         var (name, word) = (line[..start].TrimEnd(), line[start..]);
-        var isKey = word.StartsWith(prefix, StringComparison.Ordinal)
+        var isKey =
+            word.StartsWith(prefix, StringComparison.Ordinal)
             && word.Length == prefix.Length + (prefix == PublicPrefix ? 171 : 256)
             && word.All(each => char.IsAsciiLetterOrDigit(each) || each is '-' or '_');
         if (!isKey || name.Length == 0 || IsContent(name) || name.Any(each => each < ' '))
         {
             var isSecret = prefix == PublicPrefix && line.Contains(PrivatePrefix);
             var hint = isSecret ? "; it has a private key, which belongs only in `Key`" : "";
-            throw Errors.InvalidRequest($"{place} is not `NAME {prefix}...` with a complete key{hint}");
+            throw Errors.InvalidRequest(
+                $"{place} is not `NAME {prefix}...` with a complete key{hint}"
+            );
         }
         try
         {

@@ -26,32 +26,47 @@ internal sealed class Sealer(ConnectOptions options, Log log)
 
     // With these headers, the broker would need to read the message, or could give it to another agent.
     private static readonly (string Header, string Name)[] Excluded =
-        [(MessageContext.Header, "Context"), ("mq9-alternatives", "mq9-alternatives"), ("mq9-capability", "Capability")];
+    [
+        (MessageContext.Header, "Context"),
+        ("mq9-alternatives", "mq9-alternatives"),
+        ("mq9-capability", "Capability"),
+    ];
 
     private readonly string? _tenant = Wire.Optional(options.Tenant);
-    private readonly Keyring _keys = new(Source(options.Key, "MQ9_KEY"), Source(options.Agents, "MQ9_AGENTS"), log);
+    private readonly Keyring _keys = new(
+        Source(options.Key, "MQ9_KEY"),
+        Source(options.Agents, "MQ9_AGENTS"),
+        log
+    );
 
     /// <summary>Throws NO_KEY if the client has no key.</summary>
     public string OwnName => Keys.Own[0].Name;
 
-    private Keyring Keys => _keys.Own.Length > 0
-        ? _keys
-        : throw Errors.NoKey("the client has none: set ConnectOptions.Key or MQ9_KEY to a file from `mq9 key new`");
+    private Keyring Keys =>
+        _keys.Own.Length > 0
+            ? _keys
+            : throw Errors.NoKey(
+                "the client has none: set ConnectOptions.Key or MQ9_KEY to a file from `mq9 key new`"
+            );
 
     /// <summary>Whether a value of a task has the form that <see cref="SealValue"/> returns.</summary>
     public static bool IsSealed(JsonElement? value) =>
-        value is { ValueKind: JsonValueKind.Object } json && json.GetPropertyCount() == 1
-        && json.TryGetProperty(ValueKey, out var text) && Values.FromJson(text) is string;
+        value is { ValueKind: JsonValueKind.Object } json
+        && json.GetPropertyCount() == 1
+        && json.TryGetProperty(ValueKey, out var text)
+        && Values.FromJson(text) is string;
 
     /// <summary>Why a message becomes a dead letter before the program sees it, or null.</summary>
     public static string? Refusal(Message message, bool sealedOnly) =>
         Wire.Optional(message.SealError)
-            ?? (sealedOnly && message.Head is null ? "this reader accepts only sealed messages" : null);
+        ?? (sealedOnly && message.Head is null ? "this reader accepts only sealed messages" : null);
 
     /// <summary>Logs that a message becomes a dead letter, and returns the options of its ACK.</summary>
     public AckOptions Refuse(Message message, string address, string reason)
     {
-        log.Error($"message {message.MsgId} of {address} becomes a dead letter: NOT_SEALED: {reason}");
+        log.Error(
+            $"message {message.MsgId} of {address} becomes a dead letter: NOT_SEALED: {reason}"
+        );
         return new() { Outcome = Outcome.Dead, Reason = $"NOT_SEALED: {reason}" };
     }
 
@@ -59,25 +74,48 @@ internal sealed class Sealer(ConnectOptions options, Log log)
     public void CheckReader(bool sealedOnly) => _ = sealedOnly ? Keys : null;
 
     /// <summary>The newest key of an agent.</summary>
-    public Key Recipient(string name) => Keys.Known.LastOrDefault(each => each.Name == name)
-        ?? throw Unknown(Keyring.MayBeKey(name) ? "for this name, which looks like a key" : $"for \"{name}\"");
+    public Key Recipient(string name) =>
+        Keys.Known.LastOrDefault(each => each.Name == name)
+        ?? throw Unknown(
+            Keyring.MayBeKey(name) ? "for this name, which looks like a key" : $"for \"{name}\""
+        );
 
     /// <summary>The agent that has this key.</summary>
     public string NameOf(string keyId) =>
-        Keys.Known.FirstOrDefault(each => each.Id == keyId)?.Name ?? throw Unknown($"with the key {keyId}");
+        Keys.Known.FirstOrDefault(each => each.Id == keyId)?.Name
+        ?? throw Unknown($"with the key {keyId}");
 
     /// <summary>The payload for the broker. The type of the value moves from the headers into the head.</summary>
-    public byte[] SealMessage(string name, Head head, ReadOnlySpan<byte> payload, Dictionary<string, string> headers)
+    public byte[] SealMessage(
+        string name,
+        Head head,
+        ReadOnlySpan<byte> payload,
+        Dictionary<string, string> headers
+    )
     {
         if (Excluded.FirstOrDefault(each => headers.ContainsKey(each.Header)).Name is { } other)
         {
-            throw Errors.InvalidRequest($"SealFor and {other} exclude each other: only one agent can open a sealed message");
+            throw Errors.InvalidRequest(
+                $"SealFor and {other} exclude each other: only one agent can open a sealed message"
+            );
         }
         var recipient = Recipient(name);
         headers.Remove(Values.TypeHeader, out var type);
         headers[Header] = Version + recipient.Id;
-        var complete = head with { Type = type ?? "", Object = headers.ContainsKey(Reference.Header) };
-        return Envelope.Seal(Keys.Own[0], recipient, complete with { Files = headers.ContainsKey(FileFields.Header) }, payload);
+        var complete = head with
+        {
+            Type = type ?? "",
+            Object = headers.ContainsKey(Reference.Header),
+        };
+        return Envelope.Seal(
+            Keys.Own[0],
+            recipient,
+            complete with
+            {
+                Files = headers.ContainsKey(FileFields.Header),
+            },
+            payload
+        );
     }
 
     /// <summary>Replaces the payload of a sealed message by its content. If that fails, it sets only the reason.</summary>
@@ -88,25 +126,38 @@ internal sealed class Sealer(ConnectOptions options, Log log)
             return;
         }
         // The broker has copied a message with one of these headers from the mailbox that it names.
-        var origin = message.Headers.GetValueOrDefault("mq9-to") ?? message.Headers.GetValueOrDefault("mq9-dead-letter-from");
+        var origin =
+            message.Headers.GetValueOrDefault("mq9-to")
+            ?? message.Headers.GetValueOrDefault("mq9-dead-letter-from");
         try
         {
-            Check(origin is null || !hasGroup, "it is a copy from another mailbox, which only readers without a group open");
+            Check(
+                origin is null || !hasGroup,
+                "it is a copy from another mailbox, which only readers without a group open"
+            );
             var (sender, head, body) = Open(label, message.Payload.Span);
             Check(head.Kind is "message" or "answer", "it is not a message");
             var to = Head.SignedAddress(origin ?? address);
-            var isInTenant = origin is not null && _tenant is not null && to == $"{_tenant}.{head.To}";
+            var isInTenant =
+                origin is not null && _tenant is not null && to == $"{_tenant}.{head.To}";
             Check(to == head.To || isInTenant, "it was sent to another address");
             // The broker could have written these headers.
             var headers = Wire.Without(
-                message.Headers, Header, Values.TypeHeader, MessageContext.Header, Reference.Header, FileFields.Header);
+                message.Headers,
+                Header,
+                Values.TypeHeader,
+                MessageContext.Header,
+                Reference.Header,
+                FileFields.Header
+            );
             if (head.Files)
             {
                 headers[FileFields.Header] = "sealed";
             }
             if (head.Object)
             {
-                headers[Reference.Header] = Reference.TryFrom(Values.TryParse(body.Span)) is { Key: not null } reference
+                headers[Reference.Header] = Reference.TryFrom(Values.TryParse(body.Span))
+                    is { Key: not null } reference
                     ? reference.HeaderValue
                     : throw Errors.NotSealed("its reference is invalid");
             }
@@ -137,19 +188,29 @@ internal sealed class Sealer(ConnectOptions options, Log log)
         Check(IsSealed(value), $"the {kind} of a sealed task is missing or plain");
         var text = value!.Value.GetProperty(ValueKey).GetString()!;
         var (space, envelope) = (text.LastIndexOf(' '), new byte[text.Length]);
-        Check(Convert.TryFromBase64Chars(text.AsSpan(space + 1), envelope, out var length), $"the {kind} is altered");
+        Check(
+            Convert.TryFromBase64Chars(text.AsSpan(space + 1), envelope, out var length),
+            $"the {kind} is altered"
+        );
         var (sender, head, body) = Open(text[..Math.Max(0, space)], envelope.AsSpan(0, length));
         Check(
-            (sender, head.Kind, head.To, head.Re) == (task.Agent, kind, Head.SignedAddress(task.Address), task.Id ?? head.Re),
-            $"the {kind} belongs to another task, or is from another agent");
-        return (Values.TryParse(body.Span) ?? throw Errors.NotSealed($"the {kind} is no JSON"), head);
+            (sender, head.Kind, head.To, head.Re)
+                == (task.Agent, kind, Head.SignedAddress(task.Address), task.Id ?? head.Re),
+            $"the {kind} belongs to another task, or is from another agent"
+        );
+        return (
+            Values.TryParse(body.Span) ?? throw Errors.NotSealed($"the {kind} is no JSON"),
+            head
+        );
     }
 
     private static string? Source(string? option, string variable) =>
         Wire.Optional(option) ?? Wire.Optional(Environment.GetEnvironmentVariable(variable));
 
     private static RequestException Unknown(string line) =>
-        Errors.NoKey($"the list of agents (ConnectOptions.Agents or MQ9_AGENTS) has no line {line}");
+        Errors.NoKey(
+            $"the list of agents (ConnectOptions.Agents or MQ9_AGENTS) has no line {line}"
+        );
 
     private static void Check(bool condition, string reason)
     {
@@ -161,8 +222,14 @@ internal sealed class Sealer(ConnectOptions options, Log log)
 
     private Opened Open(string label, ReadOnlySpan<byte> envelope)
     {
-        Check(label.StartsWith(Version, StringComparison.Ordinal), "this client does not know its version");
-        Check(_keys.Own.Length > 0, "it is encrypted, and this program has no key: set ConnectOptions.Key or MQ9_KEY");
+        Check(
+            label.StartsWith(Version, StringComparison.Ordinal),
+            "this client does not know its version"
+        );
+        Check(
+            _keys.Own.Length > 0,
+            "it is encrypted, and this program has no key: set ConnectOptions.Key or MQ9_KEY"
+        );
         return Envelope.Open(_keys, label[Version.Length..], envelope);
     }
 }

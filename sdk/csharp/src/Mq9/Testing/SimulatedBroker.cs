@@ -11,21 +11,43 @@ namespace Mq9.Testing;
 [JsonSourceGenerationOptions(
     PropertyNamingPolicy = JsonKnownNamingPolicy.SnakeCaseLower,
     GenerationMode = JsonSourceGenerationMode.Metadata,
-    MaxDepth = Values.DepthMax + 8)]
+    MaxDepth = Values.DepthMax + 8
+)]
 [JsonSerializable(typeof(RequestBody))]
 internal sealed partial class RequestJson : JsonSerializerContext;
 
 /// <summary>The fields that the commands of a running task can have.</summary>
 internal sealed record RequestBody(
-    JsonElement[]? Steps, SentItem[]? Sends, WaitFields? Wait, AskFields? Ask, string? State, string? Key, JsonElement Event,
-    JsonElement Snapshot, JsonElement? Result, long After, int MaxWaitMs, JsonElement? Pause);
+    JsonElement[]? Steps,
+    SentItem[]? Sends,
+    WaitFields? Wait,
+    AskFields? Ask,
+    string? State,
+    string? Key,
+    JsonElement Event,
+    JsonElement Snapshot,
+    JsonElement? Result,
+    long After,
+    int MaxWaitMs,
+    JsonElement? Pause
+);
 
-internal sealed record SentItem(string To, string Payload, string? Encoding, Dictionary<string, string> Headers)
+internal sealed record SentItem(
+    string To,
+    string Payload,
+    string? Encoding,
+    Dictionary<string, string> Headers
+)
 {
     public string Recipient() => To.Length > 0 ? To : Headers[Capability.Header];
 }
 
-internal sealed record WaitFields(long? UntilMs, string[]? Children, string[]? Signals, int SignalsAfter);
+internal sealed record WaitFields(
+    long? UntilMs,
+    string[]? Children,
+    string[]? Signals,
+    int SignalsAfter
+);
 
 internal sealed record AskFields(long TimeoutMs, JsonElement Default);
 
@@ -67,10 +89,24 @@ internal sealed class SimulatedBroker : IWorkplace
         Client.Connection.StandIn = ReplyAsync;
         _lease = new(MailAddress, Consumer.DefaultGroup, "1", null, (_, _) => { });
         _payload = payload;
-        _answers = script.Answers.ToDictionary(each => each.Key, each => new Queue<object?>(each.Value));
-        _subtasks = script.Subtasks.ToDictionary(each => each.Key, each => new Queue<object?>(each.Value));
-        var signals = script.Signals.SelectMany(each => each.Value, (each, value) => (Name: each.Key, Value: value));
-        _signals = [.. signals.Select((each, index) => new WireSignal(index + 1, each.Name, JsonOf(each.Value), 0))];
+        _answers = script.Answers.ToDictionary(
+            each => each.Key,
+            each => new Queue<object?>(each.Value)
+        );
+        _subtasks = script.Subtasks.ToDictionary(
+            each => each.Key,
+            each => new Queue<object?>(each.Value)
+        );
+        var signals = script.Signals.SelectMany(
+            each => each.Value,
+            (each, value) => (Name: each.Key, Value: value)
+        );
+        _signals =
+        [
+            .. signals.Select(
+                (each, index) => new WireSignal(index + 1, each.Name, JsonOf(each.Value), 0)
+            ),
+        ];
     }
 
     public Mq9Client Client { get; }
@@ -96,13 +132,9 @@ internal sealed class SimulatedBroker : IWorkplace
 
     public Lease? LeaseOf(Message message) => _lease;
 
-    public void MakeRoom()
-    {
-    }
+    public void MakeRoom() { }
 
-    public void OnSuspended(Message message)
-    {
-    }
+    public void OnSuspended(Message message) { }
 
     public void Advance(long durationMs) => _skippedMs += Math.Max(durationMs, 0);
 
@@ -117,7 +149,8 @@ internal sealed class SimulatedBroker : IWorkplace
     public Message Deliver(SimulatedTask task)
     {
         var (value, header) = task.Next ?? (_payload, null);
-        Dictionary<string, string> headers = task == Main ? [] : new() { [Cleanup.Header] = Main.Name };
+        Dictionary<string, string> headers =
+            task == Main ? [] : new() { [Cleanup.Header] = Main.Name };
         if (header is not null)
         {
             headers[header] = "true";
@@ -149,14 +182,18 @@ internal sealed class SimulatedBroker : IWorkplace
         }
         task.Next = (_payload, TaskSnapshot.ContinuedHeader);
         var wait = update.Wait;
-        var hasNews = wait?.Children is not null || (wait?.Signals is not null && wait.SignalsAfter < _signals.Length);
+        var hasNews =
+            wait?.Children is not null
+            || (wait?.Signals is not null && wait.SignalsAfter < _signals.Length);
         if (!hasNews && wait?.UntilMs is { } untilMs)
         {
             Advance(untilMs - NowMs);
         }
         else if (!hasNews)
         {
-            _missing = isAsking ? $"answer to {update.Event}" : $"signal {string.Join(" or ", wait?.Signals ?? [])}";
+            _missing = isAsking
+                ? $"answer to {update.Event}"
+                : $"signal {string.Join(" or ", wait?.Signals ?? [])}";
             CheckScript();
         }
     }
@@ -165,12 +202,17 @@ internal sealed class SimulatedBroker : IWorkplace
     private (object? Value, string? Header)? AnswerTo(RequestBody update)
     {
         var name = TaskSnapshot.RecordIn(update.Snapshot)?.Marks?[^1].Name ?? "";
-        if ((_answers.GetValueOrDefault(name) ?? _answers.GetValueOrDefault($"{update.Event}")) is { Count: > 0 } scripted)
+        if (
+            (_answers.GetValueOrDefault(name) ?? _answers.GetValueOrDefault($"{update.Event}")) is
+            { Count: > 0 } scripted
+        )
         {
             return (scripted.Dequeue(), null);
         }
-        if (update.Ask is not { Default.ValueKind: not JsonValueKind.Undefined } rules
-            || update.Wait?.UntilMs < NowMs + rules.TimeoutMs)
+        if (
+            update.Ask is not { Default.ValueKind: not JsonValueKind.Undefined } rules
+            || update.Wait?.UntilMs < NowMs + rules.TimeoutMs
+        )
         {
             return null;
         }
@@ -185,9 +227,14 @@ internal sealed class SimulatedBroker : IWorkplace
         if (request.Subject.Split('.') is not [_, _, "TASK", var command, .., var name])
         {
             var isLookup = request.Subject == Wire.Subject("AGENT.RESOLVE"); // each name is an address
-            return isLookup ? Wire.Body([]) : throw Errors.InvalidRequest("a simulation has no files");
+            return isLookup
+                ? Wire.Body([])
+                : throw Errors.InvalidRequest("a simulation has no files");
         }
-        var body = JsonSerializer.Deserialize(request.Payload.Span, RequestJson.Default.RequestBody)!;
+        var body = JsonSerializer.Deserialize(
+            request.Payload.Span,
+            RequestJson.Default.RequestBody
+        )!;
         if (command == "SIGNALS") // no further signal arrives
         {
             await Task.Delay(body.MaxWaitMs, attempts.Cancellation).ConfigureAwait(false);
@@ -216,15 +263,29 @@ internal sealed class SimulatedBroker : IWorkplace
         return command switch
         {
             "UPDATE" => new() { ["last_step"] = Update(task, body) },
-            "STEPS" => new() { ["steps"] = JsonSerializer.SerializeToNode([.. task.Rows], RunJson.Default.WireRowArray) },
+            "STEPS" => new()
+            {
+                ["steps"] = JsonSerializer.SerializeToNode(
+                    [.. task.Rows],
+                    RunJson.Default.WireRowArray
+                ),
+            },
             "SIGNALS" => new()
             {
-                ["signals"] = JsonSerializer.SerializeToNode(_signals[(int)body.After..], RunJson.Default.WireSignalArray),
+                ["signals"] = JsonSerializer.SerializeToNode(
+                    _signals[(int)body.After..],
+                    RunJson.Default.WireSignalArray
+                ),
             },
             "SUBMIT" => Submit(body.Sends![0].Recipient(), body.Key),
-            "GET" when _children.TryGetValue(name, out var result) => result is TaskFailedException failure
+            "GET" when _children.TryGetValue(name, out var result) => result
+                is TaskFailedException failure
                 ? new() { ["state"] = Words.Of(failure.State), ["reason"] = failure.Reason }
-                : new() { ["state"] = Words.Of(TaskState.Completed), ["result"] = Wire.Raw(JsonOf(result)) },
+                : new()
+                {
+                    ["state"] = Words.Of(TaskState.Completed),
+                    ["result"] = Wire.Raw(JsonOf(result)),
+                },
             "GET" => new() { ["snapshot"] = Wire.Raw(task.Snapshot), ["steps"] = task.Rows.Count },
             _ => new() { ["ended"] = true }, // live output has no reader, and subtasks have none
         };
@@ -235,18 +296,30 @@ internal sealed class SimulatedBroker : IWorkplace
     {
         foreach (var item in body.Steps ?? [])
         {
-            var dueMs = item.TryGetProperty("delay_ms", out var delay) ? NowMs + delay.GetInt64()
+            var dueMs =
+                item.TryGetProperty("delay_ms", out var delay) ? NowMs + delay.GetInt64()
                 : item.TryGetProperty("at_ms", out var at) ? at.GetInt64()
                 : 0;
             var row = item.Deserialize(RunJson.Default.WireRow)!;
-            task.Rows.Add(row with { Number = task.Rows.Count + 1, DueMs = dueMs, TimeMs = NowMs, Attempt = task.Runs });
+            task.Rows.Add(
+                row with
+                {
+                    Number = task.Rows.Count + 1,
+                    DueMs = dueMs,
+                    TimeMs = NowMs,
+                    Attempt = task.Runs,
+                }
+            );
         }
         foreach (var item in body.Sends ?? [])
         {
-            var data = item.Encoding is null ? Values.ContentOf(item.Payload).Content : Convert.FromBase64String(item.Payload);
+            var data = item.Encoding is null
+                ? Values.ContentOf(item.Payload).Content
+                : Convert.FromBase64String(item.Payload);
             Sent.Add((item.Recipient(), Values.Decode(data, item.Headers)));
         }
-        task.Snapshot = body.Snapshot.ValueKind == JsonValueKind.Undefined ? task.Snapshot : body.Snapshot;
+        task.Snapshot =
+            body.Snapshot.ValueKind == JsonValueKind.Undefined ? task.Snapshot : body.Snapshot;
         task.LastUpdate = body is { State: null, Wait: null, Pause: null } ? task.LastUpdate : body;
         return task.Rows.Count;
     }
@@ -263,10 +336,20 @@ internal sealed class SimulatedBroker : IWorkplace
         if (!isKnown)
         {
             var result = results.Count > 1 ? results.Dequeue() : results.Peek();
-            _children[name] = result == Simulation.NoAgent
-                ? throw new NotFoundException(NotFoundException.NoAgent, $"no agent fits {address}")
-                : result;
+            _children[name] =
+                result == Simulation.NoAgent
+                    ? throw new NotFoundException(
+                        NotFoundException.NoAgent,
+                        $"no agent fits {address}"
+                    )
+                    : result;
         }
-        return new() { ["task"] = name, ["node"] = name, ["duplicate"] = isKnown, ["mail_address"] = "chosen.agent" };
+        return new()
+        {
+            ["task"] = name,
+            ["node"] = name,
+            ["duplicate"] = isKnown,
+            ["mail_address"] = "chosen.agent",
+        };
     }
 }

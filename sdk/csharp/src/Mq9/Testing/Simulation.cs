@@ -13,7 +13,8 @@ public sealed class SimulationOutcome
     private readonly SimulatedBroker _broker;
     private readonly Exception? _failure;
 
-    internal SimulationOutcome(SimulatedBroker broker, Exception? failure) => (_broker, _failure) = (broker, failure);
+    internal SimulationOutcome(SimulatedBroker broker, Exception? failure) =>
+        (_broker, _failure) = (broker, failure);
 
     /// <summary>What the function has stored, as in <see cref="Mq9Task.StepsAsync"/>.</summary>
     public IReadOnlyList<TaskStep> Steps => _broker.Main.Steps();
@@ -67,40 +68,64 @@ public sealed record Simulation
 
     /// <summary>Runs a task with this input until it has ended.</summary>
     /// <exception cref="ScriptException">The function needs an answer, a subtask or a signal that is missing.</exception>
-    public async Task<SimulationOutcome> RunAsync<T>(Func<RunningTask, CancellationToken, Task<T>> function, object? payload)
+    public async Task<SimulationOutcome> RunAsync<T>(
+        Func<RunningTask, CancellationToken, Task<T>> function,
+        object? payload
+    )
     {
         var broker = new SimulatedBroker(this, payload);
         WorkFunction work = async (task, stop) => await function(task, stop).ConfigureAwait(false);
         var failure = await RunToEndAsync(broker, broker.Main, work).ConfigureAwait(false);
-        var needsCleanup = failure is not null && broker.Main.Rows.Exists(row => row.Kind == Kind.Cleanup);
-        if (needsCleanup && await RunToEndAsync(broker, broker.CleanupTask, work).ConfigureAwait(false) is { } problem)
+        var needsCleanup =
+            failure is not null && broker.Main.Rows.Exists(row => row.Kind == Kind.Cleanup);
+        if (
+            needsCleanup
+            && await RunToEndAsync(broker, broker.CleanupTask, work).ConfigureAwait(false)
+                is { } problem
+        )
         {
-            failure = new AggregateException("The task has failed, and so has its clean-up.", failure!, problem);
+            failure = new AggregateException(
+                "The task has failed, and so has its clean-up.",
+                failure!,
+                problem
+            );
         }
         return new(broker, failure);
     }
 
     /// <summary>The same for a function without a result.</summary>
-    public Task<SimulationOutcome> RunAsync(Func<RunningTask, CancellationToken, Task> function, object? payload) =>
-        RunAsync((task, stop) => function(task, stop).WithoutResultAsync(), payload);
+    public Task<SimulationOutcome> RunAsync(
+        Func<RunningTask, CancellationToken, Task> function,
+        object? payload
+    ) => RunAsync((task, stop) => function(task, stop).WithoutResultAsync(), payload);
 
     /// <summary>Returns why the task has failed.</summary>
-    private async Task<Exception?> RunToEndAsync(SimulatedBroker broker, SimulatedTask stored, WorkFunction function)
+    private async Task<Exception?> RunToEndAsync(
+        SimulatedBroker broker,
+        SimulatedTask stored,
+        WorkFunction function
+    )
     {
         while (stored.Runs < RunsMax)
         {
             var (task, hasCrashed) = (new RunningTask(broker, broker.Deliver(stored)), false);
-            broker.OnRow = !Crashes ? null : () =>
-            {
-                hasCrashed = true;
-                task.OwnRun.Waits.Close(); // the run begins nothing new, and steps that run at the same time still end
-            };
+            broker.OnRow = !Crashes
+                ? null
+                : () =>
+                {
+                    hasCrashed = true;
+                    task.OwnRun.Waits.Close(); // the run begins nothing new, and steps that run at the same time still end
+                };
             Exception? failure = null;
             try
             {
-                var result = await Task.Run(() => task.ExecuteAsync(function)).ConfigureAwait(false);
+                var result = await Task.Run(() => task.ExecuteAsync(function))
+                    .ConfigureAwait(false);
                 task.Link.HasEnded = true;
-                _ = hasCrashed || task.IsSuspended || await task.CompleteAsync(result).ConfigureAwait(false);
+                _ =
+                    hasCrashed
+                    || task.IsSuspended
+                    || await task.CompleteAsync(result).ConfigureAwait(false);
             }
             catch (Exception thrown) // the outcome has it
             {
