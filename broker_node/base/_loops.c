@@ -1,4 +1,5 @@
-/* The functions of broker_node/base/loops.py in C. Change both together: tests/base/test_loops.py compares them. */
+/* The functions of broker_node/base/loops.py in C. Change both together: tests/base/test_loops.py
+ * compares them. */
 
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
@@ -11,21 +12,21 @@
 
 #define SUBJECT_BYTES_MAX 1024 /* longer ones are rare: the parser reads them */
 #define SIZE_DIGITS_MAX 9
-#define MESSAGE_TABLE 3     /* see Table in broker_node/storage/interface.py */
-#define KEY_BYTES 17        /* of a MESSAGE row: mailbox u64, tier u8, msg_id u64 */
-#define SEAL_BYTES 5        /* see broker_node/storage/records.py */
+#define MESSAGE_TABLE 3 /* see Table in broker_node/storage/interface.py */
+#define KEY_BYTES 17    /* of a MESSAGE row: mailbox u64, tier u8, msg_id u64 */
+#define SEAL_BYTES 5    /* see broker_node/storage/records.py */
 #define MESSAGE_BYTES 24
 #define MSG_ID_BYTES_MAX 256
 #define TRACE_BYTES 55
 #define REPLY_BYTES_MAX 100 /* of a reply frame, without its subject and subscription id */
 
-static PyObject *publish_type;       /* mq9.nats.frames.Publish */
-static PyTypeObject *stored_type;    /* mq9.protocol.message.StoredMessage */
-static PyTypeObject *fetched_type;   /* mq9.protocol.message.Fetched */
+static PyObject *publish_type;         /* mq9.nats.frames.Publish */
+static PyTypeObject *stored_type;      /* mq9.protocol.message.StoredMessage */
+static PyTypeObject *fetched_type;     /* mq9.protocol.message.Fetched */
 static PyObject *plain_idempotency_id; /* of mq9.protocol.headers */
-static PyObject *empty;        /* b"" */
-static PyObject *field_names[3]; /* reply, header, payload */
-static PyObject *route_names[3]; /* command, argument, owner_hash */
+static PyObject *empty;                /* b"" */
+static PyObject *field_names[3];       /* reply, header, payload */
+static PyObject *route_names[3];       /* command, argument, owner_hash */
 static PyObject *subject_name, *batch_name, *message_table;
 static PyObject *head_names[2]; /* last, total */
 static uint32_t crc_tables[8][256];
@@ -33,17 +34,20 @@ static uint32_t crc_tables[8][256];
 static int has_folding; /* the processor multiplies polynomials */
 #endif
 
-/* --- Helpers ----------------------------------------------------------------------------------------------------- */
+/* --- Helpers ---------------------------------------------------------------------------------- */
 
 typedef struct {
     const char *start;
     Py_ssize_t size;
 } Span;
 
-/* Reads a word that ends with a space. The result is empty if there is none, or if it contains other bytes than a subject. */
+/* Reads a word that ends with a space. The result is empty if there is none, or if it contains
+ * other bytes than a subject. */
 static Span read_word(const char *at, const char *end) {
     Span word = {at, 0};
-    while (at < end && at - word.start <= SUBJECT_BYTES_MAX && ((unsigned char)*at > ' ' && *at != 0x7f)) at++;
+    while (at < end && at - word.start <= SUBJECT_BYTES_MAX &&
+           ((unsigned char)*at > ' ' && *at != 0x7f))
+        at++;
     if (at < end && *at == ' ' && at - word.start <= SUBJECT_BYTES_MAX) word.size = at - word.start;
     return word;
 }
@@ -52,29 +56,37 @@ static Span read_word(const char *at, const char *end) {
 static Py_ssize_t read_size(const char **at, const char *end) {
     const char *start = *at;
     Py_ssize_t size = 0;
-    while (*at < end && **at >= '0' && **at <= '9' && *at - start <= SIZE_DIGITS_MAX) size = size * 10 + (*(*at)++ - '0');
+    while (*at < end && **at >= '0' && **at <= '9' && *at - start <= SIZE_DIGITS_MAX)
+        size = size * 10 + (*(*at)++ - '0');
     return *at == start || *at - start > SIZE_DIGITS_MAX ? -1 : size;
 }
 
 static uint32_t crc32_by_table(uint32_t crc, const unsigned char *data, Py_ssize_t size) {
     crc = ~crc;
     for (; size >= 8; data += 8, size -= 8) {
-        uint32_t low = crc ^ ((uint32_t)data[0] | (uint32_t)data[1] << 8 | (uint32_t)data[2] << 16 | (uint32_t)data[3] << 24);
-        crc = crc_tables[7][low & 255] ^ crc_tables[6][low >> 8 & 255] ^ crc_tables[5][low >> 16 & 255] ^ crc_tables[4][low >> 24] ^
-              crc_tables[3][data[4]] ^ crc_tables[2][data[5]] ^ crc_tables[1][data[6]] ^ crc_tables[0][data[7]];
+        uint32_t low = crc ^ ((uint32_t)data[0] | (uint32_t)data[1] << 8 | (uint32_t)data[2] << 16 |
+                              (uint32_t)data[3] << 24);
+        crc = crc_tables[7][low & 255] ^ crc_tables[6][low >> 8 & 255] ^
+              crc_tables[5][low >> 16 & 255] ^ crc_tables[4][low >> 24] ^ crc_tables[3][data[4]] ^
+              crc_tables[2][data[5]] ^ crc_tables[1][data[6]] ^ crc_tables[0][data[7]];
     }
     while (size--) crc = crc >> 8 ^ crc_tables[0][(crc ^ *data++) & 255];
     return ~crc;
 }
 
 #ifdef __x86_64__
-/* Replaces 16 bytes at a time by 16 others with the same checksum, until the table needs to process only the last ones: "Fast CRC
- * Computation for Generic Polynomials Using PCLMULQDQ Instruction", Intel 2009. This takes a quarter of the time. */
-__attribute__((target("pclmul"))) static uint32_t crc32_by_folding(uint32_t crc, const unsigned char *data, Py_ssize_t size) {
-    const __m128i powers = _mm_set_epi64x(0x0ccaa009e, 0x1751997d0); /* x^(128-32) and x^(128+32) modulo the polynomial, reflected */
-    __m128i folded = _mm_xor_si128(_mm_loadu_si128((const __m128i *)data), _mm_cvtsi32_si128((int)~crc));
+/* Replaces 16 bytes at a time by 16 others with the same checksum, until the table needs to process
+ * only the last ones: "Fast CRC Computation for Generic Polynomials Using PCLMULQDQ Instruction",
+ * Intel 2009. This takes a quarter of the time. */
+__attribute__((target("pclmul"))) static uint32_t
+crc32_by_folding(uint32_t crc, const unsigned char *data, Py_ssize_t size) {
+    const __m128i powers = _mm_set_epi64x(
+        0x0ccaa009e, 0x1751997d0); /* x^(128-32) and x^(128+32) modulo the polynomial, reflected */
+    __m128i folded =
+        _mm_xor_si128(_mm_loadu_si128((const __m128i *)data), _mm_cvtsi32_si128((int)~crc));
     for (data += 16, size -= 16; size >= 16; data += 16, size -= 16) {
-        __m128i low = _mm_clmulepi64_si128(folded, powers, 0x00), high = _mm_clmulepi64_si128(folded, powers, 0x11);
+        __m128i low = _mm_clmulepi64_si128(folded, powers, 0x00),
+                high = _mm_clmulepi64_si128(folded, powers, 0x11);
         folded = _mm_xor_si128(_mm_xor_si128(low, high), _mm_loadu_si128((const __m128i *)data));
     }
     unsigned char rest[16];
@@ -101,7 +113,8 @@ static void make_crc_tables(void) {
     }
     for (int table = 1; table < 8; table++)
         for (int byte = 0; byte < 256; byte++)
-            crc_tables[table][byte] = crc_tables[table - 1][byte] >> 8 ^ crc_tables[0][crc_tables[table - 1][byte] & 255];
+            crc_tables[table][byte] =
+                crc_tables[table - 1][byte] >> 8 ^ crc_tables[0][crc_tables[table - 1][byte] & 255];
 }
 
 static char *put_big_endian(char *at, uint64_t number) {
@@ -128,7 +141,8 @@ static char *put_decimal(char *at, uint64_t number) {
     return at;
 }
 
-/* Where instances of a class with slots have some attributes. Reading them there takes a tenth of the time of PyObject_GetAttr. */
+/* Where instances of a class with slots have some attributes. Reading them there takes a tenth of
+ * the time of PyObject_GetAttr. */
 typedef struct {
     const char *names[16]; /* up to NULL */
     Py_ssize_t offsets[16];
@@ -137,7 +151,8 @@ typedef struct {
 
 #define SLOT(slots, object, index) (*(PyObject **)((char *)(object) + (slots).offsets[index]))
 
-/* Afterwards, SLOT finds each of these attributes of the object. Returns -1 with an exception if one is missing. */
+/* Afterwards, SLOT finds each of these attributes of the object. Returns -1 with an exception if
+ * one is missing. */
 static int find_slots(Slots *slots, PyObject *object) {
     PyObject *type = (PyObject *)Py_TYPE(object);
     if (type != slots->type) {
@@ -145,26 +160,32 @@ static int find_slots(Slots *slots, PyObject *object) {
         for (int i = 0; slots->names[i]; i++) {
             PyObject *found = PyObject_GetAttrString(type, slots->names[i]);
             if (!found) return -1;
-            int is_slot = Py_IS_TYPE(found, &PyMemberDescr_Type) && ((PyMemberDescrObject *)found)->d_member->type == T_OBJECT_EX &&
+            int is_slot = Py_IS_TYPE(found, &PyMemberDescr_Type) &&
+                          ((PyMemberDescrObject *)found)->d_member->type == T_OBJECT_EX &&
                           PyObject_TypeCheck(object, PyDescr_TYPE(found));
             if (is_slot) slots->offsets[i] = ((PyMemberDescrObject *)found)->d_member->offset;
             Py_DECREF(found);
-            if (!is_slot) return PyErr_Format(PyExc_TypeError, "%s is no slot of %R", slots->names[i], type), -1;
+            if (!is_slot)
+                return PyErr_Format(PyExc_TypeError, "%s is no slot of %R", slots->names[i], type),
+                       -1;
         }
         slots->type = Py_NewRef(type);
     }
     for (int i = 0; slots->names[i]; i++)
-        if (!SLOT(*slots, object, i)) return PyErr_Format(PyExc_AttributeError, "%s is not set", slots->names[i]), -1;
+        if (!SLOT(*slots, object, i))
+            return PyErr_Format(PyExc_AttributeError, "%s is not set", slots->names[i]), -1;
     return 0;
 }
 
 static Slots publish_slots = {{"reply", "header", "payload", "subject"}};
 
-/* Reads the fields of a Publish: reply, header, payload. Returns new references, or -1 with an exception. */
+/* Reads the fields of a Publish: reply, header, payload. Returns new references, or -1 with an
+ * exception. */
 static int read_fields(PyObject *message, PyObject *fields[3]) {
     if (find_slots(&publish_slots, message)) return -1;
     for (int i = 0; i < 3; i++)
-        if (!PyBytes_CheckExact(SLOT(publish_slots, message, i))) return PyErr_Format(PyExc_TypeError, "the fields of a message must be bytes"), -1;
+        if (!PyBytes_CheckExact(SLOT(publish_slots, message, i)))
+            return PyErr_Format(PyExc_TypeError, "the fields of a message must be bytes"), -1;
     for (int i = 0; i < 3; i++) fields[i] = Py_NewRef(SLOT(publish_slots, message, i));
     return 0;
 }
@@ -172,32 +193,39 @@ static int read_fields(PyObject *message, PyObject *fields[3]) {
 static PyObject *new_sealed(PyObject *key, const char *body, Py_ssize_t size) {
     PyObject *row = PyBytes_FromStringAndSize(NULL, SEAL_BYTES + size);
     if (!row) return NULL;
-    uint32_t crc = crc32_of(0, (const unsigned char *)PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key));
+    uint32_t crc =
+        crc32_of(0, (const unsigned char *)PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key));
     PyBytes_AS_STRING(row)[0] = 1;
-    put_bytes(put_little_endian(PyBytes_AS_STRING(row) + 1, crc32_of(crc, (const unsigned char *)body, size), 4), body, size);
+    put_bytes(put_little_endian(PyBytes_AS_STRING(row) + 1,
+                                crc32_of(crc, (const unsigned char *)body, size), 4),
+              body, size);
     return row;
 }
 
-/* Takes both references, which can be NULL. Returns the size of the value, or -1 with an exception. */
+/* Takes both references, which can be NULL. Returns the size of the value, or -1 with an exception.
+ */
 static Py_ssize_t put_row(PyObject *rows, PyObject *key, PyObject *value) {
-    Py_ssize_t size = !key || !value || PyDict_SetItem(rows, key, value) ? -1 : value == Py_None ? 0 : PyBytes_GET_SIZE(value);
+    Py_ssize_t size = !key || !value || PyDict_SetItem(rows, key, value) ? -1
+                      : value == Py_None                                 ? 0
+                                                                         : PyBytes_GET_SIZE(value);
     Py_XDECREF(key);
     Py_XDECREF(value);
     return size;
 }
 
-/* --- seal -------------------------------------------------------------------------------------------------------- */
+/* --- seal ------------------------------------------------------------------------------------- */
 
 static PyObject *seal(PyObject *module, PyObject *const *arguments, Py_ssize_t count) {
     Py_buffer body;
-    if (count != 2 || !PyBytes_Check(arguments[0])) return PyErr_Format(PyExc_TypeError, "seal needs a key and a payload");
+    if (count != 2 || !PyBytes_Check(arguments[0]))
+        return PyErr_Format(PyExc_TypeError, "seal needs a key and a payload");
     if (PyObject_GetBuffer(arguments[1], &body, PyBUF_SIMPLE)) return NULL;
     PyObject *row = new_sealed(arguments[0], body.buf, body.len);
     PyBuffer_Release(&body);
     return row;
 }
 
-/* --- read_publications ------------------------------------------------------------------------------------------- */
+/* --- read_publications ------------------------------------------------------------------------ */
 
 typedef struct {
     Span subject, reply, header, payload;
@@ -205,14 +233,16 @@ typedef struct {
 } Frame;
 
 /* Reads one complete PUB or HPUB. Returns 0 if there is anything else. */
-static int read_frame(const char *at, const char *end, Py_ssize_t header_max, Py_ssize_t payload_max, Frame *frame) {
+static int read_frame(const char *at, const char *end, Py_ssize_t header_max,
+                      Py_ssize_t payload_max, Frame *frame) {
     int has_header = at < end && *at == 'H';
     at += has_header;
     if (end - at < 4 || memcmp(at, "PUB ", 4)) return 0;
     frame->subject = read_word(at + 4, end);
     if (!frame->subject.size) return 0;
     at = frame->subject.start + frame->subject.size + 1;
-    /* The subject of the reply is optional: if the last word is missing, the first one was a size. */
+    /* The subject of the reply is optional: if the last word is missing, the first one was a size.
+     */
     frame->reply = read_word(at, end);
     int words = 1 + has_header;
     Py_ssize_t sizes[2] = {0, 0};
@@ -228,9 +258,13 @@ static int read_frame(const char *at, const char *end, Py_ssize_t header_max, Py
             if (!has_reply) frame->reply.size = 0;
             at = next + 2;
             Py_ssize_t size = sizes[words - 1], header_size = has_header ? sizes[0] : 0;
-            if (header_size > size || header_size > header_max || size > payload_max || end - at < size + 2) return 0;
+            if (header_size > size || header_size > header_max || size > payload_max ||
+                end - at < size + 2)
+                return 0;
             if (at[size] != '\r' || at[size + 1] != '\n') return 0;
-            if (header_size && (header_size < 12 || memcmp(at, "NATS/1.0", 8) || memcmp(at + header_size - 4, "\r\n\r\n", 4))) return 0;
+            if (header_size && (header_size < 12 || memcmp(at, "NATS/1.0", 8) ||
+                                memcmp(at + header_size - 4, "\r\n\r\n", 4)))
+                return 0;
             frame->header = (Span){at, header_size};
             frame->payload = (Span){at + header_size, size - header_size};
             frame->end = at + size + 2;
@@ -245,8 +279,11 @@ static PyObject *to_bytes(Span span) {
 }
 
 static PyObject *new_publish(PyObject *subject, const Frame *frame) {
-    PyObject *fields[4] = {subject, to_bytes(frame->reply), to_bytes(frame->header), to_bytes(frame->payload)};
-    PyObject *message = fields[1] && fields[2] && fields[3] ? PyObject_Vectorcall(publish_type, fields, 4, NULL) : NULL;
+    PyObject *fields[4] = {subject, to_bytes(frame->reply), to_bytes(frame->header),
+                           to_bytes(frame->payload)};
+    PyObject *message = fields[1] && fields[2] && fields[3]
+                            ? PyObject_Vectorcall(publish_type, fields, 4, NULL)
+                            : NULL;
     for (int i = 1; i < 4; i++) Py_XDECREF(fields[i]);
     return message;
 }
@@ -254,7 +291,8 @@ static PyObject *new_publish(PyObject *subject, const Frame *frame) {
 /* Whether the subject is that of a SEND. Those to different mailboxes are one burst. */
 static int is_send(Span subject) {
     static const char prefix[] = "$mq9.AI.MSG.SEND.";
-    return subject.size > (Py_ssize_t)sizeof prefix - 1 && !memcmp(subject.start, prefix, sizeof prefix - 1);
+    return subject.size > (Py_ssize_t)sizeof prefix - 1 &&
+           !memcmp(subject.start, prefix, sizeof prefix - 1);
 }
 
 static int is_no_command(Span subject) {
@@ -265,19 +303,26 @@ static int is_no_command(Span subject) {
 static PyObject *read_burst(PyObject *arguments, int (*may_differ)(Span)) {
     PyObject *data;
     Py_ssize_t position, header_max, payload_max, count_max;
-    if (!PyArg_ParseTuple(arguments, "Snnnn", &data, &position, &header_max, &payload_max, &count_max)) return NULL;
+    if (!PyArg_ParseTuple(arguments, "Snnnn", &data, &position, &header_max, &payload_max,
+                          &count_max))
+        return NULL;
     const char *start = PyBytes_AS_STRING(data), *end = start + PyBytes_GET_SIZE(data);
-    if (position < 0 || position > end - start) return PyErr_Format(PyExc_ValueError, "position %zd is outside of the data", position);
+    if (position < 0 || position > end - start)
+        return PyErr_Format(PyExc_ValueError, "position %zd is outside of the data", position);
     PyObject *messages = PyList_New(0), *subject = NULL;
     const char *at = start + position;
     Span first = {NULL, 0};
     Frame frame;
-    while (messages && PyList_GET_SIZE(messages) < count_max && read_frame(at, end, header_max, payload_max, &frame)) {
+    while (messages && PyList_GET_SIZE(messages) < count_max &&
+           read_frame(at, end, header_max, payload_max, &frame)) {
         if (!subject) {
             first = frame.subject;
             subject = to_bytes(first);
-        } else if (frame.subject.size != first.size || memcmp(frame.subject.start, first.start, first.size)) {
-            if (!(is_send(first) && is_send(frame.subject)) && !(may_differ(first) && may_differ(frame.subject))) break;
+        } else if (frame.subject.size != first.size ||
+                   memcmp(frame.subject.start, first.start, first.size)) {
+            if (!(is_send(first) && is_send(frame.subject)) &&
+                !(may_differ(first) && may_differ(frame.subject)))
+                break;
             Py_XDECREF(subject);
             first = frame.subject;
             subject = to_bytes(first);
@@ -299,7 +344,7 @@ static PyObject *read_mixed(PyObject *module, PyObject *arguments) {
     return read_burst(arguments, is_no_command);
 }
 
-/* --- count_plain ------------------------------------------------------------------------------------------------- */
+/* --- count_plain ------------------------------------------------------------------------------ */
 
 /* Moves `at` behind the text if it is there, and returns whether it is. */
 static int skip_text(const char **at, const char *end, const char *text) {
@@ -314,11 +359,15 @@ static void skip_trace(const char **at, const char *end) {
     const char *next = *at;
     int count = 0;
     if (!skip_text(&next, end, "traceparent: ")) return;
-    for (; next < end && (*next == '-' || (*next >= '0' && *next <= '9') || (*next >= 'a' && *next <= 'f')); next++) count++;
+    for (; next < end &&
+           (*next == '-' || (*next >= '0' && *next <= '9') || (*next >= 'a' && *next <= 'f'));
+         next++)
+        count++;
     if (count == TRACE_BYTES && skip_text(&next, end, "\r\n")) *at = next;
 }
 
-/* The idempotency id in a header that matches USUAL_SEND (mq9/protocol/headers.py); empty for other headers. */
+/* The idempotency id in a header that matches USUAL_SEND (mq9/protocol/headers.py); empty for other
+ * headers. */
 static Span read_only_id(PyObject *header) {
     const char *at = PyBytes_AS_STRING(header), *end = at + PyBytes_GET_SIZE(header);
     Span none = {at, 0};
@@ -335,9 +384,11 @@ static Span read_only_id(PyObject *header) {
 static PyObject *count_plain(PyObject *module, PyObject *arguments) {
     PyObject *messages;
     Py_ssize_t position, room_bytes, size = 0, count = 0;
-    if (!PyArg_ParseTuple(arguments, "O!nn", &PyList_Type, &messages, &position, &room_bytes)) return NULL;
+    if (!PyArg_ParseTuple(arguments, "O!nn", &PyList_Type, &messages, &position, &room_bytes))
+        return NULL;
     Py_ssize_t left = PyList_GET_SIZE(messages) - position;
-    if (position < 0 || left < 0) return PyErr_Format(PyExc_ValueError, "there is no message %zd", position);
+    if (position < 0 || left < 0)
+        return PyErr_Format(PyExc_ValueError, "there is no message %zd", position);
     PyObject *ends = PyBytes_FromStringAndSize(NULL, left);
     if (!ends) return NULL;
     Span first = {"", 0}; /* the id of the first message */
@@ -347,10 +398,12 @@ static PyObject *count_plain(PyObject *module, PyObject *arguments) {
             Py_DECREF(ends);
             return NULL;
         }
-        Py_ssize_t reply_size = PyBytes_GET_SIZE(fields[0]), header_size = PyBytes_GET_SIZE(fields[1]);
+        Py_ssize_t reply_size = PyBytes_GET_SIZE(fields[0]),
+                   header_size = PyBytes_GET_SIZE(fields[1]);
         Py_ssize_t plain_size = header_size + PyBytes_GET_SIZE(fields[2]);
         Span id = header_size ? read_only_id(fields[1]) : (Span){"", 0};
-        for (int field = 0; field < 3; field++) Py_DECREF(fields[field]); /* the message still has its header */
+        for (int field = 0; field < 3; field++)
+            Py_DECREF(fields[field]); /* the message still has its header */
         if ((header_size && !id.size) || plain_size > room_bytes - size) break;
         if (!count) first = id;
         if (id.size != first.size || (id.size && memcmp(id.start, first.start, id.size - 1))) break;
@@ -361,17 +414,19 @@ static PyObject *count_plain(PyObject *module, PyObject *arguments) {
     return Py_BuildValue("nny#N", count, size, first.start, first.size ? first.size - 1 : 0, ends);
 }
 
-/* --- pack_messages ----------------------------------------------------------------------------------------------- */
+/* --- pack_messages ---------------------------------------------------------------------------- */
 
 /* The sealed record of one message: see pack_plain_message in broker_node/storage/records.py. */
 static PyObject *pack_record(Span key, uint64_t create_ms, PyObject *fields[3]) {
     Py_ssize_t reply_size = PyBytes_GET_SIZE(fields[0]), header_size = PyBytes_GET_SIZE(fields[1]);
     Py_ssize_t body_size = MESSAGE_BYTES + header_size + reply_size + PyBytes_GET_SIZE(fields[2]);
     if (reply_size > UINT16_MAX || header_size > UINT16_MAX)
-        return PyErr_Format(PyExc_OverflowError, "a header or a subject is longer than %d bytes", UINT16_MAX);
+        return PyErr_Format(PyExc_OverflowError, "a header or a subject is longer than %d bytes",
+                            UINT16_MAX);
     PyObject *record = PyBytes_FromStringAndSize(NULL, SEAL_BYTES + body_size);
     if (!record) return NULL;
-    char *body = PyBytes_AS_STRING(record) + SEAL_BYTES, *at = put_little_endian(body, create_ms, 8);
+    char *body = PyBytes_AS_STRING(record) + SEAL_BYTES,
+         *at = put_little_endian(body, create_ms, 8);
     at = put_little_endian(at, 0, 8);
     at = put_little_endian(at, (uint64_t)header_size, 2);
     at = put_little_endian(at, 0, 4);
@@ -379,7 +434,8 @@ static PyObject *pack_record(Span key, uint64_t create_ms, PyObject *fields[3]) 
     at = put_bytes(at, PyBytes_AS_STRING(fields[1]), header_size);
     at = put_bytes(at, PyBytes_AS_STRING(fields[0]), reply_size);
     put_bytes(at, PyBytes_AS_STRING(fields[2]), PyBytes_GET_SIZE(fields[2]));
-    uint32_t crc = crc32_of(crc32_of(0, (const unsigned char *)key.start, key.size), (const unsigned char *)body, body_size);
+    uint32_t crc = crc32_of(crc32_of(0, (const unsigned char *)key.start, key.size),
+                            (const unsigned char *)body, body_size);
     PyBytes_AS_STRING(record)[0] = 1;
     put_little_endian(PyBytes_AS_STRING(record) + 1, crc, 4);
     return record;
@@ -389,7 +445,8 @@ static PyObject *pack_messages(PyObject *module, PyObject *arguments) {
     PyObject *rows, *messages;
     unsigned long long mailbox, first_id, create_ms;
     unsigned char tier;
-    if (!PyArg_ParseTuple(arguments, "O!KbKKO!", &PyDict_Type, &rows, &mailbox, &tier, &first_id, &create_ms, &PyList_Type, &messages))
+    if (!PyArg_ParseTuple(arguments, "O!KbKKO!", &PyDict_Type, &rows, &mailbox, &tier, &first_id,
+                          &create_ms, &PyList_Type, &messages))
         return NULL;
     Py_ssize_t size = 0;
     for (Py_ssize_t i = 0; i < PyList_GET_SIZE(messages); i++) {
@@ -398,7 +455,8 @@ static PyObject *pack_messages(PyObject *module, PyObject *arguments) {
         put_big_endian(key, mailbox)[0] = (char)tier;
         put_big_endian(key + 9, first_id + (uint64_t)i);
         if (read_fields(PyList_GET_ITEM(messages, i), fields)) return NULL;
-        PyObject *row_key = PyBytes_FromStringAndSize(key, KEY_BYTES), *record = pack_record((Span){key, KEY_BYTES}, create_ms, fields);
+        PyObject *row_key = PyBytes_FromStringAndSize(key, KEY_BYTES),
+                 *record = pack_record((Span){key, KEY_BYTES}, create_ms, fields);
         for (int field = 0; field < 3; field++) Py_DECREF(fields[field]);
         int is_stored = row_key && record && !PyDict_SetItem(rows, row_key, record);
         if (is_stored) size += PyBytes_GET_SIZE(record);
@@ -412,11 +470,12 @@ static PyObject *pack_messages(PyObject *module, PyObject *arguments) {
 static PyObject *pack_plain_message(PyObject *module, PyObject *arguments) {
     PyObject *key, *fields[3];
     unsigned long long create_ms;
-    if (!PyArg_ParseTuple(arguments, "SKSSS", &key, &create_ms, &fields[1], &fields[0], &fields[2])) return NULL;
+    if (!PyArg_ParseTuple(arguments, "SKSSS", &key, &create_ms, &fields[1], &fields[0], &fields[2]))
+        return NULL;
     return pack_record((Span){PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key)}, create_ms, fields);
 }
 
-/* --- pack_states ------------------------------------------------------------------------------------------------- */
+/* --- pack_states ------------------------------------------------------------------------------ */
 
 #define TIERS 4
 #define NORMAL 2
@@ -430,21 +489,39 @@ static int read_number(PyObject *object, PyObject *name, uint64_t *number) {
 }
 
 /* The attributes of a mailbox: first its numbers. */
-enum { ID, LAST_ID, SIZE_BYTES, DELAYED, LAST_MS, EXPIRES_MS, STAGED_OPS, COUNTS, ADDRESS, BACKEND, DEFINITION, IS_STATE_DIRTY,
-       ACCEPTS_BURSTS };
-static Slots mailbox_slots = {{"id", "last_id", "size_bytes", "delayed", "last_ms", "expires_ms", "staged_ops", "counts", "address",
-                               "backend", "definition", "is_state_dirty", "accepts_bursts"}};
+enum {
+    ID,
+    LAST_ID,
+    SIZE_BYTES,
+    DELAYED,
+    LAST_MS,
+    EXPIRES_MS,
+    STAGED_OPS,
+    COUNTS,
+    ADDRESS,
+    BACKEND,
+    DEFINITION,
+    IS_STATE_DIRTY,
+    ACCEPTS_BURSTS
+};
+static Slots mailbox_slots = {{"id", "last_id", "size_bytes", "delayed", "last_ms", "expires_ms",
+                               "staged_ops", "counts", "address", "backend", "definition",
+                               "is_state_dirty", "accepts_bursts"}};
 
-/* Reads the numbers of a mailbox, and behind them its counts. Returns -1 with an exception if it is none. */
+/* Reads the numbers of a mailbox, and behind them its counts. Returns -1 with an exception if it is
+ * none. */
 static int read_counters(PyObject *mailbox, uint64_t numbers[COUNTS + TIERS]) {
     if (find_slots(&mailbox_slots, mailbox)) return -1;
     PyObject *counts = SLOT(mailbox_slots, mailbox, COUNTS);
-    if (!PyList_CheckExact(counts) || PyList_GET_SIZE(counts) != TIERS || !PyBytes_CheckExact(SLOT(mailbox_slots, mailbox, ADDRESS)))
+    if (!PyList_CheckExact(counts) || PyList_GET_SIZE(counts) != TIERS ||
+        !PyBytes_CheckExact(SLOT(mailbox_slots, mailbox, ADDRESS)))
         return PyErr_Format(PyExc_TypeError, "a mailbox has other fields"), -1;
     for (int i = 0; i < COUNTS + TIERS; i++) {
-        PyObject *number = i < COUNTS ? SLOT(mailbox_slots, mailbox, i) : PyList_GET_ITEM(counts, i - COUNTS);
+        PyObject *number =
+            i < COUNTS ? SLOT(mailbox_slots, mailbox, i) : PyList_GET_ITEM(counts, i - COUNTS);
         /* The first function is much faster. */
-        numbers[i] = sizeof(size_t) == 8 ? PyLong_AsSize_t(number) : PyLong_AsUnsignedLongLong(number);
+        numbers[i] =
+            sizeof(size_t) == 8 ? PyLong_AsSize_t(number) : PyLong_AsUnsignedLongLong(number);
         if (numbers[i] == UINT64_MAX && PyErr_Occurred()) return -1;
     }
     return 0;
@@ -460,18 +537,23 @@ static Py_ssize_t pack_state(PyObject *rows, PyObject *mailbox) {
     PyObject *row = PyBytes_FromStringAndSize(NULL, SEAL_BYTES + body_size);
     if (!row) return -1;
     put_big_endian(key, numbers[ID]);
-    char *body = PyBytes_AS_STRING(row) + SEAL_BYTES, *at = put_little_endian(body, numbers[LAST_ID], 8);
+    char *body = PyBytes_AS_STRING(row) + SEAL_BYTES,
+         *at = put_little_endian(body, numbers[LAST_ID], 8);
     for (int tier = 0; tier < TIERS; tier++) at = put_little_endian(at, numbers[COUNTS + tier], 8);
     for (int i = SIZE_BYTES; i <= LAST_MS; i++) at = put_little_endian(at, numbers[i], 8);
     put_bytes(at, PyBytes_AS_STRING(address), PyBytes_GET_SIZE(address));
     PyBytes_AS_STRING(row)[0] = 1;
-    put_little_endian(PyBytes_AS_STRING(row) + 1, crc32_of(crc32_of(0, (unsigned char *)key, 8), (unsigned char *)body, body_size), 4);
-    return put_row(rows, PyBytes_FromStringAndSize(key, 8), row) < 0 ? -1 : 8 + SEAL_BYTES + body_size;
+    put_little_endian(
+        PyBytes_AS_STRING(row) + 1,
+        crc32_of(crc32_of(0, (unsigned char *)key, 8), (unsigned char *)body, body_size), 4);
+    return put_row(rows, PyBytes_FromStringAndSize(key, 8), row) < 0 ? -1
+                                                                     : 8 + SEAL_BYTES + body_size;
 }
 
 static PyObject *pack_states(PyObject *module, PyObject *arguments) {
     PyObject *rows, *mailboxes;
-    if (!PyArg_ParseTuple(arguments, "O!O!", &PyDict_Type, &rows, &PyList_Type, &mailboxes)) return NULL;
+    if (!PyArg_ParseTuple(arguments, "O!O!", &PyDict_Type, &rows, &PyList_Type, &mailboxes))
+        return NULL;
     Py_ssize_t total = 0;
     for (Py_ssize_t i = 0; i < PyList_GET_SIZE(mailboxes); i++) {
         Py_ssize_t size = pack_state(rows, PyList_GET_ITEM(mailboxes, i));
@@ -481,25 +563,29 @@ static PyObject *pack_states(PyObject *module, PyObject *arguments) {
     return PyLong_FromSsize_t(total);
 }
 
-/* --- stage_part -------------------------------------------------------------------------------------------------- */
+/* --- stage_part ------------------------------------------------------------------------------- */
 
-#define ID_ENTRY_BYTES 25 /* see ENTRY and ENTRIES_MAX in broker_node/mailbox/writing/idempotency.py */
+#define ID_ENTRY_BYTES                                                                             \
+    25 /* see ENTRY and ENTRIES_MAX in broker_node/mailbox/writing/idempotency.py */
 #define ID_ENTRIES_MAX 128
 
 static Slots definition_slots = {{"owner_hash"}};
 enum { COMMIT, DIRTY_MAILBOXES, IN_MEMORY, IS_WRITABLE, CROWDED_BYTES };
-static Slots backend_slots = {{"commit", "dirty_mailboxes", "in_memory", "is_writable", "crowded_bytes"}};
+static Slots backend_slots = {
+    {"commit", "dirty_mailboxes", "in_memory", "is_writable", "crowded_bytes"}};
 enum { TABLES, BYTES_STAGED };
 static Slots batch_slots = {{"tables", "bytes_staged"}};
 
-/* Where the messages are staged. All objects are own references; `backend` is NULL before the first message. */
+/* Where the messages are staged. All objects are own references; `backend` is NULL before the first
+ * message. */
 typedef struct {
     PyObject *backend, *batch, *rows, *dirty;
     PyObject *start, *entries; /* the entries of the ids that begin with `start` */
     uint64_t bytes_max, size;
 } Part;
 
-/* The arguments of stage_part, and its progress. Each function returns 1 to continue, 0 to stop, and -1 with an exception. */
+/* The arguments of stage_part, and its progress. Each function returns 1 to continue, 0 to stop,
+ * and -1 with an exception. */
 typedef struct {
     PyObject *find, *command, *entries_of, *active, *now, *mailboxes, *msg_ids;
     unsigned long long now_ms, until_ms, messages_max, bytes_max;
@@ -516,17 +602,25 @@ static int set_number(PyObject **place, uint64_t number) {
 static int begin_part(Staging *staging, PyObject *backend) {
     Part *part = &staging->part;
     if (find_slots(&backend_slots, backend)) return -1;
-    if (SLOT(backend_slots, backend, IN_MEMORY) != Py_None || SLOT(backend_slots, backend, IS_WRITABLE) != Py_True) return 0;
+    if (SLOT(backend_slots, backend, IN_MEMORY) != Py_None ||
+        SLOT(backend_slots, backend, IS_WRITABLE) != Py_True)
+        return 0;
     part->backend = Py_NewRef(backend);
     part->dirty = Py_NewRef(SLOT(backend_slots, backend, DIRTY_MAILBOXES));
-    part->bytes_max = Py_MIN(staging->bytes_max, PyLong_AsUnsignedLongLong(SLOT(backend_slots, backend, CROWDED_BYTES)));
-    if (PyErr_Occurred() || !(part->batch = PyObject_GetAttr(SLOT(backend_slots, backend, COMMIT), batch_name))) return -1;
+    part->bytes_max = Py_MIN(
+        staging->bytes_max, PyLong_AsUnsignedLongLong(SLOT(backend_slots, backend, CROWDED_BYTES)));
+    if (PyErr_Occurred() ||
+        !(part->batch = PyObject_GetAttr(SLOT(backend_slots, backend, COMMIT), batch_name)))
+        return -1;
     if (find_slots(&batch_slots, part->batch)) return -1;
-    return (part->rows = PyObject_GetItem(SLOT(batch_slots, part->batch, TABLES), message_table)) ? 1 : -1;
+    return (part->rows = PyObject_GetItem(SLOT(batch_slots, part->batch, TABLES), message_table))
+               ? 1
+               : -1;
 }
 
 static void clear_part(Part *part) {
-    PyObject *objects[] = {part->backend, part->batch, part->rows, part->dirty, part->start, part->entries};
+    PyObject *objects[] = {part->backend, part->batch, part->rows,
+                           part->dirty,   part->start, part->entries};
     for (size_t i = 0; i < Py_ARRAY_LENGTH(objects); i++) Py_XDECREF(objects[i]);
 }
 
@@ -539,14 +633,20 @@ static int add_number(PyObject **place, uint64_t more) {
 /* Adds the size of the records to their batch. */
 static int end_part(Part *part) {
     if (!part->size) return 1;
-    return find_slots(&batch_slots, part->batch) || add_number(&SLOT(batch_slots, part->batch, BYTES_STAGED), part->size) ? -1 : 1;
+    return find_slots(&batch_slots, part->batch) ||
+                   add_number(&SLOT(batch_slots, part->batch, BYTES_STAGED), part->size)
+               ? -1
+               : 1;
 }
 
 /* In a time that does not depend on the content, because it is a secret. */
 static int is_same_hash(PyObject *one, PyObject *other) {
-    if (!PyBytes_CheckExact(one) || !PyBytes_CheckExact(other) || PyBytes_GET_SIZE(one) != PyBytes_GET_SIZE(other)) return 0;
+    if (!PyBytes_CheckExact(one) || !PyBytes_CheckExact(other) ||
+        PyBytes_GET_SIZE(one) != PyBytes_GET_SIZE(other))
+        return 0;
     volatile char difference = 0;
-    for (Py_ssize_t i = 0; i < PyBytes_GET_SIZE(one); i++) difference |= PyBytes_AS_STRING(one)[i] ^ PyBytes_AS_STRING(other)[i];
+    for (Py_ssize_t i = 0; i < PyBytes_GET_SIZE(one); i++)
+        difference |= PyBytes_AS_STRING(one)[i] ^ PyBytes_AS_STRING(other)[i];
     return !difference;
 }
 
@@ -565,7 +665,9 @@ static int find_mailbox(Staging *staging, PyObject *subject, PyObject **mailbox)
     int result = !route ? -1 : route != Py_None;
     for (int i = 0; i < 3 && result > 0; i++)
         if (!(parts[i] = PyObject_GetAttr(route, route_names[i]))) result = -1;
-    *mailbox = result > 0 && parts[0] == staging->command ? Py_XNewRef(PyDict_GetItemWithError(staging->active, parts[1])) : NULL;
+    *mailbox = result > 0 && parts[0] == staging->command
+                   ? Py_XNewRef(PyDict_GetItemWithError(staging->active, parts[1]))
+                   : NULL;
     if (result > 0) result = *mailbox ? is_open(*mailbox, parts[2]) : PyErr_Occurred() ? -1 : 0;
     for (int i = 0; i < 3; i++) Py_XDECREF(parts[i]);
     Py_XDECREF(route);
@@ -574,27 +676,37 @@ static int find_mailbox(Staging *staging, PyObject *subject, PyObject **mailbox)
 
 /* mailbox_id << 8 | end, which can have more than 64 bits. */
 static PyObject *new_id_key(uint64_t mailbox_id, char end) {
-    if (!(mailbox_id >> 56)) return PyLong_FromUnsignedLongLong(mailbox_id << 8 | (unsigned char)end);
+    if (!(mailbox_id >> 56))
+        return PyLong_FromUnsignedLongLong(mailbox_id << 8 | (unsigned char)end);
     char digits[19] = {0};
-    for (int i = 0; i < 18; i++) digits[i] = "0123456789abcdef"[(i < 16 ? mailbox_id >> (60 - 4 * i) : (uint64_t)end >> (68 - 4 * i)) & 15];
+    for (int i = 0; i < 18; i++)
+        digits[i] = "0123456789abcdef"[(i < 16 ? mailbox_id >> (60 - 4 * i)
+                                               : (uint64_t)end >> (68 - 4 * i)) &
+                                       15];
     return PyLong_FromString(digits, NULL, 16);
 }
 
 /* Stages the idempotency id in this header, if there is nothing else, and the id is new. */
-static int stage_id(Staging *staging, PyObject *mailbox, PyObject *header, uint64_t mailbox_id, uint64_t msg_id) {
+static int stage_id(Staging *staging, PyObject *mailbox, PyObject *header, uint64_t mailbox_id,
+                    uint64_t msg_id) {
     Span id = read_only_id(header);
     if (!id.size--) return 0;
     Part *part = &staging->part;
-    if (!part->start || PyBytes_GET_SIZE(part->start) != id.size || memcmp(PyBytes_AS_STRING(part->start), id.start, id.size)) {
+    if (!part->start || PyBytes_GET_SIZE(part->start) != id.size ||
+        memcmp(PyBytes_AS_STRING(part->start), id.start, id.size)) {
         Py_XSETREF(part->start, to_bytes(id));
         if (!part->start) return -1;
-        Py_XSETREF(part->entries, PyObject_CallFunctionObjArgs(staging->entries_of, mailbox, part->start, NULL));
+        Py_XSETREF(part->entries,
+                   PyObject_CallFunctionObjArgs(staging->entries_of, mailbox, part->start, NULL));
         if (!part->entries) return -1;
     }
-    if (!PyDict_CheckExact(part->entries) || PyDict_GET_SIZE(part->entries) >= ID_ENTRIES_MAX) return 0;
+    if (!PyDict_CheckExact(part->entries) || PyDict_GET_SIZE(part->entries) >= ID_ENTRIES_MAX)
+        return 0;
     char entry[ID_ENTRY_BYTES] = {id.start[id.size]};
-    put_big_endian(put_big_endian(put_big_endian(entry + 1, msg_id), staging->until_ms), mailbox_id);
-    PyObject *key = new_id_key(mailbox_id, entry[0]), *value = key ? PyBytes_FromStringAndSize(entry, ID_ENTRY_BYTES) : NULL;
+    put_big_endian(put_big_endian(put_big_endian(entry + 1, msg_id), staging->until_ms),
+                   mailbox_id);
+    PyObject *key = new_id_key(mailbox_id, entry[0]),
+             *value = key ? PyBytes_FromStringAndSize(entry, ID_ENTRY_BYTES) : NULL;
     PyObject *found = value ? PyDict_SetDefault(part->entries, key, value) : NULL;
     int result = found ? found == value : -1;
     Py_XDECREF(key);
@@ -623,49 +735,61 @@ static int stage_message(Staging *staging, PyObject *mailbox, PyObject *fields[3
     char key[KEY_BYTES];
     put_big_endian(key, numbers[ID])[0] = NORMAL;
     put_big_endian(key + 9, msg_id);
-    if (put_row(part->rows, PyBytes_FromStringAndSize(key, KEY_BYTES), pack_record((Span){key, KEY_BYTES}, staging->now_ms, fields)) < 0) return -1;
+    if (put_row(part->rows, PyBytes_FromStringAndSize(key, KEY_BYTES),
+                pack_record((Span){key, KEY_BYTES}, staging->now_ms, fields)) < 0)
+        return -1;
     part->size += size;
-    if (find_slots(&mailbox_slots, mailbox)) return -1; /* again, because Python code has run meanwhile */
+    if (find_slots(&mailbox_slots, mailbox))
+        return -1; /* again, because Python code has run meanwhile */
     PyObject *count = PyLong_FromUnsignedLongLong(numbers[COUNTS + NORMAL] + 1);
     if (!count || PyList_SetItem(SLOT(mailbox_slots, mailbox, COUNTS), NORMAL, count)) return -1;
     if (set_number(&SLOT(mailbox_slots, mailbox, LAST_ID), msg_id)) return -1;
-    if (set_number(&SLOT(mailbox_slots, mailbox, SIZE_BYTES), numbers[SIZE_BYTES] + size)) return -1;
+    if (set_number(&SLOT(mailbox_slots, mailbox, SIZE_BYTES), numbers[SIZE_BYTES] + size))
+        return -1;
     if (set_number(&SLOT(mailbox_slots, mailbox, STAGED_OPS), numbers[STAGED_OPS] + 1)) return -1;
     Py_SETREF(SLOT(mailbox_slots, mailbox, LAST_MS), Py_NewRef(staging->now));
     if (SLOT(mailbox_slots, mailbox, IS_STATE_DIRTY) == Py_False) {
         Py_SETREF(SLOT(mailbox_slots, mailbox, IS_STATE_DIRTY), Py_NewRef(Py_True));
         if (PyList_Append(part->dirty, mailbox)) return -1;
     }
-    return PyList_Append(staging->mailboxes, mailbox) || PyList_Append(staging->msg_ids, SLOT(mailbox_slots, mailbox, LAST_ID)) ? -1 : 1;
+    return PyList_Append(staging->mailboxes, mailbox) ||
+                   PyList_Append(staging->msg_ids, SLOT(mailbox_slots, mailbox, LAST_ID))
+               ? -1
+               : 1;
 }
 
 static PyObject *stage_part(PyObject *module, PyObject *arguments) {
     Staging staging = {NULL};
     PyObject *burst;
-    if (!PyArg_ParseTuple(arguments, "O!(OO)(OK)O!(KK)O!", &PyList_Type, &burst, &staging.find, &staging.command, &staging.entries_of,
-                          &staging.until_ms, &PyDict_Type, &staging.active, &staging.messages_max, &staging.bytes_max, &PyLong_Type,
+    if (!PyArg_ParseTuple(arguments, "O!(OO)(OK)O!(KK)O!", &PyList_Type, &burst, &staging.find,
+                          &staging.command, &staging.entries_of, &staging.until_ms, &PyDict_Type,
+                          &staging.active, &staging.messages_max, &staging.bytes_max, &PyLong_Type,
                           &staging.now))
         return NULL;
     staging.now_ms = PyLong_AsUnsignedLongLong(staging.now);
-    int has_lists = !PyErr_Occurred() && (staging.mailboxes = PyList_New(0)) && (staging.msg_ids = PyList_New(0));
+    int has_lists = !PyErr_Occurred() && (staging.mailboxes = PyList_New(0)) &&
+                    (staging.msg_ids = PyList_New(0));
     int result = has_lists ? 1 : -1;
     for (Py_ssize_t i = 0; result > 0 && i < PyList_GET_SIZE(burst); i++) {
         PyObject *message = PyList_GET_ITEM(burst, i), *fields[3], *mailbox;
         if ((result = read_fields(message, fields))) break;
         PyObject *subject = Py_NewRef(SLOT(publish_slots, message, 3));
-        if ((result = find_mailbox(&staging, subject, &mailbox)) > 0) result = stage_message(&staging, mailbox, fields);
+        if ((result = find_mailbox(&staging, subject, &mailbox)) > 0)
+            result = stage_message(&staging, mailbox, fields);
         for (int field = 0; field < 3; field++) Py_DECREF(fields[field]);
         Py_DECREF(subject);
         Py_XDECREF(mailbox);
     }
-    PyObject *staged = result < 0 || end_part(&staging.part) < 0 ? NULL : PyTuple_Pack(2, staging.mailboxes, staging.msg_ids);
+    PyObject *staged = result < 0 || end_part(&staging.part) < 0
+                           ? NULL
+                           : PyTuple_Pack(2, staging.mailboxes, staging.msg_ids);
     clear_part(&staging.part);
     Py_XDECREF(staging.mailboxes);
     Py_XDECREF(staging.msg_ids);
     return staged;
 }
 
-/* --- divide_sends ------------------------------------------------------------------------------------------------ */
+/* --- divide_sends ----------------------------------------------------------------------------- */
 
 /* Sets the checksum of the address in a SEND. These functions return as those of stage_part do. */
 static int hash_address(PyObject *find, PyObject *command, PyObject *subject, uint32_t *hash) {
@@ -673,8 +797,12 @@ static int hash_address(PyObject *find, PyObject *command, PyObject *subject, ui
     int result = !route ? -1 : route != Py_None;
     for (int i = 0; i < 2 && result > 0; i++)
         if (!(parts[i] = PyObject_GetAttr(route, route_names[i]))) result = -1;
-    if (result > 0) result = parts[0] == command && PyBytes_CheckExact(parts[1]) && PyBytes_AS_STRING(parts[1])[0] != '$';
-    if (result > 0) *hash = crc32_of(0, (const unsigned char *)PyBytes_AS_STRING(parts[1]), PyBytes_GET_SIZE(parts[1]));
+    if (result > 0)
+        result = parts[0] == command && PyBytes_CheckExact(parts[1]) &&
+                 PyBytes_AS_STRING(parts[1])[0] != '$';
+    if (result > 0)
+        *hash = crc32_of(0, (const unsigned char *)PyBytes_AS_STRING(parts[1]),
+                         PyBytes_GET_SIZE(parts[1]));
     for (int i = 0; i < 2; i++) Py_XDECREF(parts[i]);
     Py_XDECREF(route);
     return result;
@@ -688,13 +816,18 @@ static int has_only_id(PyObject *header) {
     return result;
 }
 
-static int add_to_shard(PyObject *parts, PyObject *shards, uint32_t hash, PyObject *message, Py_ssize_t size) {
+static int add_to_shard(PyObject *parts, PyObject *shards, uint32_t hash, PyObject *message,
+                        Py_ssize_t size) {
     if (!PyList_GET_SIZE(shards)) return 0;
     Py_ssize_t slot = hash % PyList_GET_SIZE(shards);
     PyObject *shard = PyList_GET_ITEM(shards, slot);
     if (!PyLong_CheckExact(shard) || PyLong_AsSsize_t(shard) < 0) return PyErr_Occurred() ? -1 : 0;
     PyObject *part = PyDict_GetItem(parts, shard);
-    if (part) return add_number(PySequence_Fast_ITEMS(part) + 1, size) || PyList_Append(PyList_GET_ITEM(part, 2), message) ? -1 : 1;
+    if (part)
+        return add_number(PySequence_Fast_ITEMS(part) + 1, size) ||
+                       PyList_Append(PyList_GET_ITEM(part, 2), message)
+                   ? -1
+                   : 1;
     part = Py_BuildValue("[nn[O]]", slot, size, message);
     int result = !part || PyDict_SetItem(parts, shard, part) ? -1 : 1;
     Py_XDECREF(part);
@@ -705,15 +838,20 @@ static PyObject *divide_sends(PyObject *module, PyObject *arguments) {
     PyObject *burst, *find, *command, *shards;
     unsigned char same_min;
     Py_ssize_t room;
-    if (!PyArg_ParseTuple(arguments, "O!(OO)O!bn", &PyList_Type, &burst, &find, &command, &PyList_Type, &shards, &same_min, &room)) return NULL;
+    if (!PyArg_ParseTuple(arguments, "O!(OO)O!bn", &PyList_Type, &burst, &find, &command,
+                          &PyList_Type, &shards, &same_min, &room))
+        return NULL;
     PyObject *messages = PyList_AsTuple(burst), *parts = messages ? PyDict_New() : NULL;
     int result = parts ? 1 : -1;
     for (Py_ssize_t i = 0; result > 0 && i < PyTuple_GET_SIZE(messages); i++) {
         PyObject *message = PyTuple_GET_ITEM(messages, i), *fields[3];
-        PyObject *later = same_min && i + same_min <= PyTuple_GET_SIZE(messages) ? PyTuple_GET_ITEM(messages, i + same_min - 1) : Py_None;
+        PyObject *later = same_min && i + same_min <= PyTuple_GET_SIZE(messages)
+                              ? PyTuple_GET_ITEM(messages, i + same_min - 1)
+                              : Py_None;
         if ((result = read_fields(message, fields))) break;
         PyObject *subject = Py_NewRef(SLOT(publish_slots, message, 3));
-        int is_same = Py_IS_TYPE(later, Py_TYPE(message)) && SLOT(publish_slots, later, 3) == subject;
+        int is_same =
+            Py_IS_TYPE(later, Py_TYPE(message)) && SLOT(publish_slots, later, 3) == subject;
         Py_ssize_t size = PyBytes_Size(subject);
         uint32_t hash = 0;
         result = size < 0 ? -1 : !is_same;
@@ -730,14 +868,15 @@ static PyObject *divide_sends(PyObject *module, PyObject *arguments) {
     return parts;
 }
 
-/* --- write_replies ----------------------------------------------------------------------------------------------- */
+/* --- write_replies ---------------------------------------------------------------------------- */
 
 /* Whether a reply subject is `prefix` and one more token. */
 static int has_prefix(PyObject *reply, PyObject *prefix) {
     Py_ssize_t size = PyBytes_GET_SIZE(prefix), rest = PyBytes_GET_SIZE(reply) - size;
     const char *subject = PyBytes_AS_STRING(reply);
-    return rest > 0 && !memcmp(subject, PyBytes_AS_STRING(prefix), size) && !memchr(subject + size, '.', rest) &&
-           !memchr(subject + size, '*', rest) && !memchr(subject + size, '>', rest);
+    return rest > 0 && !memcmp(subject, PyBytes_AS_STRING(prefix), size) &&
+           !memchr(subject + size, '.', rest) && !memchr(subject + size, '*', rest) &&
+           !memchr(subject + size, '>', rest);
 }
 
 /* The payload of a reply. `buffer` has room for the one with this id. */
@@ -750,29 +889,37 @@ static Span put_reply(char *buffer, uint64_t msg_id) {
 
 /* No Python code runs between the two loops, so the lists do not change. */
 static PyObject *write_replies(PyObject *module, PyObject *arguments) {
-    PyObject *prefix, *sid, *messages, *ids; /* ids: the first one, or a list of ids or of payloads */
-    if (!PyArg_ParseTuple(arguments, "SSOO!", &prefix, &sid, &ids, &PyList_Type, &messages)) return NULL;
+    PyObject *prefix, *sid, *messages,
+        *ids; /* ids: the first one, or a list of ids or of payloads */
+    if (!PyArg_ParseTuple(arguments, "SSOO!", &prefix, &sid, &ids, &PyList_Type, &messages))
+        return NULL;
     int is_list = PyList_CheckExact(ids);
     uint64_t msg_id = is_list ? 0 : PyLong_AsUnsignedLongLong(ids);
     if (PyErr_Occurred()) return NULL;
-    Py_ssize_t count = PyList_GET_SIZE(messages), room = 0, size = 0, sid_size = PyBytes_GET_SIZE(sid);
-    if (is_list && PyList_GET_SIZE(ids) != count) return PyErr_Format(PyExc_ValueError, "%zd messages have other ids", count);
+    Py_ssize_t count = PyList_GET_SIZE(messages), room = 0, size = 0,
+               sid_size = PyBytes_GET_SIZE(sid);
+    if (is_list && PyList_GET_SIZE(ids) != count)
+        return PyErr_Format(PyExc_ValueError, "%zd messages have other ids", count);
     for (Py_ssize_t i = 0; i < count; i++) {
         PyObject *message = PyList_GET_ITEM(messages, i);
-        if (!Py_IS_TYPE(message, (PyTypeObject *)publish_type)) return PyErr_Format(PyExc_TypeError, "a message must be a Publish");
+        if (!Py_IS_TYPE(message, (PyTypeObject *)publish_type))
+            return PyErr_Format(PyExc_TypeError, "a message must be a Publish");
         if (find_slots(&publish_slots, message)) return NULL;
         PyObject *reply = SLOT(publish_slots, message, 0);
         if (!PyBytes_CheckExact(reply) || !has_prefix(reply, prefix)) Py_RETURN_NONE;
         room += PyBytes_GET_SIZE(reply) + sid_size + REPLY_BYTES_MAX;
-        if (is_list && PyBytes_CheckExact(PyList_GET_ITEM(ids, i))) room += PyBytes_GET_SIZE(PyList_GET_ITEM(ids, i));
+        if (is_list && PyBytes_CheckExact(PyList_GET_ITEM(ids, i)))
+            room += PyBytes_GET_SIZE(PyList_GET_ITEM(ids, i));
     }
     PyObject *frames = PyBytes_FromStringAndSize(NULL, room);
     if (!frames) return NULL;
     char *at = PyBytes_AS_STRING(frames), buffer[50];
     for (Py_ssize_t i = 0; i < count; i++) {
-        PyObject *item = is_list ? PyList_GET_ITEM(ids, i) : NULL, *reply = SLOT(publish_slots, PyList_GET_ITEM(messages, i), 0);
-        Span payload = item && PyBytes_CheckExact(item) ? (Span){PyBytes_AS_STRING(item), PyBytes_GET_SIZE(item)}
-                                                        : put_reply(buffer, item ? PyLong_AsUnsignedLongLong(item) : msg_id);
+        PyObject *item = is_list ? PyList_GET_ITEM(ids, i) : NULL,
+                 *reply = SLOT(publish_slots, PyList_GET_ITEM(messages, i), 0);
+        Span payload = item && PyBytes_CheckExact(item)
+                           ? (Span){PyBytes_AS_STRING(item), PyBytes_GET_SIZE(item)}
+                           : put_reply(buffer, item ? PyLong_AsUnsignedLongLong(item) : msg_id);
         if (item && PyErr_Occurred()) {
             Py_DECREF(frames);
             return NULL;
@@ -787,10 +934,12 @@ static PyObject *write_replies(PyObject *module, PyObject *arguments) {
         at = put_bytes(put_bytes(at, payload.start, payload.size), "\r\n", 2);
         size += payload.size;
     }
-    return _PyBytes_Resize(&frames, at - PyBytes_AS_STRING(frames)) ? NULL : Py_BuildValue("Nn", frames, size);
+    return _PyBytes_Resize(&frames, at - PyBytes_AS_STRING(frames))
+               ? NULL
+               : Py_BuildValue("Nn", frames, size);
 }
 
-/* --- write_messages ---------------------------------------------------------------------------------------------- */
+/* --- write_messages --------------------------------------------------------------------------- */
 
 static char *put_span(char *at, PyObject *bytes) {
     return put_bytes(at, PyBytes_AS_STRING(bytes), PyBytes_GET_SIZE(bytes));
@@ -799,7 +948,8 @@ static char *put_span(char *at, PyObject *bytes) {
 static PyObject *write_messages(PyObject *module, PyObject *arguments) {
     PyObject *sid, *messages, *subject = NULL, *frames = NULL;
     int has_headers;
-    if (!PyArg_ParseTuple(arguments, "SO!p", &sid, &PyList_Type, &messages, &has_headers)) return NULL;
+    if (!PyArg_ParseTuple(arguments, "SO!p", &sid, &PyList_Type, &messages, &has_headers))
+        return NULL;
     Py_ssize_t count = PyList_GET_SIZE(messages), room = 0, size = 0;
     PyObject *(*fields)[3] = PyMem_Calloc(count + 1, sizeof *fields);
     if (!fields) return PyErr_NoMemory();
@@ -838,7 +988,8 @@ static PyObject *write_messages(PyObject *module, PyObject *arguments) {
         at = put_bytes(at, PyBytes_AS_STRING(header), header_size);
         at = put_bytes(put_span(at, payload), "\r\n", 2);
     }
-    if (!_PyBytes_Resize(&frames, at - PyBytes_AS_STRING(frames))) frames = Py_BuildValue("Nn", frames, size);
+    if (!_PyBytes_Resize(&frames, at - PyBytes_AS_STRING(frames)))
+        frames = Py_BuildValue("Nn", frames, size);
 end:
     for (Py_ssize_t i = 0; i < count; i++)
         for (int field = 0; field < 3; field++) Py_XDECREF(fields[i][field]);
@@ -847,7 +998,7 @@ end:
     return frames;
 }
 
-/* --- read_messages ----------------------------------------------------------------------------------------------- */
+/* --- read_messages ---------------------------------------------------------------------------- */
 
 #define STORED_FIELDS 7
 #define FETCHED_FIELDS 4
@@ -865,8 +1016,10 @@ static PyObject *new_tuple(PyTypeObject *type, PyObject **fields, Py_ssize_t cou
     for (Py_ssize_t i = 0; i < count; i++) is_complete &= fields[i] != NULL;
     PyObject *tuple = is_complete ? type->tp_alloc(type, count) : NULL;
     for (Py_ssize_t i = 0; i < count; i++) {
-        if (tuple) PyTuple_SET_ITEM(tuple, i, fields[i]);
-        else Py_XDECREF(fields[i]);
+        if (tuple)
+            PyTuple_SET_ITEM(tuple, i, fields[i]);
+        else
+            Py_XDECREF(fields[i]);
     }
     return tuple;
 }
@@ -875,27 +1028,37 @@ static PyObject *new_tuple(PyTypeObject *type, PyObject **fields, Py_ssize_t cou
 static PyObject *read_row(PyObject *key, PyObject *row, uint64_t now_ms) {
     Py_ssize_t body_size = PyBytes_GET_SIZE(row) - SEAL_BYTES;
     if (PyBytes_GET_SIZE(key) != KEY_BYTES || body_size < MESSAGE_BYTES) return NULL;
-    const unsigned char *key_bytes = (unsigned char *)PyBytes_AS_STRING(key), *seal = (unsigned char *)PyBytes_AS_STRING(row);
+    const unsigned char *key_bytes = (unsigned char *)PyBytes_AS_STRING(key),
+                        *seal = (unsigned char *)PyBytes_AS_STRING(row);
     const unsigned char *body = seal + SEAL_BYTES;
-    if (seal[0] != 1 || get_little_endian(seal + 1, 4) != crc32_of(crc32_of(0, key_bytes, KEY_BYTES), body, body_size)) return NULL;
+    if (seal[0] != 1 || get_little_endian(seal + 1, 4) !=
+                            crc32_of(crc32_of(0, key_bytes, KEY_BYTES), body, body_size))
+        return NULL;
     uint64_t expires_ms = get_little_endian(body + 8, 8), msg_id = 0;
     if (expires_ms && expires_ms <= now_ms) return NULL;
-    Span parts[5] = {{(const char *)body + MESSAGE_BYTES, 0}}; /* header, key, tags, reply, payload */
+    Span parts[5] = {
+        {(const char *)body + MESSAGE_BYTES, 0}}; /* header, key, tags, reply, payload */
     Py_ssize_t rest = body_size - MESSAGE_BYTES;
     for (int i = 0; i < 4; i++) {
         parts[i].size = (Py_ssize_t)get_little_endian(body + 16 + 2 * i, 2);
-        if (parts[i].size > rest || parts[i].size == UINT16_MAX) return NULL; /* a long header has its size in front of it */
+        if (parts[i].size > rest || parts[i].size == UINT16_MAX)
+            return NULL; /* a long header has its size in front of it */
         rest -= parts[i].size;
         parts[i + 1].start = parts[i].start + parts[i].size;
     }
     parts[4].size = rest;
-    if (parts[0].size >= (Py_ssize_t)sizeof task_start - 1 && !memcmp(parts[0].start, task_start, sizeof task_start - 1)) return NULL;
-    if (parts[0].size && memchr(parts[0].start, '~', (size_t)parts[0].size)) return NULL; /* perhaps an owner token */
-    PyObject *stored[STORED_FIELDS] = {PyLong_FromUnsignedLongLong(get_little_endian(body, 8)), PyLong_FromUnsignedLongLong(expires_ms)};
+    if (parts[0].size >= (Py_ssize_t)sizeof task_start - 1 &&
+        !memcmp(parts[0].start, task_start, sizeof task_start - 1))
+        return NULL;
+    if (parts[0].size && memchr(parts[0].start, '~', (size_t)parts[0].size))
+        return NULL; /* perhaps an owner token */
+    PyObject *stored[STORED_FIELDS] = {PyLong_FromUnsignedLongLong(get_little_endian(body, 8)),
+                                       PyLong_FromUnsignedLongLong(expires_ms)};
     for (int i = 0; i < 5; i++) stored[2 + i] = to_bytes(parts[i]);
     for (int i = 9; i < KEY_BYTES; i++) msg_id = msg_id << 8 | key_bytes[i];
-    PyObject *fetched[FETCHED_FIELDS] = {PyLong_FromLong(key_bytes[8]), PyLong_FromUnsignedLongLong(msg_id),
-                                         new_tuple(stored_type, stored, STORED_FIELDS), PyLong_FromLong(1)};
+    PyObject *fetched[FETCHED_FIELDS] = {
+        PyLong_FromLong(key_bytes[8]), PyLong_FromUnsignedLongLong(msg_id),
+        new_tuple(stored_type, stored, STORED_FIELDS), PyLong_FromLong(1)};
     return new_tuple(fetched_type, fetched, FETCHED_FIELDS);
 }
 
@@ -909,20 +1072,26 @@ static PyObject *read_messages(PyObject *module, PyObject *arguments) {
         PyObject *pair = PyList_GET_ITEM(rows, i);
         PyObject *message = NULL;
         int is_row = PyTuple_Check(pair) && PyTuple_GET_SIZE(pair) == 2;
-        if (is_row && PyBytes_CheckExact(key = PyTuple_GET_ITEM(pair, 0)) && PyBytes_CheckExact(row = PyTuple_GET_ITEM(pair, 1)))
+        if (is_row && PyBytes_CheckExact(key = PyTuple_GET_ITEM(pair, 0)) &&
+            PyBytes_CheckExact(row = PyTuple_GET_ITEM(pair, 1)))
             message = read_row(key, row, now_ms);
-        else PyErr_SetString(PyExc_TypeError, "a row must be a tuple of two bytes");
+        else
+            PyErr_SetString(PyExc_TypeError, "a row must be a tuple of two bytes");
         if (!message && !PyErr_Occurred()) break;
-        if (!message || PyList_Append(messages, message)) Py_CLEAR(messages);
-        else size += PyBytes_GET_SIZE(row);
+        if (!message || PyList_Append(messages, message))
+            Py_CLEAR(messages);
+        else
+            size += PyBytes_GET_SIZE(row);
         Py_XDECREF(message);
     }
     return messages ? Py_BuildValue("Nn", messages, size) : NULL;
 }
 
-/* --- write_deliveries -------------------------------------------------------------------------------------------- */
+/* --- write_deliveries ------------------------------------------------------------------------- */
 
-#define DELIVERY_BYTES_MAX 400 /* of a frame, without subject, subscription id, reply subject, lines, token and payload */
+#define DELIVERY_BYTES_MAX                                                                         \
+    400 /* of a frame, without subject, subscription id, reply subject, lines, token and payload   \
+         */
 static const char *const tier_names[4] = {"critical", "urgent", "normal", "low"};
 
 /* The end of the line at `at`, if it has this start and then one word. Otherwise `at`. */
@@ -934,14 +1103,16 @@ static const char *skip_line(const char *at, const char *end, const char *start)
     return next > word && skip_text(&next, end, "\r\n") ? next : at;
 }
 
-/* Finds the lines of a header that its recipient gets unchanged. Returns 0 if it has others than those of most messages and tasks. */
+/* Finds the lines of a header that its recipient gets unchanged. Returns 0 if it has others than
+ * those of most messages and tasks. */
 static int find_usual_lines(PyObject *header, Span *lines) {
     const char *at = PyBytes_AS_STRING(header), *end = at + PyBytes_GET_SIZE(header);
     *lines = (Span){at, 0};
     if (at == end) return 1;
     if (!skip_text(&at, end, "NATS/1.0\r\n")) return 0;
     lines->start = at;
-    at = skip_line(skip_line(skip_line(lines->start, end, "mq9-task: "), end, "mq9-attempt: "), end, "mq9-type: ");
+    at = skip_line(skip_line(skip_line(lines->start, end, "mq9-task: "), end, "mq9-attempt: "), end,
+                   "mq9-type: ");
     lines->size = at - lines->start;
     at = skip_line(at, end, "mq9-msg-id: "); /* the broker writes this line itself */
     return skip_text(&at, end, "\r\n") && at == end;
@@ -966,9 +1137,11 @@ typedef struct {
 
 /* PyArg_ParseTuple would take half of the time of write_deliveries. */
 static int read_delivery(PyObject *fetched, Delivery *delivery) {
-    int is_valid = Py_TYPE(fetched) == fetched_type && Py_TYPE(PyTuple_GET_ITEM(fetched, 2)) == stored_type;
+    int is_valid =
+        Py_TYPE(fetched) == fetched_type && Py_TYPE(PyTuple_GET_ITEM(fetched, 2)) == stored_type;
     PyObject *stored = is_valid ? PyTuple_GET_ITEM(fetched, 2) : NULL;
-    for (int i = 2; is_valid && i < STORED_FIELDS; i++) is_valid = PyBytes_CheckExact(PyTuple_GET_ITEM(stored, i));
+    for (int i = 2; is_valid && i < STORED_FIELDS; i++)
+        is_valid = PyBytes_CheckExact(PyTuple_GET_ITEM(stored, i));
     if (!is_valid) {
         PyErr_SetString(PyExc_TypeError, "a message must be a Fetched with a StoredMessage");
         return -1;
@@ -995,18 +1168,25 @@ static char *put_header(char *at, const Delivery *delivery, PyObject *fence) {
     at = put_line(at, "mq9-create-time: ", delivery->create_ms);
     at = put_line(at, "mq9-deliveries: ", delivery->deliveries);
     if (delivery->expires_ms) at = put_line(at, "mq9-expires-at: ", delivery->expires_ms / 1000);
-    if (PyBytes_GET_SIZE(delivery->reply)) at = put_text(put_span(put_text(at, "mq9-reply: "), delivery->reply), "\r\n");
-    if (PyBytes_GET_SIZE(fence)) at = put_text(put_span(put_text(at, "mq9-fence: "), fence), "\r\n");
+    if (PyBytes_GET_SIZE(delivery->reply))
+        at = put_text(put_span(put_text(at, "mq9-reply: "), delivery->reply), "\r\n");
+    if (PyBytes_GET_SIZE(fence))
+        at = put_text(put_span(put_text(at, "mq9-fence: "), fence), "\r\n");
     return put_text(at, "\r\n");
 }
 
 static PyObject *write_deliveries(PyObject *module, PyObject *arguments) {
     PyObject *subject, *sid, *messages, *fence, *done = NULL, *frames = NULL;
-    if (!PyArg_ParseTuple(arguments, "SSO!S|S", &subject, &sid, &PyList_Type, &messages, &fence, &done)) return NULL;
-    Py_ssize_t done_room = done && PyBytes_GET_SIZE(done) ? PyBytes_GET_SIZE(done) + 21 : 0; /* with an id and a space */
+    if (!PyArg_ParseTuple(arguments, "SSO!S|S", &subject, &sid, &PyList_Type, &messages, &fence,
+                          &done))
+        return NULL;
+    Py_ssize_t done_room = done && PyBytes_GET_SIZE(done) ? PyBytes_GET_SIZE(done) + 21
+                                                          : 0; /* with an id and a space */
     Py_ssize_t count = PyList_GET_SIZE(messages), size = 0, room = 0;
-    Py_ssize_t fixed = PyBytes_GET_SIZE(subject) + PyBytes_GET_SIZE(sid) + PyBytes_GET_SIZE(fence) + done_room + DELIVERY_BYTES_MAX;
-    Delivery *deliveries = PyMem_Malloc((size_t)(count + 1) * sizeof *deliveries); /* their objects belong to `messages` */
+    Py_ssize_t fixed = PyBytes_GET_SIZE(subject) + PyBytes_GET_SIZE(sid) + PyBytes_GET_SIZE(fence) +
+                       done_room + DELIVERY_BYTES_MAX;
+    Delivery *deliveries = PyMem_Malloc(
+        (size_t)(count + 1) * sizeof *deliveries); /* their objects belong to `messages` */
     if (!deliveries) return PyErr_NoMemory();
     for (Py_ssize_t i = 0; i < count; i++) {
         Delivery *delivery = &deliveries[i];
@@ -1022,7 +1202,8 @@ static PyObject *write_deliveries(PyObject *module, PyObject *arguments) {
     if (!(frames = PyBytes_FromStringAndSize(NULL, room))) goto end;
     char *at = PyBytes_AS_STRING(frames);
     for (Py_ssize_t i = 0; i < count; i++) {
-        /* The sizes come before the header, so write the header behind the longest possible line, and then move it. */
+        /* The sizes come before the header, so write the header behind the longest possible line,
+         * and then move it. */
         Py_ssize_t payload_size = PyBytes_GET_SIZE(deliveries[i].payload);
         char *header = at + PyBytes_GET_SIZE(subject) + PyBytes_GET_SIZE(sid) + done_room + 50;
         Py_ssize_t header_size = put_header(header, &deliveries[i], fence) - header;
@@ -1038,25 +1219,30 @@ static PyObject *write_deliveries(PyObject *module, PyObject *arguments) {
         at = put_text(put_span(at + header_size, deliveries[i].payload), "\r\n");
         size += header_size + payload_size;
     }
-    if (!_PyBytes_Resize(&frames, at - PyBytes_AS_STRING(frames))) frames = Py_BuildValue("Nn", frames, size);
+    if (!_PyBytes_Resize(&frames, at - PyBytes_AS_STRING(frames)))
+        frames = Py_BuildValue("Nn", frames, size);
 end:
     PyMem_Free(deliveries);
     return frames;
 }
 
-/* --- write_frames ------------------------------------------------------------------------------------------------ */
+/* --- write_frames ----------------------------------------------------------------------------- */
 
 static PyObject *write_frames(PyObject *module, PyObject *arguments) {
     PyObject *prefix, *sid, *lists[4], *frames; /* subjects, reply subjects, headers, payloads */
-    if (!PyArg_ParseTuple(arguments, "SS(O!O!O!O!)", &prefix, &sid, &PyList_Type, &lists[0], &PyList_Type, &lists[1], &PyList_Type,
-                          &lists[2], &PyList_Type, &lists[3]))
+    if (!PyArg_ParseTuple(arguments, "SS(O!O!O!O!)", &prefix, &sid, &PyList_Type, &lists[0],
+                          &PyList_Type, &lists[1], &PyList_Type, &lists[2], &PyList_Type,
+                          &lists[3]))
         return NULL;
-    Py_ssize_t count = PyList_GET_SIZE(lists[0]), room = count * (PyBytes_GET_SIZE(sid) + REPLY_BYTES_MAX), size = 0;
+    Py_ssize_t count = PyList_GET_SIZE(lists[0]),
+               room = count * (PyBytes_GET_SIZE(sid) + REPLY_BYTES_MAX), size = 0;
     for (int part = 0; part < 4; part++) {
-        if (PyList_GET_SIZE(lists[part]) != count) return PyErr_Format(PyExc_ValueError, "the lists have different lengths");
+        if (PyList_GET_SIZE(lists[part]) != count)
+            return PyErr_Format(PyExc_ValueError, "the lists have different lengths");
         for (Py_ssize_t i = 0; i < count; i++) {
             PyObject *item = PyList_GET_ITEM(lists[part], i);
-            if (!PyBytes_CheckExact(item)) return PyErr_Format(PyExc_TypeError, "the parts of a message must be bytes");
+            if (!PyBytes_CheckExact(item))
+                return PyErr_Format(PyExc_TypeError, "the parts of a message must be bytes");
             if (!part && PyBytes_GET_SIZE(prefix) && !has_prefix(item, prefix)) Py_RETURN_NONE;
             room += PyBytes_GET_SIZE(item);
         }
@@ -1064,9 +1250,13 @@ static PyObject *write_frames(PyObject *module, PyObject *arguments) {
     if (!(frames = PyBytes_FromStringAndSize(NULL, room))) return NULL;
     char *at = PyBytes_AS_STRING(frames);
     for (Py_ssize_t i = 0; i < count; i++) {
-        PyObject *reply = PyList_GET_ITEM(lists[1], i), *header = PyList_GET_ITEM(lists[2], i), *payload = PyList_GET_ITEM(lists[3], i);
-        Py_ssize_t header_size = PyBytes_GET_SIZE(header), total = header_size + PyBytes_GET_SIZE(payload);
-        at = put_text(put_span(put_text(at, header_size ? "HMSG " : "MSG "), PyList_GET_ITEM(lists[0], i)), " ");
+        PyObject *reply = PyList_GET_ITEM(lists[1], i), *header = PyList_GET_ITEM(lists[2], i),
+                 *payload = PyList_GET_ITEM(lists[3], i);
+        Py_ssize_t header_size = PyBytes_GET_SIZE(header),
+                   total = header_size + PyBytes_GET_SIZE(payload);
+        at = put_text(
+            put_span(put_text(at, header_size ? "HMSG " : "MSG "), PyList_GET_ITEM(lists[0], i)),
+            " ");
         at = put_text(put_span(at, sid), " ");
         if (PyBytes_GET_SIZE(reply)) at = put_text(put_span(at, reply), " ");
         if (header_size) at = put_text(put_decimal(at, (uint64_t)header_size), " ");
@@ -1074,22 +1264,31 @@ static PyObject *write_frames(PyObject *module, PyObject *arguments) {
         at = put_text(put_span(put_span(at, header), payload), "\r\n");
         size += total;
     }
-    return _PyBytes_Resize(&frames, at - PyBytes_AS_STRING(frames)) ? NULL : Py_BuildValue("Nn", frames, size);
+    return _PyBytes_Resize(&frames, at - PyBytes_AS_STRING(frames))
+               ? NULL
+               : Py_BuildValue("Nn", frames, size);
 }
 
-/* --- The rows of streams ----------------------------------------------------------------------------------------- */
+/* --- The rows of streams ---------------------------------------------------------------------- */
 
 #define PAIR_BYTES 16
 
 static PyObject *stream_messages(PyObject *module, PyObject *arguments) {
     PyObject *burst, *create_ms;
-    if (!PyArg_ParseTuple(arguments, "O!O!", &PyList_Type, &burst, &PyLong_Type, &create_ms)) return NULL;
+    if (!PyArg_ParseTuple(arguments, "O!O!", &PyList_Type, &burst, &PyLong_Type, &create_ms))
+        return NULL;
     PyObject *messages = PyList_New(0);
     for (Py_ssize_t i = 0; messages && i < PyList_GET_SIZE(burst); i++) {
-        PyObject *each = PyList_GET_ITEM(burst, i), *header = PyObject_GetAttr(each, field_names[1]);
+        PyObject *each = PyList_GET_ITEM(burst, i),
+                 *header = PyObject_GetAttr(each, field_names[1]);
         PyObject *payload = header ? PyObject_GetAttr(each, field_names[2]) : NULL;
-        PyObject *fields[STORED_FIELDS] = {Py_NewRef(create_ms), PyLong_FromLong(0), header, Py_NewRef(empty), Py_NewRef(empty),
-                                           payload ? PyObject_GetAttr(each, subject_name) : NULL, payload};
+        PyObject *fields[STORED_FIELDS] = {Py_NewRef(create_ms),
+                                           PyLong_FromLong(0),
+                                           header,
+                                           Py_NewRef(empty),
+                                           Py_NewRef(empty),
+                                           payload ? PyObject_GetAttr(each, subject_name) : NULL,
+                                           payload};
         PyObject *message = new_tuple(stored_type, fields, STORED_FIELDS);
         if (!message || PyList_Append(messages, message)) Py_CLEAR(messages);
         Py_XDECREF(message);
@@ -1099,7 +1298,8 @@ static PyObject *stream_messages(PyObject *module, PyObject *arguments) {
 
 /* A SUBJECT key up to the zero byte after the subject, and `rest` more bytes. */
 static PyObject *new_subject_key(uint64_t mailbox, char kind, PyObject *subject, Py_ssize_t rest) {
-    if (!PyBytes_CheckExact(subject)) return PyErr_Format(PyExc_TypeError, "a subject must be bytes");
+    if (!PyBytes_CheckExact(subject))
+        return PyErr_Format(PyExc_TypeError, "a subject must be bytes");
     PyObject *key = PyBytes_FromStringAndSize(NULL, 10 + PyBytes_GET_SIZE(subject) + rest);
     if (!key) return NULL;
     char *at = put_big_endian(PyBytes_AS_STRING(key), mailbox);
@@ -1108,36 +1308,47 @@ static PyObject *new_subject_key(uint64_t mailbox, char kind, PyObject *subject,
     return key;
 }
 
-/* Adds or deletes the two rows of a message. Returns the size of its record, or -1 with an exception. */
-static Py_ssize_t put_stream_message(PyObject *tables[2], uint64_t mailbox, PyObject *number, PyObject *message, int is_added) {
+/* Adds or deletes the two rows of a message. Returns the size of its record, or -1 with an
+ * exception. */
+static Py_ssize_t put_stream_message(PyObject *tables[2], uint64_t mailbox, PyObject *number,
+                                     PyObject *message, int is_added) {
     int is_valid = Py_TYPE(message) == stored_type;
     Py_ssize_t size = SEAL_BYTES + MESSAGE_BYTES;
     for (int i = 2; is_valid && i < STORED_FIELDS; i++)
-        if ((is_valid = PyBytes_CheckExact(PyTuple_GET_ITEM(message, i)))) size += PyBytes_GET_SIZE(PyTuple_GET_ITEM(message, i));
+        if ((is_valid = PyBytes_CheckExact(PyTuple_GET_ITEM(message, i))))
+            size += PyBytes_GET_SIZE(PyTuple_GET_ITEM(message, i));
     if (!is_valid) {
         PyErr_SetString(PyExc_TypeError, "a message must be a StoredMessage");
         return -1;
     }
-    uint64_t seq = PyLong_AsUnsignedLongLong(number), create_ms = PyLong_AsUnsignedLongLong(PyTuple_GET_ITEM(message, 0));
+    uint64_t seq = PyLong_AsUnsignedLongLong(number),
+             create_ms = PyLong_AsUnsignedLongLong(PyTuple_GET_ITEM(message, 0));
     if (PyErr_Occurred()) return -1;
-    PyObject *fields[3] = {PyTuple_GET_ITEM(message, 5), PyTuple_GET_ITEM(message, 2), PyTuple_GET_ITEM(message, 6)};
+    PyObject *fields[3] = {PyTuple_GET_ITEM(message, 5), PyTuple_GET_ITEM(message, 2),
+                           PyTuple_GET_ITEM(message, 6)};
     char key[KEY_BYTES];
     put_big_endian(key, mailbox)[0] = NORMAL;
     put_big_endian(key + 9, seq);
     PyObject *row_key = PyBytes_FromStringAndSize(key, KEY_BYTES);
-    if (!row_key || put_row(tables[0], row_key, is_added ? pack_record((Span){key, KEY_BYTES}, create_ms, fields) : Py_NewRef(Py_None)) < 0) return -1;
+    if (!row_key || put_row(tables[0], row_key,
+                            is_added ? pack_record((Span){key, KEY_BYTES}, create_ms, fields)
+                                     : Py_NewRef(Py_None)) < 0)
+        return -1;
     PyObject *index_key = new_subject_key(mailbox, 2, fields[0], 8);
     if (!index_key) return -1;
     put_big_endian(PyBytes_AS_STRING(index_key) + PyBytes_GET_SIZE(index_key) - 8, seq);
-    return put_row(tables[1], index_key, is_added ? new_sealed(index_key, "", 0) : Py_NewRef(Py_None)) < 0 ? -1 : size;
+    return put_row(tables[1], index_key,
+                   is_added ? new_sealed(index_key, "", 0) : Py_NewRef(Py_None)) < 0
+               ? -1
+               : size;
 }
 
 static PyObject *pack_stream_rows(PyObject *module, PyObject *arguments) {
     PyObject *tables[2], *messages, *seq, *message;
     unsigned long long mailbox;
     int is_added;
-    if (!PyArg_ParseTuple(arguments, "O!O!KO!p", &PyDict_Type, &tables[0], &PyDict_Type, &tables[1], &mailbox, &PyDict_Type, &messages,
-                          &is_added))
+    if (!PyArg_ParseTuple(arguments, "O!O!KO!p", &PyDict_Type, &tables[0], &PyDict_Type, &tables[1],
+                          &mailbox, &PyDict_Type, &messages, &is_added))
         return NULL;
     Py_ssize_t position = 0, total = 0, headers = 0;
     while (PyDict_Next(messages, &position, &seq, &message)) {
@@ -1152,17 +1363,21 @@ static PyObject *pack_stream_rows(PyObject *module, PyObject *arguments) {
 static PyObject *pack_heads(PyObject *module, PyObject *arguments) {
     PyObject *rows, *heads, *subject, *head;
     unsigned long long mailbox;
-    if (!PyArg_ParseTuple(arguments, "O!KO!", &PyDict_Type, &rows, &mailbox, &PyDict_Type, &heads)) return NULL;
+    if (!PyArg_ParseTuple(arguments, "O!KO!", &PyDict_Type, &rows, &mailbox, &PyDict_Type, &heads))
+        return NULL;
     Py_ssize_t position = 0, total = 0;
     while (PyDict_Next(heads, &position, &subject, &head)) {
         uint64_t numbers[2];
         char body[PAIR_BYTES];
-        if (read_number(head, head_names[0], &numbers[0]) || read_number(head, head_names[1], &numbers[1])) return NULL;
+        if (read_number(head, head_names[0], &numbers[0]) ||
+            read_number(head, head_names[1], &numbers[1]))
+            return NULL;
         put_big_endian(put_big_endian(body, numbers[0]), numbers[1]);
         PyObject *key = new_subject_key(mailbox, 1, subject, 0);
         if (!key) return NULL;
         total += PyBytes_GET_SIZE(key);
-        Py_ssize_t size = put_row(rows, key, numbers[1] ? new_sealed(key, body, PAIR_BYTES) : Py_NewRef(Py_None));
+        Py_ssize_t size =
+            put_row(rows, key, numbers[1] ? new_sealed(key, body, PAIR_BYTES) : Py_NewRef(Py_None));
         if (size < 0) return NULL;
         total += size;
     }
@@ -1178,14 +1393,17 @@ static uint64_t get_big_endian(const unsigned char *at) {
 enum { DURABLE, STAGED_LAST, STAGED_TOTAL, STEPS, ADDED_SEQS, REMOVED_SEQS };
 static Slots state_slots = {{"durable", "last", "total", "steps", "added", "removed"}};
 
-/* The state of the subject of a message, as a borrowed reference, and its numbers. Returns NULL with an exception. */
+/* The state of the subject of a message, as a borrowed reference, and its numbers. Returns NULL
+ * with an exception. */
 static PyObject *state_of(PyObject *states, PyObject *message, uint64_t *total, uint64_t *steps) {
-    int is_message = Py_TYPE(message) == stored_type && PyBytes_CheckExact(PyTuple_GET_ITEM(message, 5));
+    int is_message =
+        Py_TYPE(message) == stored_type && PyBytes_CheckExact(PyTuple_GET_ITEM(message, 5));
     PyObject *state = is_message ? PyDict_GetItem(states, PyTuple_GET_ITEM(message, 5)) : NULL;
     if (!state) return PyErr_Format(PyExc_ValueError, "a message has no state");
     if (find_slots(&state_slots, state)) return NULL;
     PyObject *durable = SLOT(state_slots, state, DURABLE);
-    if (!PyTuple_Check(durable) || PyTuple_GET_SIZE(durable) != 2 || !PyDict_Check(SLOT(state_slots, state, ADDED_SEQS)))
+    if (!PyTuple_Check(durable) || PyTuple_GET_SIZE(durable) != 2 ||
+        !PyDict_Check(SLOT(state_slots, state, ADDED_SEQS)))
         return PyErr_Format(PyExc_TypeError, "a state has wrong fields");
     *total = PyLong_AsUnsignedLong(SLOT(state_slots, state, STAGED_TOTAL));
     *steps = PyLong_AsUnsignedLong(SLOT(state_slots, state, STEPS));
@@ -1201,28 +1419,39 @@ static PyObject *stage_messages(PyObject *module, PyObject *arguments) {
     PyObject *states, *messages, *oldest, *staged, *added, *removed;
     unsigned long long first;
     long long limit;
-    if (!PyArg_ParseTuple(arguments, "O!O!KL(O!O!O!O!)", &PyDict_Type, &states, &PyList_Type, &messages, &first, &limit, &PyDict_Type,
-                          &oldest, &PyDict_Type, &staged, &PyDict_Type, &added, &PyDict_Type, &removed))
+    if (!PyArg_ParseTuple(arguments, "O!O!KL(O!O!O!O!)", &PyDict_Type, &states, &PyList_Type,
+                          &messages, &first, &limit, &PyDict_Type, &oldest, &PyDict_Type, &staged,
+                          &PyDict_Type, &added, &PyDict_Type, &removed))
         return NULL;
     Py_ssize_t subjects = 0;
     for (Py_ssize_t i = 0; i < PyList_GET_SIZE(messages); i++) {
         uint64_t total, steps;
-        PyObject *message = PyList_GET_ITEM(messages, i), *state = state_of(states, message, &total, &steps);
+        PyObject *message = PyList_GET_ITEM(messages, i),
+                 *state = state_of(states, message, &total, &steps);
         if (!state) return NULL;
-        PyObject **last = &SLOT(state_slots, state, STAGED_LAST), *seqs = SLOT(state_slots, state, ADDED_SEQS);
-        if (limit > 0 && total >= (uint64_t)limit) { /* it replaces the only message, unless that has a time to live */
+        PyObject **last = &SLOT(state_slots, state, STAGED_LAST),
+                 *seqs = SLOT(state_slots, state, ADDED_SEQS);
+        if (limit > 0 &&
+            total >= (uint64_t)
+                         limit) { /* it replaces the only message, unless that has a time to live */
             PyObject *old = PyDict_GetItem(oldest, *last);
             if (!old) old = PyDict_GetItem(staged, *last);
-            if (total > 1 || !old || Py_TYPE(old) != stored_type || PyObject_IsTrue(PyTuple_GET_ITEM(old, 1))) break;
-            if (PyDict_SetItem(removed, *last, old) || discard_key(seqs, *last) || PySet_Add(SLOT(state_slots, state, REMOVED_SEQS), *last))
+            if (total > 1 || !old || Py_TYPE(old) != stored_type ||
+                PyObject_IsTrue(PyTuple_GET_ITEM(old, 1)))
+                break;
+            if (PyDict_SetItem(removed, *last, old) || discard_key(seqs, *last) ||
+                PySet_Add(SLOT(state_slots, state, REMOVED_SEQS), *last))
                 return NULL;
             steps++;
         } else {
             subjects += !total;
             if (set_number(&SLOT(state_slots, state, STAGED_TOTAL), total + 1)) return NULL;
         }
-        if (set_number(last, first + i) || set_number(&SLOT(state_slots, state, STEPS), steps + 1)) return NULL;
-        if (PyDict_SetItem(seqs, *last, Py_None) || PyDict_SetItem(staged, *last, message) || PyDict_SetItem(added, *last, message)) return NULL;
+        if (set_number(last, first + i) || set_number(&SLOT(state_slots, state, STEPS), steps + 1))
+            return NULL;
+        if (PyDict_SetItem(seqs, *last, Py_None) || PyDict_SetItem(staged, *last, message) ||
+            PyDict_SetItem(added, *last, message))
+            return NULL;
     }
     return PyLong_FromSsize_t(subjects);
 }
@@ -1230,7 +1459,9 @@ static PyObject *stage_messages(PyObject *module, PyObject *arguments) {
 static PyObject *settle_messages(PyObject *module, PyObject *arguments) {
     PyObject *states, *staged, *messages, *seq, *message;
     int is_added;
-    if (!PyArg_ParseTuple(arguments, "O!O!O!p", &PyDict_Type, &states, &PyDict_Type, &staged, &PyDict_Type, &messages, &is_added)) return NULL;
+    if (!PyArg_ParseTuple(arguments, "O!O!O!p", &PyDict_Type, &states, &PyDict_Type, &staged,
+                          &PyDict_Type, &messages, &is_added))
+        return NULL;
     Py_ssize_t position = 0, subjects = 0;
     while (PyDict_Next(messages, &position, &seq, &message)) {
         uint64_t total, steps;
@@ -1240,14 +1471,22 @@ static PyObject *settle_messages(PyObject *module, PyObject *arguments) {
         total = PyLong_AsUnsignedLong(PyTuple_GET_ITEM(*durable, 1)) + (is_added ? 1 : -1);
         subjects += total == (uint64_t)is_added;
         PyObject *count = PyErr_Occurred() ? NULL : PyLong_FromUnsignedLongLong(total);
-        PyObject *head = count ? PyTuple_Pack(2, is_added ? seq : total ? PyTuple_GET_ITEM(*durable, 0) : count, count) : NULL;
+        PyObject *head = count ? PyTuple_Pack(2,
+                                              is_added ? seq
+                                              : total  ? PyTuple_GET_ITEM(*durable, 0)
+                                                       : count,
+                                              count)
+                               : NULL;
         Py_XDECREF(count);
         if (!head) return NULL;
         Py_SETREF(*durable, head);
-        if ((is_added ? discard_key(SLOT(state_slots, state, ADDED_SEQS), seq) : PySet_Discard(SLOT(state_slots, state, REMOVED_SEQS), seq)) < 0)
+        if ((is_added ? discard_key(SLOT(state_slots, state, ADDED_SEQS), seq)
+                      : PySet_Discard(SLOT(state_slots, state, REMOVED_SEQS), seq)) < 0)
             return NULL;
         if (set_number(&SLOT(state_slots, state, STEPS), steps - 1)) return NULL;
-        if ((steps == 1 && PyDict_DelItem(states, PyTuple_GET_ITEM(message, 5))) || PyDict_DelItem(staged, seq)) return NULL;
+        if ((steps == 1 && PyDict_DelItem(states, PyTuple_GET_ITEM(message, 5))) ||
+            PyDict_DelItem(staged, seq))
+            return NULL;
     }
     return PyLong_FromSsize_t(subjects);
 }
@@ -1255,7 +1494,8 @@ static PyObject *settle_messages(PyObject *module, PyObject *arguments) {
 static PyObject *read_heads(PyObject *module, PyObject *arguments) {
     PyObject *keys, *rows;
     if (!PyArg_ParseTuple(arguments, "O!O!", &PyList_Type, &keys, &PyList_Type, &rows)) return NULL;
-    if (PyList_GET_SIZE(keys) != PyList_GET_SIZE(rows)) return PyErr_Format(PyExc_ValueError, "the lists have different lengths");
+    if (PyList_GET_SIZE(keys) != PyList_GET_SIZE(rows))
+        return PyErr_Format(PyExc_ValueError, "the lists have different lengths");
     PyObject *heads = PyList_New(0);
     for (Py_ssize_t i = 0; heads && i < PyList_GET_SIZE(keys); i++) {
         PyObject *key = PyList_GET_ITEM(keys, i), *row = PyList_GET_ITEM(rows, i), *head = NULL;
@@ -1264,11 +1504,14 @@ static PyObject *read_heads(PyObject *module, PyObject *arguments) {
         } else if (row == Py_None) {
             head = Py_BuildValue("ii", 0, 0);
         } else {
-            const unsigned char *seal = (unsigned char *)PyBytes_AS_STRING(row), *body = seal + SEAL_BYTES;
+            const unsigned char *seal = (unsigned char *)PyBytes_AS_STRING(row),
+                                *body = seal + SEAL_BYTES;
             if (PyBytes_GET_SIZE(row) != SEAL_BYTES + PAIR_BYTES || seal[0] != 1) break;
-            uint32_t crc = crc32_of(0, (const unsigned char *)PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key));
+            uint32_t crc =
+                crc32_of(0, (const unsigned char *)PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key));
             if (get_little_endian(seal + 1, 4) != crc32_of(crc, body, PAIR_BYTES)) break;
-            head = Py_BuildValue("KK", (unsigned long long)get_big_endian(body), (unsigned long long)get_big_endian(body + 8));
+            head = Py_BuildValue("KK", (unsigned long long)get_big_endian(body),
+                                 (unsigned long long)get_big_endian(body + 8));
         }
         if (!head || PyList_Append(heads, head)) Py_CLEAR(heads);
         Py_XDECREF(head);
@@ -1276,7 +1519,7 @@ static PyObject *read_heads(PyObject *module, PyObject *arguments) {
     return heads;
 }
 
-/* --- Consumers --------------------------------------------------------------------------------------------------- */
+/* --- Consumers -------------------------------------------------------------------------------- */
 
 #define ACK_NUMBERS 5
 
@@ -1291,21 +1534,25 @@ static PyObject *new_ack_subject(PyObject *start, const uint64_t numbers[ACK_NUM
 static PyObject *delivery_parts(PyObject *module, PyObject *arguments) {
     PyObject *messages, *seqs, *start, *lists[4];
     unsigned long long before, pending, shift_ms;
-    if (!PyArg_ParseTuple(arguments, "O!O!S(KKK)", &PyList_Type, &messages, &PyList_Type, &seqs, &start, &before, &pending, &shift_ms))
+    if (!PyArg_ParseTuple(arguments, "O!O!S(KKK)", &PyList_Type, &messages, &PyList_Type, &seqs,
+                          &start, &before, &pending, &shift_ms))
         return NULL;
     Py_ssize_t count = PyList_GET_SIZE(messages), size = 0;
-    if (PyList_GET_SIZE(seqs) != count) return PyErr_Format(PyExc_ValueError, "the lists have different lengths");
+    if (PyList_GET_SIZE(seqs) != count)
+        return PyErr_Format(PyExc_ValueError, "the lists have different lengths");
     for (int part = 0; part < 4; part++) lists[part] = PyList_New(count);
     PyObject *parts = new_tuple(&PyTuple_Type, lists, 4);
     for (Py_ssize_t i = 0; parts && i < count; i++) {
         PyObject *message = PyList_GET_ITEM(messages, i), *header, *payload;
-        if (!PyTuple_Check(message) || PyTuple_GET_SIZE(message) != STORED_FIELDS || !PyBytes_Check(header = PyTuple_GET_ITEM(message, 2)) ||
+        if (!PyTuple_Check(message) || PyTuple_GET_SIZE(message) != STORED_FIELDS ||
+            !PyBytes_Check(header = PyTuple_GET_ITEM(message, 2)) ||
             !PyBytes_Check(payload = PyTuple_GET_ITEM(message, 6))) {
             Py_DECREF(parts);
             return PyErr_Format(PyExc_TypeError, "a message must be a StoredMessage");
         }
         uint64_t time_ms = PyLong_AsUnsignedLongLong(PyTuple_GET_ITEM(message, 0)) + shift_ms;
-        uint64_t numbers[ACK_NUMBERS] = {1, PyLong_AsUnsignedLongLong(PyList_GET_ITEM(seqs, i)), ++before, time_ms * 1000000, --pending};
+        uint64_t numbers[ACK_NUMBERS] = {1, PyLong_AsUnsignedLongLong(PyList_GET_ITEM(seqs, i)),
+                                         ++before, time_ms * 1000000, --pending};
         PyList_SET_ITEM(lists[0], i, Py_NewRef(PyTuple_GET_ITEM(message, 5)));
         PyList_SET_ITEM(lists[1], i, new_ack_subject(start, numbers));
         PyList_SET_ITEM(lists[2], i, Py_NewRef(header));
@@ -1316,15 +1563,21 @@ static PyObject *delivery_parts(PyObject *module, PyObject *arguments) {
     return parts ? Py_BuildValue("Nn", parts, size) : NULL;
 }
 
-/* Reads the second of the numbers that follow `start`. Returns 0 if the subject has another form. */
+/* Reads the second of the numbers that follow `start`. Returns 0 if the subject has another form.
+ */
 static int read_acked_seq(PyObject *subject, PyObject *start, uint64_t *seq) {
     Py_ssize_t size = PyBytes_GET_SIZE(start), dots = 0, digits = 0;
-    if (PyBytes_GET_SIZE(subject) < size || memcmp(PyBytes_AS_STRING(subject), PyBytes_AS_STRING(start), (size_t)size)) return 0;
+    if (PyBytes_GET_SIZE(subject) < size ||
+        memcmp(PyBytes_AS_STRING(subject), PyBytes_AS_STRING(start), (size_t)size))
+        return 0;
     for (*seq = 0; size < PyBytes_GET_SIZE(subject); size++) {
         char byte = PyBytes_AS_STRING(subject)[size];
-        if (byte == '.') dots++;
-        else if (dots == 1 && (byte < '0' || byte > '9' || ++digits > 19)) return 0;
-        else if (dots == 1) *seq = *seq * 10 + (uint64_t)(byte - '0');
+        if (byte == '.')
+            dots++;
+        else if (dots == 1 && (byte < '0' || byte > '9' || ++digits > 19))
+            return 0;
+        else if (dots == 1)
+            *seq = *seq * 10 + (uint64_t)(byte - '0');
     }
     return digits && dots == ACK_NUMBERS - 1;
 }
@@ -1342,9 +1595,12 @@ static PyObject *read_acks(PyObject *module, PyObject *arguments) {
         }
         PyObject *subject = SLOT(publish_slots, PyList_GET_ITEM(burst, i), 3);
         Py_ssize_t size = PyBytes_GET_SIZE(fields[2]);
-        int is_plain = !PyBytes_GET_SIZE(fields[1]) && (!size || (size == 4 && !memcmp(PyBytes_AS_STRING(fields[2]), "+ACK", 4)));
+        int is_plain = !PyBytes_GET_SIZE(fields[1]) &&
+                       (!size || (size == 4 && !memcmp(PyBytes_AS_STRING(fields[2]), "+ACK", 4)));
         for (int field = 0; field < 3; field++) Py_DECREF(fields[field]);
-        if (!is_plain || !PyBytes_Check(subject) || !read_acked_seq(subject, start, &seq) || seq > last) break;
+        if (!is_plain || !PyBytes_Check(subject) || !read_acked_seq(subject, start, &seq) ||
+            seq > last)
+            break;
         PyObject *number = PyLong_FromUnsignedLongLong(seq);
         if (!number || PyList_Append(seqs, number)) Py_CLEAR(seqs);
         Py_XDECREF(number);
@@ -1352,7 +1608,7 @@ static PyObject *read_acks(PyObject *module, PyObject *arguments) {
     return seqs;
 }
 
-/* --- The module -------------------------------------------------------------------------------------------------- */
+/* --- The module ------------------------------------------------------------------------------- */
 
 static PyMethodDef functions[] = {
     {"read_publications", read_publications, METH_VARARGS, NULL},
@@ -1379,7 +1635,8 @@ static PyMethodDef functions[] = {
     {"read_acks", read_acks, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };
-static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, "broker_node.base._loops", NULL, -1, functions, NULL, NULL, NULL, NULL};
+static struct PyModuleDef definition = {
+    PyModuleDef_HEAD_INIT, "broker_node.base._loops", NULL, -1, functions, NULL, NULL, NULL, NULL};
 
 static PyObject *import_type(const char *module_name, const char *name) {
     PyObject *module = PyErr_Occurred() ? NULL : PyImport_ImportModule(module_name);
@@ -1396,13 +1653,19 @@ PyMODINIT_FUNC PyInit__loops(void) {
         if (!(field_names[i] = PyUnicode_InternFromString(names[i]))) return NULL;
     for (int i = 0; i < 3; i++)
         if (!(route_names[i] = PyUnicode_InternFromString(parts[i]))) return NULL;
-    if (!(subject_name = PyUnicode_InternFromString("subject")) || !(batch_name = PyUnicode_InternFromString("batch"))) return NULL;
+    if (!(subject_name = PyUnicode_InternFromString("subject")) ||
+        !(batch_name = PyUnicode_InternFromString("batch")))
+        return NULL;
     if (!(message_table = PyLong_FromLong(MESSAGE_TABLE))) return NULL;
-    if (!(head_names[0] = PyUnicode_InternFromString("last")) || !(head_names[1] = PyUnicode_InternFromString("total"))) return NULL;
+    if (!(head_names[0] = PyUnicode_InternFromString("last")) ||
+        !(head_names[1] = PyUnicode_InternFromString("total")))
+        return NULL;
     if (!(empty = PyBytes_FromStringAndSize(NULL, 0))) return NULL;
     publish_type = import_type("mq9.nats.frames", "Publish");
     stored_type = (PyTypeObject *)import_type("mq9.protocol.message", "StoredMessage");
     fetched_type = (PyTypeObject *)import_type("mq9.protocol.message", "Fetched");
     plain_idempotency_id = import_type("mq9.protocol.headers", "plain_idempotency_id");
-    return plain_idempotency_id && publish_type && stored_type && fetched_type ? PyModule_Create(&definition) : NULL;
+    return plain_idempotency_id && publish_type && stored_type && fetched_type
+               ? PyModule_Create(&definition)
+               : NULL;
 }
