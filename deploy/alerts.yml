@@ -9,6 +9,32 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} does not answer"
+      - alert: Mq9TargetsVanished
+        # Service discovery drops the target of a pod that cannot be scheduled, so `up` is absent, not 0.
+        # The last target of a job leaves nobody to report this. The next two alerts cover the others.
+        expr: count by (namespace, job) (last_over_time(mq9_build_info[1d])) unless on (namespace, job) up
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "Prometheus has no target left for the job {{ $labels.job }}: its servers are gone, or nothing monitors them"
+      - alert: Mq9ReplicasMissing
+        expr: max by (namespace, job) (mq9_meta_slots_below_replication_factor > 0 or mq9_meta_slots_under_replicated > 0)
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} slots lack a replica, so the next failure can stop them: see `mq9 cluster status`"
+      - alert: Mq9MetaNodesMissing
+        expr: max by (namespace, job) (mq9_meta_peers - mq9_meta_peers_connected) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "a meta node does not reach {{ $value }} of the others, so the next failure can cost the majority: see `mq9 cluster status`"
+      - alert: Mq9ZoneLossStopsWrites
+        expr: max by (namespace, job, zone) (mq9_meta_slots_needing_zone) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} slots would accept no messages without the zone {{ $labels.zone }}: add brokers in another zone"
       - alert: Mq9NotWritable
         expr: mq9_store_writable == 0
         for: 1m

@@ -21,6 +21,7 @@ from meta_service.watch_cache import WatchCache
 from mq9 import __version__
 from mq9.meta.jobs import stalled
 from mq9.meta.summary import summary
+from mq9.meta.zones import slots_needing_zones
 from mq9.monitor.http import MonitorServer, json_page, metrics_page
 from mq9.monitor.queries import IN_SYNC, is_set
 from mq9.v1 import meta_pb2 as meta
@@ -36,6 +37,7 @@ _GAUGES: Final = {
 _SLOTS: Final = {
     "without_primary": "Slots without a leader.",
     "under_replicated": "Slots with a replica that is not in sync.",
+    "below_replication_factor": "Slots with fewer in-sync replicas than the replication factor.",
     "not_writable": "Slots that accept no messages: they have no leader or too few in-sync replicas.",
     "lost": "Slots whose last in-sync replica restarted with another disk.",
     "moving": "Slots that are being moved.",
@@ -137,6 +139,9 @@ class _Numbers(Collector):
             "Other meta nodes that are connected.",
             len(status.connected),
         )
+        yield GaugeMetricFamily(
+            "mq9_meta_peers", "Other members of the meta service.", len(self._engine.options.peers)
+        )
         yield CounterMetricFamily("mq9_meta_fsyncs", "Transactions made durable.", status.fsyncs)
         yield CounterMetricFamily(
             "mq9_meta_proposals", "Commands that this node proposed.", self._engine.proposals
@@ -163,6 +168,7 @@ class _Numbers(Collector):
         )
         for name, doc in _SLOTS.items():
             yield GaugeMetricFamily(f"mq9_meta_slots_{name}", doc, len(getattr(slots, name)))
+        yield self._slots_needing_zones()
         jobs = self._sessions.balancer.jobs.current
         yield GaugeMetricFamily(
             "mq9_meta_jobs",
@@ -174,3 +180,15 @@ class _Numbers(Collector):
             "Of these jobs, those that need an operator.",
             len(stalled(jobs)),
         )
+
+    def _slots_needing_zones(self) -> Metric:
+        view = self._cache.view
+        metric = GaugeMetricFamily(
+            "mq9_meta_slots_needing_zone",
+            "Slots that would accept no messages after the loss of this zone.",
+            labels=["zone"],
+        )
+        needing = slots_needing_zones(view.config, view.brokers.values(), view.slots.values())
+        for zone, slots in needing.items():
+            metric.add_metric([zone], slots)
+        return metric

@@ -17,6 +17,7 @@ from mq9.meta.jobs import stalled_text
 from mq9.meta.shards import shard_of, shards_in
 from mq9.meta.summary import Share, Summary, shortage, summary
 from mq9.meta.upgrade import upgrade_text
+from mq9.meta.zones import zone_warnings
 from mq9.peer_status import PeerStatus, totals
 from mq9.v1 import meta_pb2 as meta
 
@@ -206,6 +207,7 @@ class ClusterStatus:
             "shards": shards,
             "jobs": [job_fields(each) for each in self.jobs],
             "upgrade": self.upgrade,
+            "zone_warnings": zone_warnings(self.view),
         }
 
     def _print_text(
@@ -222,6 +224,9 @@ class ClusterStatus:
             else self._healthy()
         )
         output.line(verdict, is_bold=True)
+        # A risky layout is not a problem in the verdict: rolling upgrades wait until it has none.
+        for warning in zone_warnings(self.view):
+            output.line(output.Problem(warning))
         self._print_meta_nodes()
         self._print_brokers()
         if 0 < len(shards) <= SHARDS_SHOWN_MAX:

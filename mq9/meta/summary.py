@@ -31,6 +31,8 @@ class Summary:
     shares: dict[str, Share] = field(default_factory=dict)
     without_primary: list[int] = field(default_factory=list)
     under_replicated: list[int] = field(default_factory=list)  # a replica is not in sync
+    # fewer in-sync replicas than the replication factor, also if no broker was given the others
+    below_replication_factor: list[int] = field(default_factory=list)
     # no leader, or fewer in-sync replicas than a write needs
     not_writable: list[int] = field(default_factory=list)
     lost: list[int] = field(default_factory=list)  # no leader until an operator decides
@@ -48,6 +50,7 @@ def summary(
         conditions = {
             "without_primary": not slot.primary,
             "under_replicated": any(name not in slot.isr for name in slot.replicas),
+            "below_replication_factor": len(slot.isr) < config.replication_factor,
             "not_writable": not slot.primary or len(slot.isr) < config.min_in_sync,
             "lost": bool(slot.lost_disk),
             "moving": bool(slot.adding or slot.removing),

@@ -96,3 +96,39 @@ tests:
           - { labels: '{alertname="Mq9PeerMessagesWait", peer="slow"}', value: 1 }
           - { labels: '{alertname="Mq9PeerOutboxAlmostFull", peer="away"}', value: 1 }
           - { labels: '{alertname="Mq9PeerRefusesMessages", peer="slow"}', value: 1 }
+  # A broker and a meta node of "prod" vanish with their targets. In "test", each restarts within minutes.
+  - interval: 1m
+    input_series:
+      - { series: 'mq9_meta_slots_under_replicated{namespace="prod", job="meta", instance="m1"}', values: "0x3 256x30" }
+      - { series: 'mq9_meta_slots_below_replication_factor{namespace="prod", job="meta", instance="m1"}', values: "0x3 256x30" }
+      - { series: 'mq9_meta_peers{namespace="prod", job="meta", instance="m1"}', values: "2x34" }
+      - { series: 'mq9_meta_peers_connected{namespace="prod", job="meta", instance="m1"}', values: "2x3 1x30" }
+      - { series: 'mq9_meta_slots_needing_zone{namespace="prod", job="meta", instance="m1", zone="a"}', values: "_x3 256x30" }
+      - { series: 'mq9_meta_slots_under_replicated{namespace="test", job="meta", instance="m1"}', values: "0x13 256x5 0x14" }
+      - { series: 'mq9_meta_peers{namespace="test", job="meta", instance="m1"}', values: "2x34" }
+      - { series: 'mq9_meta_peers_connected{namespace="test", job="meta", instance="m1"}', values: "2x13 1x5 2x14" }
+      - { series: 'mq9_meta_slots_under_replicated{namespace="too-few", job="meta", instance="m1"}', values: "0x34" }
+      - { series: 'mq9_meta_slots_below_replication_factor{namespace="too-few", job="meta", instance="m1"}', values: "0x3 256x30" }
+    promql_expr_test:
+      - { expr: 'count(ALERTS{alertstate="firing"}) or vector(0)', eval_time: 12m, exp_samples: [{ labels: "{}", value: 0 }] }
+      - expr: 'count by (alertname, namespace, zone) (ALERTS{alertstate="firing"})'
+        eval_time: 19m
+        exp_samples:
+          - { labels: '{alertname="Mq9ReplicasMissing", namespace="prod"}', value: 1 }
+          - { labels: '{alertname="Mq9ReplicasMissing", namespace="too-few"}', value: 1 }
+          - { labels: '{alertname="Mq9MetaNodesMissing", namespace="prod"}', value: 1 }
+          - { labels: '{alertname="Mq9ZoneLossStopsWrites", namespace="prod", zone="a"}', value: 1 }
+  # The only target of "single" vanishes. That of "moved" returns with another address.
+  - interval: 1m
+    input_series:
+      - { series: 'up{job="single", instance="a"}', values: "1x3 stale" }
+      - { series: 'mq9_build_info{job="single", instance="a"}', values: "1x3 stale" }
+      - { series: 'up{job="moved", instance="b"}', values: "1x3 stale" }
+      - { series: 'mq9_build_info{job="moved", instance="b"}', values: "1x3 stale" }
+      - { series: 'up{job="moved", instance="c"}', values: "_x6 1x30" }
+      - { series: 'up{job="other", instance="x"}', values: "1x3 stale" }
+    promql_expr_test:
+      - { expr: 'count(ALERTS{alertstate="firing"}) or vector(0)', eval_time: 8m, exp_samples: [{ labels: "{}", value: 0 }] }
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 30m
+        exp_samples: [{ labels: '{alertname="Mq9TargetsVanished", job="single"}', value: 1 }]

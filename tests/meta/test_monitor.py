@@ -90,6 +90,27 @@ async def test_the_pages_show_the_state_of_a_node(pages: tuple[MetaCluster, Page
     assert "mq9_" not in shown.text("/metrics", 403, Host="attacker.example:8322")
 
 
+async def test_metrics_show_lost_redundancy(pages: tuple[MetaCluster, Pages]) -> None:
+    cluster, shown = pages
+    await bootstrapped(cluster)
+    assert shown.metric("mq9_meta_slots_below_replication_factor") == 0
+    assert "mq9_meta_slots_needing_zone{" not in shown.text("/metrics")
+
+    async with cluster.client() as client:
+        await client.register(
+            meta.RegisterRequest(
+                node="b0", disk_id=b"b0", peer_address="b0:1", client_address="b0:2", zone="east"
+            )
+        )
+        await client.admin(meta.AdminRequest(configure=meta.Configure(replication_factor=2)))
+
+    async def lacks_replicas() -> bool:
+        return shown.metric("mq9_meta_slots_below_replication_factor") == 4
+
+    await until("slots without a second replica", lacks_replicas)
+    assert shown.metric('mq9_meta_slots_needing_zone{zone="east"}') == 4
+
+
 async def test_a_node_without_a_leader_is_unhealthy(tmp_path: Path) -> None:
     """Only one of three nodes runs."""
     cluster = MetaCluster(tmp_path, monitor_port=0)
@@ -104,6 +125,7 @@ async def test_a_node_without_a_leader_is_unhealthy(tmp_path: Path) -> None:
     async with ending(cluster):
         await until("an answer", answered)
         process.drain_output()
+        assert (shown.metric("mq9_meta_peers"), shown.metric("mq9_meta_peers_connected")) == (2, 0)
 
 
 def test_every_field_of_the_status_is_shown() -> None:

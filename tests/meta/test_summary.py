@@ -36,6 +36,14 @@ def test_the_summary_lists_the_slots_in_each_condition() -> None:
     assert (found.shares["d"].holds, found.shares["e"].holds) == (1, 0)
 
 
+def test_a_slot_can_lack_a_replica_that_nobody_was_given() -> None:
+    """The replication factor is 4, but only some slots have found a fourth broker."""
+    slots = [slot(0, "a", "abc"), slot(1, "a", "abcd", "abcd"), slot(2, "a", "abc", "abcd")]
+    found = summary(meta.ClusterConfig(replication_factor=4), brokers(a=1, b=1, c=1, d=1), slots)
+    assert found.below_replication_factor == [0, 2]
+    assert found.under_replicated == [2]
+
+
 def led(slots: list[meta.Slot], changes: list[tuple[meta.Slot, str]]) -> Counter[str]:
     after = {each.slot: each.primary for each in slots} | {each.slot: to for each, to in changes}
     return Counter(after.values())
