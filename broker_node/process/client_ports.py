@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import socket
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from mq9.limits import ACCEPT_BACKLOG
 from mq9.program import naming_port_user
+
+log = logging.getLogger("mq9.server")
+
+_NUMERIC: Final = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
 
 
 class ClientPort(NamedTuple):
@@ -21,21 +26,36 @@ class ClientPort(NamedTuple):
     option: str  # its flag, for errors
 
 
+class _Binding(NamedTuple):
+    """A port, with the numeric addresses to which its host has been resolved."""
+
+    port: ClientPort
+    addresses: list[str]
+
+
 class ClientPorts:
-    """The coroutines raise OSError if another program has a port."""
+    """`bind` and `accept` raise OSError if another program has a port, or if its address is gone.
+
+    A broker refuses clients when its network is broken. So `refuse` cannot fail, and only the
+    first `bind` of a port asks a name server.
+    """
 
     def __init__(self, *, reuse_port: bool) -> None:
         self._reuse_port = reuse_port
-        self._listeners: dict[asyncio.Server, ClientPort] = {}
+        self._listeners: dict[asyncio.Server, _Binding] = {}
+        self._unbound: list[_Binding] = []  # `refuse` could not bind these again
         self._is_accepting = False
         self._is_closed = False
 
     async def bind(self, wanted: ClientPort) -> int:
         """Reserve a port, and return its number."""
+        return await self._bind(wanted, wanted.host or None)
+
+    async def _bind(self, wanted: ClientPort, hosts: str | list[str] | None) -> int:
         with naming_port_user(wanted.host, wanted.port, wanted.option):
             listener = await asyncio.get_running_loop().create_server(
                 wanted.make_protocol,
-                wanted.host or None,
+                hosts,
                 wanted.port,
                 backlog=ACCEPT_BACKLOG,
                 reuse_address=True,
@@ -43,7 +63,11 @@ class ClientPorts:
                 reuse_port=self._reuse_port,
             )
         port: int = listener.sockets[0].getsockname()[1]
-        self._listeners[listener] = wanted._replace(port=port)
+        # Unlike `getsockname` alone, this keeps the interface of a link-local address.
+        addresses = [
+            socket.getnameinfo(bound.getsockname(), _NUMERIC)[0] for bound in listener.sockets
+        ]
+        self._listeners[listener] = _Binding(wanted._replace(port=port), addresses)
         if self._is_closed:
             self.close()
         return port
@@ -53,7 +77,9 @@ class ClientPorts:
         if self._is_accepting:
             return
         self._is_accepting = True
-        for listener, each in self._listeners.items():
+        while self._unbound and not self._is_closed:
+            await self._bind(*self._unbound.pop())
+        for listener, (each, _) in self._listeners.items():
             if self._is_closed:
                 return
             for bound in listener.sockets:
@@ -66,11 +92,17 @@ class ClientPorts:
 
     async def refuse(self) -> None:
         """Open connections stay. The ports are bound again, so that no outgoing connection takes one."""
-        if self._is_accepting and not self._is_closed:
-            self._is_accepting = False
-            for listener in list(self._listeners):
-                listener.close()
-                await self.bind(self._listeners.pop(listener))
+        if self._is_closed or not self._is_accepting:
+            return
+        self._is_accepting = False
+        for listener in list(self._listeners):
+            listener.close()
+            binding = self._listeners.pop(listener)
+            try:
+                await self._bind(*binding)
+            except OSError as failure:
+                log.warning("port %d cannot be reserved: %s", binding.port.port, failure)
+                self._unbound.append(binding)
 
     def close(self) -> None:
         self._is_closed = True
