@@ -25,6 +25,9 @@ from mq9.lmdb_format.lmdb_file import DATA_FILE
 FINDINGS_MAX: Final = 1000  # findings beyond this number are only counted
 # the child imports this package from here
 _SOURCE: Final = str(Path(__file__).resolve().parents[2])
+# Damage ends a reader with other signals. These come from an operator, a supervisor, or the kernel
+# when memory is short. They must not count as damage: a replica would set intact data aside.
+_OUTSIDE_SIGNALS: Final = (signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
 @dataclass(slots=True)
@@ -75,7 +78,8 @@ def verify_directory(directory: Path | str, *, locked: bool = False) -> Report:
     """Read all data in `directory` and report the damage. Changes nothing in the directory.
 
     `locked`: the caller holds the lock of the directory. Raises STORAGE_FAILED when a server uses the
-    directory (stop it, or verify a copy), when a newer release wrote it, or when it is no data directory.
+    directory (stop it, or verify a copy), when a newer release wrote it, when it is no data directory, or
+    when the verification is killed from outside.
     """
     path = Path(directory).absolute()
     if not (path / DATA_FILE).is_file() and not (path.is_dir() and read_progress(path).txn):
@@ -112,6 +116,9 @@ def _run_child(path: Path) -> Report:
                 report.findings.append(item)
             else:
                 report.findings_dropped += 1
+    if -child.returncode in _OUTSIDE_SIGNALS:
+        reason = f"the verification of {path} {_ending(child.returncode)} before it had a result"
+        raise error("STORAGE_FAILED", reason=reason)
     if report.findings and report.findings[-1].kind == "format":
         raise from_reply("STORAGE_FAILED", report.findings[-1].detail)
     if not done or child.returncode:

@@ -1,0 +1,79 @@
+"""A verification that is killed from outside says nothing about the data."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+
+import pytest
+
+from broker_node.cluster.membership.self_repair import repair
+from broker_node.storage.directory import CRASH_FILE
+from broker_node.storage.interface import Table
+from broker_node.storage.records import seal
+from broker_node.storage.repair import damaged_folders
+from mq9.errors import StorageError, error
+from mq9.v1 import meta_pb2 as meta
+from tests.storage.conftest import OpenLmdb, batch_of
+
+pytestmark = pytest.mark.slow
+
+ROW = seal(b"key", b"value")
+
+
+@pytest.fixture
+def crashed(tmp_path: Path, open_lmdb: OpenLmdb) -> Path:
+    """Intact data, which the next start verifies."""
+    store = open_lmdb()
+    store.commit(batch_of((Table.META, b"key", ROW)))
+    store.close()
+    (store.directory / CRASH_FILE).write_text("Fatal Python error: Segmentation fault\n")
+    return store.directory
+
+
+def end_verifications(monkeypatch: pytest.MonkeyPatch, folder: Path, number: int) -> None:
+    """Each new Python process gets this signal."""
+    program = (
+        "import os, resource\n"
+        "resource.setrlimit(resource.RLIMIT_CORE, (0, 0))\n"
+        f"os.kill(os.getpid(), {number:d})\n"
+    )
+    (folder / "sitecustomize.py").write_text(program)
+    monkeypatch.setenv("PYTHONPATH", str(folder))
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+def test_killed_verification_is_no_damage(
+    crashed: Path,
+    open_lmdb: OpenLmdb,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    number: signal.Signals,
+) -> None:
+    end_verifications(monkeypatch, crashed.parent, number)
+    with pytest.raises(StorageError, match=number.name) as failure:
+        open_lmdb()
+    assert failure.value.code == "STORAGE_FAILED"
+    monkeypatch.delenv("PYTHONPATH")
+    caplog.clear()
+    assert open_lmdb().get(Table.META, b"key") == ROW
+    assert "verifying" in caplog.text
+
+
+def test_killed_verification_sets_no_replica_aside(
+    crashed: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    end_verifications(monkeypatch, crashed.parent, signal.SIGKILL)
+    slots, damage = [meta.Slot(replicas="abc", isr="bc")], error("DATA_DAMAGED", reason="a record")
+    with pytest.raises(StorageError, match="SIGKILL"):
+        repair(crashed, slots, "a", damage, may_keep_data=True)
+    assert not damaged_folders(crashed)
+
+
+def test_verification_that_crashes_is_damage(
+    crashed: Path, open_lmdb: OpenLmdb, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    end_verifications(monkeypatch, crashed.parent, signal.SIGBUS)
+    with pytest.raises(StorageError, match="SIGBUS") as failure:
+        open_lmdb()
+    assert failure.value.code == "DATA_DAMAGED"
