@@ -1133,6 +1133,8 @@ KAFKA_OFFSETS_PER_GROUP_MAX: Final = 1000
 KAFKA_OFFSET_METADATA_BYTES_MAX: Final = 4096
 #: after the last use of the group; same as Kafka
 KAFKA_OFFSETS_KEPT_DAYS: Final = 7
+#: no offsets expire this long after a start: groups could not use them during the outage
+KAFKA_OFFSETS_GRACE_S: Final = 3600
 
 # --- HTTP -----------------------------------------------------------------------------------------
 #: of one broker; a further one replaces the one that has been idle longest

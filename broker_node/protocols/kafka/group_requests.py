@@ -44,6 +44,7 @@ from mq9.limits import (
     ADDRESS_BYTES_MAX_EXTENDED,
     GROUP_NAME_BYTES_MAX,
     KAFKA_OFFSET_METADATA_BYTES_MAX,
+    KAFKA_OFFSETS_GRACE_S,
     KAFKA_OFFSETS_PER_GROUP_MAX,
 )
 from mq9.protocol.address import public_address
@@ -63,6 +64,8 @@ class GroupRequests:
         self._brokers = brokers
         self._groups = Groups(broker.clock.monotonic_s)
         self._next_slot = 0  # whose unused offsets are deleted next
+        self._now_s = broker.clock.monotonic_s
+        self._grace_end_s = self._now_s() + KAFKA_OFFSETS_GRACE_S
 
     def tick(self) -> None:
         """Called a few times a second: ends the sessions of silent members, and deletes the unused offsets of one slot."""
@@ -72,6 +75,8 @@ class GroupRequests:
                 is partition
             )
         )
+        if self._now_s() < self._grace_end_s:
+            return
         slot, self._next_slot = self._next_slot, (self._next_slot + 1) % self._brokers.slots
         partition = self._brokers.partition(slot)
         if partition is not None:
