@@ -37,7 +37,8 @@ from mq9.lmdb_format.lmdb_file import DATA_FILE
 from mq9.meta.client import Access, MetaClient
 from mq9.v1 import meta_pb2 as meta
 
-READY_TIMEOUT_S: Final = 60.0
+META_TIMEOUT_S: Final = 60.0  # for each request to the meta service
+START_REPORT_S: Final = 60.0  # between two notes about a process that is not ready yet
 STOP_TIMEOUT_S: Final = 30.0  # after this, a process is killed
 RESTART_DELAY_FIRST_S: Final = 0.2  # doubles with each restart
 RESTART_DELAY_MAX_S: Final = 5.0
@@ -55,6 +56,20 @@ def _stop_with_parent(parent: int) -> None:
         _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)
         if os.getppid() != parent:  # it has already ended
             os._exit(1)
+
+
+def report(text: str) -> None:
+    """Print a note if that is possible. A closed terminal or a full disk must stop nothing."""
+    with suppress(OSError):
+        output.note(text)
+
+
+async def _read_ready_line(stdout: asyncio.StreamReader) -> bool:
+    """Wait until a process says that it is ready. Returns False if it ends first."""
+    async for line in stdout:
+        if b" ready " in line:
+            return True
+    return False
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,25 +92,28 @@ class SupervisedProcess:
         self._process: asyncio.subprocess.Process | None = None
         self._supervisor: asyncio.Task[None] | None = None
 
-    async def start(self) -> None:
-        """Start the process and wait until it is ready.
-        Raises UNAVAILABLE with the end of its log if it fails."""
+    async def start(self, report_s: float = START_REPORT_S) -> None:
+        """Start the process, and wait until it is ready. Raises UNAVAILABLE if it ends first.
+
+        The wait has no limit. A broker that verifies a large store after a crash can need any
+        time, and if it were stopped, its next start would begin the same work again.
+        """
         stdout = await self._spawn()
-        is_ready = False
-        with anyio.move_on_after(READY_TIMEOUT_S):
-            async for line in stdout:
-                if b" ready " in line:
-                    is_ready = True
-                    break
+        is_ready = None
+        while is_ready is None:
+            with anyio.move_on_after(report_s):
+                is_ready = await _read_ready_line(stdout)
+            if is_ready is None:
+                report(f"{self.name} is not ready yet; {self._end_of_log()}")
         if not is_ready:
-            tail = self._plan.log.read_bytes()[-LOG_TAIL_BYTES:].decode(errors="replace").strip()
-            raise error(
-                "UNAVAILABLE",
-                reason=f"{self._plan.name} did not start; the end of {self._plan.log}:\n{tail}",
-            )
+            raise error("UNAVAILABLE", reason=f"{self.name} did not start; {self._end_of_log()}")
         self._supervisor = asyncio.create_task(self._supervise(stdout))
 
-    async def stop(self) -> None:
+    def _end_of_log(self) -> str:
+        tail = self._plan.log.read_bytes()[-LOG_TAIL_BYTES:].decode(errors="replace").strip()
+        return f"the end of {self._plan.log}:\n{tail}"
+
+    async def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
         """Send SIGTERM, and SIGKILL if the process does not end in time. Returns when it has ended."""
         if self._supervisor is not None:
             self._supervisor.cancel()
@@ -103,10 +121,10 @@ class SupervisedProcess:
         if self._process is None or self._process.returncode is not None:
             return
         self._process.terminate()
-        with anyio.move_on_after(STOP_TIMEOUT_S) as timeout:
+        with anyio.move_on_after(timeout_s) as timeout:
             await self._process.wait()
         if timeout.cancelled_caught:
-            output.note(f"{self._plan.name} did not stop within {STOP_TIMEOUT_S:.0f} s; killing it")
+            report(f"{self.name} did not stop within {timeout_s:.0f} s; killing it")
             self._process.kill()
             await self._process.wait()
 
@@ -134,17 +152,25 @@ class SupervisedProcess:
             while await stdout.read(65536):
                 pass  # discard the output, because a full pipe would block the process
             code = await self._process.wait()
-            output.note(
-                f"{self._plan.name} ended with {code}{'; restarting it' if self._restart else ''} ({self._plan.log})"
-            )
+            action = "; restarting it" if self._restart else ""
+            report(f"{self.name} ended with {code}{action} ({self._plan.log})")
             if not self._restart:
                 return
             is_stable = time.monotonic() - start_s > STABLE_AFTER_S
             delay_s = next_pause(
                 0 if is_stable else delay_s, RESTART_DELAY_FIRST_S, RESTART_DELAY_MAX_S
             )
+            stdout = await self._spawn_again(delay_s)
+
+    async def _spawn_again(self, delay_s: float) -> asyncio.StreamReader:
+        """Try until it succeeds: what has ended the process, such as a lack of memory, can last."""
+        while True:
             await asyncio.sleep(delay_s)
-            stdout = await self._spawn()
+            try:
+                return await self._spawn()
+            except OSError as failure:
+                report(f"{self.name} cannot be started: {failure}; trying again")
+            delay_s = next_pause(delay_s, RESTART_DELAY_FIRST_S, RESTART_DELAY_MAX_S)
 
 
 Brokers = dict[str, SupervisedProcess]  # by name
@@ -295,7 +321,7 @@ def meta_client(files: ClusterFiles) -> MetaClient:
     return MetaClient(
         files.meta_addresses,
         Access(files.secret("token"), certificates=certificates),
-        deadline_s=READY_TIMEOUT_S,
+        deadline_s=META_TIMEOUT_S,
     )
 
 

@@ -14,7 +14,8 @@ import asyncio
 import os
 import shutil
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import asdict, fields, replace
 from pathlib import Path
 from typing import Final
@@ -210,23 +211,38 @@ class _Workers:
         await self._remove([name for name in reversed(brokers) if name not in wanted], brokers)
 
     async def _remove(self, names: list[str], brokers: local_cluster.Brokers) -> None:
-        """Move the data of these workers to the others, then stop them, and delete their directories."""
+        """Remove these workers. The server is ready, so a failure here must not stop it."""
+        # All are drained first, so that no data moves to a worker that leaves too.
         for name in names:
-            await change_cluster(self._client, drain={"node": name})
+            with _reporting_failed_removal(name):
+                await change_cluster(self._client, drain={"node": name})
         for name in names:
-            await self._wait_while(_has_slots, name)
-            await brokers[name].stop()
-            await self._wait_while(_is_registered, name)
-            await change_cluster(self._client, forget={"node": name})
-            files = cluster_files.load(self._root)
-            del files.brokers[name]
-            files.save()
-            shutil.rmtree(self._root / name)
-            output.note(f"{name} has handed over its mailboxes, and is removed")
+            with _reporting_failed_removal(name):
+                await self._remove_drained(name, brokers[name])
+
+    async def _remove_drained(self, name: str, process: local_cluster.SupervisedProcess) -> None:
+        """Wait until the others have the data of a worker, stop it, and delete its directory."""
+        await self._wait_while(_has_slots, name)
+        await process.stop()
+        await self._wait_while(_is_registered, name)
+        await change_cluster(self._client, forget={"node": name})
+        files = cluster_files.load(self._root)
+        del files.brokers[name]
+        files.save()
+        shutil.rmtree(self._root / name)
+        local_cluster.report(f"{name} has handed over its mailboxes, and is removed")
 
     async def _wait_while(self, is_busy: Callable[[meta.Delta, str], bool], name: str) -> None:
         while is_busy(await self._client.view(), name):  # noqa: ASYNC110  # no event of this process
             await asyncio.sleep(_POLL_S)
+
+
+@contextmanager
+def _reporting_failed_removal(name: str) -> Iterator[None]:
+    try:
+        yield
+    except (Mq9Error, OSError) as failure:
+        local_cluster.report(f"{name} cannot be removed completely: {failure}")
 
 
 def _has_slots(view: meta.Delta, name: str) -> bool:
