@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ import pytest
 from broker_node.storage.journal import JOURNAL_FILE
 from tests.cluster.processes import Cluster
 from tests.cluster.test_elections import SLOTS, check_texts, command, send
+from tests.meta.cluster import until
 from tests.storage.test_failing_disk import library
 
 __all__ = ["library"]  # a fixture
@@ -56,3 +58,34 @@ async def test_broker_with_a_failed_disk_exits(tmp_path: Path, library: Path) ->
         broker.command = healthy
         await restart_after_exit(cluster, "b2", "storage failed")
         await check_texts(cluster, "old", "new")
+
+
+async def test_only_replica_with_a_failed_disk_keeps_running(tmp_path: Path, library: Path) -> None:
+    """No other broker could take over. Without its directory, the broker does exit."""
+    settings = {"slots": SLOTS, "replication_factor": 1, "min_in_sync": 1}
+    cluster, order = (
+        Cluster(tmp_path, metas=1, brokers=0, meta_settings=settings),
+        tmp_path / "order",
+    )
+    broker = cluster.add("b0")
+    broker.command = ["env", f"LD_PRELOAD={library}", f"MQ9_FAIL={order}", *broker.command]
+
+    async def has_new_session() -> bool:
+        return "incarnation 2" in broker.log
+
+    try:
+        await asyncio.to_thread(cluster.start)
+        await cluster.settled()
+        order.write_text(f"{JOURNAL_FILE} sync {errno.EIO}\n")
+        with broker.raw() as client:
+            assert client.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "box"})["error"]
+        await until("a session after the failed commit", has_new_session)
+        assert "no write is accepted any more" in broker.log
+        with pytest.raises(subprocess.TimeoutExpired):
+            await asyncio.to_thread(broker.process.wait, 2)
+
+        broker.data_dir.rename(tmp_path / "elsewhere")
+        assert await asyncio.to_thread(broker.process.wait, 60) == 1
+        assert "not a member of the cluster any more" in broker.log
+    finally:
+        cluster.finish(check=False)
