@@ -29,6 +29,7 @@ LEFT_OUT: Final[dict[str, tuple[str, ...]]] = {
         "test_killed_conversion",
         "test_more_and_fewer_workers",
     ),
+    "tests/cli/test_worker_removal.py": (),
     "tests/deploy/test_chart_restore.py": ("test_only_the_first_pod_of_a_new_cluster_restores",),
     # The same feature in a further deployment.
     "tests/cli/test_cluster.py": (
