@@ -78,8 +78,8 @@ def verify_directory(directory: Path | str, *, locked: bool = False) -> Report:
     """Read all data in `directory` and report the damage. Changes nothing in the directory.
 
     `locked`: the caller holds the lock of the directory. Raises STORAGE_FAILED when a server uses the
-    directory (stop it, or verify a copy), when a newer release wrote it, when it is no data directory, or
-    when the verification is killed from outside.
+    directory (stop it, or verify a copy), when a newer release wrote it, when it is no data
+    directory, or when the verification is killed from outside.
     """
     path = Path(directory).absolute()
     if not (path / DATA_FILE).is_file() and not (path.is_dir() and read_progress(path).txn):
