@@ -30,12 +30,16 @@ PRIORITIES = ("critical", "urgent", "normal", "low")
 PER_PRIORITY = 3
 ACKED = [2, 5, 6]  # of the first six messages, which the group `workers` fetched
 ONE_BROKER: dict[str, Any] = {"slots": 4, "replication_factor": 1, "min_in_sync": 1}
+THREE_BROKERS: dict[str, Any] = {"slots": 4}
 
 single_releases = sorted(
     path.name.removesuffix("-single.tar.xz") for path in FIXTURES.glob("*-single.tar.xz")
 )
 cluster_releases = sorted(
     path.name.removesuffix("-cluster.tar.xz") for path in FIXTURES.glob("*-cluster.tar.xz")
+)
+replicated_releases = sorted(
+    path.name.removesuffix("-replicated.tar.xz") for path in FIXTURES.glob("*-replicated.tar.xz")
 )
 
 
@@ -139,6 +143,16 @@ async def test_cluster_serves_data_of_older_release(release: str, tmp_path: Path
         await asyncio.to_thread(check, cluster.brokers["b0"].raw())
 
 
+@pytest.mark.slow
+@needs_this_machine
+@pytest.mark.anyio
+@pytest.mark.parametrize("release", replicated_releases)
+async def test_replicas_serve_data_of_older_release(release: str, tmp_path: Path) -> None:
+    unpack(f"{release}-replicated", tmp_path)
+    async with Cluster(tmp_path, metas=1, meta_settings=THREE_BROKERS) as cluster:
+        await asyncio.to_thread(check, cluster.brokers["b0"].raw())
+
+
 # --- Fixtures ---------------------------------------------------------------------------------------------------------
 
 
@@ -178,6 +192,10 @@ async def make_fixtures(release: str) -> None:
         async with Cluster(directory, metas=1, brokers=1, meta_settings=ONE_BROKER) as cluster:
             await asyncio.to_thread(fill, cluster.brokers["b0"].raw())
         pack(f"{release}-cluster", directory, "b0/data", "meta/n0")
+        directory /= "replicated"
+        async with Cluster(directory, metas=1, meta_settings=THREE_BROKERS) as cluster:
+            await asyncio.to_thread(fill, cluster.brokers["b0"].raw())
+        pack(f"{release}-replicated", directory, "b0/data", "b1/data", "b2/data", "meta/n0")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Writes the fixtures of a release: suspended tasks, the same in a tenant, and conversations of each adapter.
+"""Writes the fixtures of a release: suspended tasks, also in a tenant, and conversations.
 
 Run it in a checkout of that release, whose broker and clients it uses: python -m tests.storage.suspended.record
 A fixture has the data directory, and `notes.json` with the ids and with what the workers have done.
@@ -25,6 +25,7 @@ from tests.cli.conftest import environment
 from tests.integrations.frameworks.conftest import Kill, Stage, _kill, _start_node
 from tests.integrations.frameworks.model_server import ModelServer, plan
 from tests.meta.cluster import until
+from tests.storage.suspended.branches import LAST_OLD_STEPS, OLD_SIGNALS, BranchingShop
 from tests.storage.suspended.programs import Shop
 from tests.storage.suspended.recording import NOTES, credentials, settings
 from tests.storage.test_formats import FIXTURES
@@ -61,6 +62,7 @@ PROGRAMS: Final = {
     "working": ("interrupted", "interrupted_nested", "interrupted_restart"),
 }
 TIMEOUT_S: Final = 120
+KINDS: Final = ("tasks", "tenant-tasks", "branches", "tenant-branches", "conversations")
 
 
 async def until_state(task: mq9.Task, expected: str) -> None:
@@ -123,6 +125,33 @@ async def suspend_tasks(client: mq9.Client, workers: AsyncExitStack) -> Notes:
     return {shop.program: each for shop, each in zip(shops, notes, strict=True)}
 
 
+async def suspend_branches(client: mq9.Client, shop: BranchingShop) -> Notes:
+    """The task rests before each signal, so that its journal is the work of several runs."""
+    task = await client.submit(shop.program, "tea")
+
+    async def rests_after(runs: int) -> bool:
+        return len(await task.attempts()) > runs and await is_at_rest(client, shop)
+
+    async def rests_at_its_end() -> bool:
+        return LAST_OLD_STEPS[shop.program] in shop.calls and await rests_after(0)
+
+    await until(f"the first run of {shop.program}", partial(rests_after, 0), TIMEOUT_S)
+    for signal in OLD_SIGNALS[shop.program]:
+        runs = len(await task.attempts())
+        assert await task.signal(signal, "old")
+        await until(f"{shop.program} to take {signal}", partial(rests_after, runs), TIMEOUT_S)
+    await until(f"{shop.program} to rest", rests_at_its_end, TIMEOUT_S)
+    return {"task": task.id, "keys": shop.keys}
+
+
+async def suspend_all_branches(client: mq9.Client, workers: AsyncExitStack) -> Notes:
+    shops = [BranchingShop(program, is_old=True) for program in OLD_SIGNALS]
+    for shop in shops:
+        await workers.enter_async_context(shop.working(client))
+    notes = await asyncio.gather(*(suspend_branches(client, shop) for shop in shops))
+    return dict(zip(OLD_SIGNALS, notes, strict=True))
+
+
 def start_worker(framework: str, order: dict[str, Any]) -> Kill:
     if framework == "ai_sdk":
         return _start_node(order)
@@ -170,6 +199,8 @@ async def record(kind: str, directory: Path) -> None:
     fill: Callable[..., Awaitable[Notes]] = suspend_tasks
     if kind == "conversations":
         fill = partial(suspend_conversations, server.url)
+    elif kind.endswith("branches"):
+        fill = suspend_all_branches
     async with mq9.connect(server.url, **credentials(name)) as client, AsyncExitStack() as workers:
         try:
             notes = await fill(client, workers)
@@ -194,7 +225,7 @@ def main() -> None:
     os.environ["MQ9_AGENT_KEY"] = AGENT_KEY
     # a failed attempt stores its traceback, which would have the paths of this machine
     sys.tracebacklimit = 0
-    for kind in sys.argv[1:] or ("tasks", "tenant-tasks", "conversations"):
+    for kind in sys.argv[1:] or KINDS:
         with tempfile.TemporaryDirectory() as directory:
             asyncio.run(record(kind, Path(directory)))
 

@@ -13,10 +13,12 @@ from broker_node.storage.interface import Batch, Table
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.records import seal, unseal
 from broker_node.storage.timekeeper import _ROW, TIME_KEY, SavedTime
-from tests.storage.test_formats import FIXTURES
+from tests.storage.test_formats import FIXTURES, needs_this_machine
 from tests.storage.test_releases import unpack
 from tests.support.server import ServerProcess
 from tests.support.tenants import key_of, tenant_lines, write_document
+
+__all__ = ["NOTES", "Recording", "credentials", "names", "needs_this_machine", "serve", "settings"]
 
 NOTES: Final = Path("test/notes.json")
 TENANT: Final = "shop"
