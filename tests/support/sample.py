@@ -63,6 +63,9 @@ CASES_MAX: Final = {
     "tests/examples/test_examples.py::test_example_prints_the_documented_result": 4,
     "tests/examples/test_examples.py::test_example_without_a_broker_fails_with_one_error": 2,
     "tests/registry/test_multilingual.py::test_agents_are_found_in_other_languages": 1,
+    "tests/mailbox/reading/confirmed/test_mailboxes.py::test_confirmed_report_is_kept": 4,
+    "tests/mailbox/reading/confirmed/test_mailboxes.py::test_only_plain_returns_skip_the_wait": 2,
+    "tests/mailbox/reading/confirmed/test_streams.py": 4,
     "tests/storage/test_power_cut.py::test_power_cut_keeps_acknowledged_commits": 2,
 }
 

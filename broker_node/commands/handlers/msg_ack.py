@@ -162,7 +162,6 @@ def _ack(request: Request, body: AckRequest, mailbox: Mailbox) -> Ack:
         owner=request.client.id,
         lease_ms=lease_ms(request, mailbox, body.ack_wait_ms),
         is_nack=nack and not body.outcome,
-        has_time=body.at is not None,
     )
 
 

@@ -1,11 +1,15 @@
 """ACK: a group reports what happened to the messages that it got.
 
-    outcome   effect on the messages                                      reply
-    done      acknowledged                                                after the commit
-    retry     delivered again after a pause; the attempt counts           at once, or after the commit of a reason
+    outcome   effect on the messages                                      what is stored
+    done      acknowledged                                                the position of the group
+    retry     delivered again after a pause; the attempt counts           their DELIVERY rows
     release   delivered again, at once or later; the attempt counts not   the same
-    dead      moved to the dead-letter mailbox                            after the commit
-    working   their lease starts again                                    at once
+    dead      moved to the dead-letter mailbox                            the rows, then the move
+    working   their lease starts again                                    the lease, if it is new
+
+The effect of a report is stored, and the reply follows the commit. So the next broker continues
+with what the reply has confirmed. Only a *plain return* gets its reply at once (`_is_plain`): it
+changes nothing but a delivery count that no limit reads, and its row follows within COMMIT_S.
 
 With a fencing token, all messages must belong to its lease. Otherwise nothing changes, and the error is
 DELIVERY_LOST. A lease that has expired counts too, until the group delivers the message again. An attempt whose time limit has
@@ -26,7 +30,7 @@ from broker_node.base.holdings import holds
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import ConnectionId, Definition, Mailbox
 from broker_node.mailbox.reading.attempts import definition_for, overdue_reason
-from broker_node.mailbox.reading.delivery import DELAYED, LEASED, Delivery
+from broker_node.mailbox.reading.delivery import DELAYED, LEASED, Delivery, StoredDelivery
 from broker_node.mailbox.reading.fetcher import Fetcher
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
@@ -74,8 +78,6 @@ class Ack(NamedTuple):
     owner: ConnectionId = 0  # the connection that continues the lease
     lease_ms: int = 0
     is_nack: bool = False  # no pause, unless the message or the mailbox defines one
-    # the client has named the time of the next delivery, which must survive a restart
-    has_time: bool = False
 
 
 @holds(for_requests="_uncommitted")
@@ -156,13 +158,19 @@ class AckProcessor:
             self._acknowledge(mailbox, group, deliveries, done, is_awaited=is_awaited)
         elif ack.outcome is Outcome.WORKING:
             self._renew(mailbox, group, deliveries, ack)
-            done(None)
+            _confirm_when_durable(mailbox, done)
         else:
             self.mailboxes.counters.nacks += 1
             for delivery in deliveries:
                 if (stored := group.stored.get(delivery.msg_id)) is not None:
                     stored.ends_ms = 0  # the attempt has ended in time
-            self._return(mailbox, group, deliveries, ack, done)
+            if not deliveries:
+                _confirm_when_durable(mailbox, done)
+            elif self._is_plain(mailbox, group, deliveries, ack):
+                self._return_plainly(mailbox, group, deliveries, ack)
+                done(None)
+            else:
+                self._return(mailbox, group, deliveries, ack, done)
 
     def _without_overdue(
         self, group: Group, deliveries: list[Delivery], done: Done
@@ -179,6 +187,7 @@ class AckProcessor:
     def _renew(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], ack: Ack) -> None:
         for lease in {each.lease for each in deliveries if each.lease is not None}:
             self.fetcher.leases.renew(mailbox, group, lease, ack.owner, ack.lease_ms)
+        self.fetcher.leases.store_new_leases(mailbox, group, deliveries)
 
     def ack_pushed(self, mailbox: Mailbox, fence: int, msg_id: int, owner: ConnectionId) -> bool:
         """Acknowledge a message that is leased to this connection. Returns False if `ack` must do it."""
@@ -235,9 +244,8 @@ class AckProcessor:
                 mailbox.after_ack_commit(done)
             else:
                 self._commit_later(mailbox)
-        elif mailbox.staged_acks and is_awaited:
-            # the client may repeat an ACK that is not durable yet
-            mailbox.backend.commit.then(done)
+        elif is_awaited:
+            _confirm_when_durable(mailbox, done)
         else:
             done(None)
         self.fetcher.on_room(mailbox, group)
@@ -301,40 +309,74 @@ class AckProcessor:
             )
             self._return(mailbox, group, [delivery], ack, ignore_result)
 
+    def _is_plain(
+        self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], ack: Ack
+    ) -> bool:
+        """Whether a return changes nothing but delivery counts that no limit reads."""
+        definition = mailbox.definition
+        if definition.max_deliver or definition.retry_delay_ms:
+            return False
+        if ack.outcome is Outcome.DEAD or ack.fence or ack.reason:
+            return False
+        # The count decides only how long a pause is, so one message stands for all.
+        if self._delay_s(definition, deliveries[0], ack):
+            return False
+        rows = (group.stored.get(delivery.msg_id) for delivery in deliveries)
+        return all(row is None or (row.is_bare and not row.due_ms) for row in rows)
+
+    def _return_plainly(
+        self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], ack: Ack
+    ) -> None:
+        """Deliver the messages again at once, and store their counts with a later commit."""
+        if ack.outcome is Outcome.RELEASE:
+            for delivery in deliveries:
+                delivery.count -= 1
+        # A failed commit would end the leases of all workers, which a count is not worth.
+        if mailbox.backend.is_writable and not self.mailboxes.storage_failure:
+            for delivery in deliveries:
+                self.fetcher.leases.store(mailbox, group, delivery)
+            self._commit_later(mailbox)
+        self.nack(mailbox, group, deliveries, 0)
+        self.fetcher.on_room(mailbox, group)
+
     def _return(
         self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], ack: Ack, done: Done
     ) -> None:
-        """Deliver the messages again, or move those that were delivered too often."""
-        is_changed, moved = False, 0
-        must_survive = bool(ack.reason or ack.fence or ack.has_time)  # a restart
+        """Deliver the messages again, or move those that are dead. `done` follows the commit."""
+        letters = 0
         for delivery in deliveries:
             definition = definition_for(mailbox, group, delivery.msg_id)
-            is_dead = _is_dead(definition, delivery, ack) and not is_replaced(
-                group, delivery.msg_id
-            )
+            if _is_dead(definition, delivery, ack) and not is_replaced(group, delivery.msg_id):
+                self._give_up(mailbox, group, delivery, ack, letters)
+                letters += 1
+                continue
             if ack.outcome is Outcome.RELEASE:
                 delivery.count -= 1
-            delay_s = 0.0 if is_dead else self._delay_s(definition, delivery, ack)
-            is_stored = must_survive or delivery.msg_id in group.stored
-            if is_stored:
-                self._store_return(mailbox, group, delivery, ack, delay_s)
-            # it moves in a later turn
-            if is_dead and moved >= FAILURES_PER_TURN and definition.dead_letter:
-                withhold(group, delivery)
-                self.fetcher.leases.store_dead(mailbox, group, delivery, _reason_of(ack))
-                self.fetcher.events.on_waiting_letter(mailbox, group, delivery)
-            elif is_dead:
-                moved += 1
-                self._move(mailbox, group, delivery, ack)
-            else:
-                self.nack(mailbox, group, [delivery], delay_s)
-            is_changed |= is_stored or is_dead
+            delay_s = self._delay_s(definition, delivery, ack)
+            self._store_return(mailbox, group, delivery, ack, delay_s)
+            self.nack(mailbox, group, [delivery], delay_s)
         self.fetcher.on_room(mailbox, group)
-        if is_changed:
-            self._report_return(mailbox, group, deliveries, ack)
-            mailbox.after_ack_commit(done)
+        self._report_return(mailbox, group, deliveries, ack)
+        mailbox.after_ack_commit(done)
+
+    def _give_up(
+        self, mailbox: Mailbox, group: Group, delivery: Delivery, ack: Ack, letters_before: int
+    ) -> None:
+        """Make a dead letter of a message. `letters_before` counts those of the same request.
+
+        The move can take longer than the reply: it may wait for another broker, for the archive or
+        for a later turn. So the row says that the message is dead, and the next broker moves it.
+        """
+        has_dead_letter_mailbox = bool(mailbox.definition.dead_letter)
+        self._store_return(mailbox, group, delivery, ack, 0.0)
+        # Rules may route the letter themselves. The next broker would drop it without asking them.
+        if has_dead_letter_mailbox or mailbox.rules is None:
+            self.fetcher.leases.store_dead(mailbox, group, delivery, _reason_of(ack))
+        if has_dead_letter_mailbox and letters_before >= FAILURES_PER_TURN:
+            withhold(group, delivery)
+            self.fetcher.events.on_waiting_letter(mailbox, group, delivery)
         else:
-            done(None)
+            self._move(mailbox, group, delivery, ack)
 
     def _report_return(
         self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], ack: Ack
@@ -349,7 +391,7 @@ class AckProcessor:
     ) -> None:
         """Store the time of the next delivery, and the reason if the attempt counts."""
         due_ms = self.mailboxes.clock.wall_ms() + round(delay_s * 1000) if delay_s else 0
-        reason = "" if ack.outcome is Outcome.RELEASE else ack.reason or ack.outcome.value
+        reason = _history_entry(group.stored.get(delivery.msg_id), ack)
         self.fetcher.leases.store(mailbox, group, delivery, due_ms=due_ms, reason=reason)
 
     @staticmethod
@@ -409,10 +451,35 @@ class AckProcessor:
             self.fetcher.wake(mailbox)
 
 
+def _confirm_when_durable(mailbox: Mailbox, done: Done) -> None:
+    """Reply when the groups of the mailbox have no staged change.
+
+    A request that changes nothing may repeat one whose commit has not ended.
+    """
+    if mailbox.staged_acks:
+        mailbox.backend.commit.then(done)
+    else:
+        done(None)
+
+
 def _is_dead(definition: Definition, delivery: Delivery, ack: Ack) -> bool:
     """Whether the worker gives up the message, or its last attempt has failed."""
     is_last = 0 < definition.max_deliver <= delivery.count
     return ack.outcome is Outcome.DEAD or (ack.outcome is Outcome.RETRY and is_last)
+
+
+def _history_entry(row: StoredDelivery | None, ack: Ack) -> str:
+    """What a report adds to the failed attempts that a dead letter shows; empty: nothing.
+
+    The name of the outcome replaces a missing reason. But the ordinary message of a worker that
+    uses neither reasons nor fencing tokens has no history, so its dead letter has no such headers.
+    """
+    if ack.outcome is Outcome.RELEASE:
+        return ""
+    if ack.reason:
+        return ack.reason
+    has_history = ack.fence or (row is not None and not row.is_bare)
+    return ack.outcome.value if has_history else ""
 
 
 def _reason_of(ack: Ack) -> str:

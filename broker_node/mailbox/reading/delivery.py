@@ -61,6 +61,11 @@ class StoredDelivery(msgspec.Struct, array_like=True):
     dead: str = ""  # the reason why it is a dead letter, which waits for its move
     is_ahead: bool = False  # the message of a task has passed others: see continued.py
 
+    @property
+    def is_bare(self) -> bool:
+        """Whether the row has only a count and a pause: no lease, task, limits or history."""
+        return self == StoredDelivery(self.tier, self.count, due_ms=self.due_ms)
+
 
 class Release(NamedTuple):
     """What a worker says about its code."""

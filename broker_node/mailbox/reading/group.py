@@ -30,7 +30,7 @@ which it keeps until the message is acknowledged or gone.
 
 Floors and ranges
 =================
-Leases and delivery counts exist only in memory. The store has, for each tier:
+Most leases and delivery counts exist only in memory. The store has, for each tier:
 
 - the floor: every message up to this id is acknowledged or gone. A floor never moves backwards;
 - the acknowledged ranges above the floor. The range (low, high] contains each message of the tier with
@@ -40,7 +40,7 @@ Leases and delivery counts exist only in memory. The store has, for each tier:
 After a restart the group gets each message again that the floor and the ranges do not contain.
 
 `Group.stored` contains the deliveries with a row of their own, which survive a restart: those of fenced leases,
-and those with a reason for a failed attempt. leases.py writes these rows.
+and those that a worker has returned. leases.py writes these rows.
 
 Messages ahead
 ==============

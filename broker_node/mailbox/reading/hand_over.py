@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from math import inf
-from typing import Final, NamedTuple
+from typing import Final
 from weakref import WeakKeyDictionary
 
 from broker_node.base.callbacks import ignore_result
@@ -24,7 +24,7 @@ from broker_node.mailbox.reading.delivery import DELAYED, LEASED, Delivery, Leas
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.leases import Leases
 from broker_node.mailbox.reading.repeated_fetches import request_key
-from mq9.limits import ACK_WAIT_MS_MAX, RECONNECT_S
+from mq9.limits import ACK_WAIT_MS_MAX
 
 LEASE_S_MAX: Final = 60.0  # the next leader does not notice at once that the worker has stopped
 DELIVERIES_MAX: Final = 10_000  # of one slot: clients wait while the next leader loads their rows
@@ -33,14 +33,6 @@ PATIENCE_S: Final = 0.5  # half of the time that one attempt of a hand-over has
 # the rows of one lease need the same end, although the clocks are read for each
 _SAME_END_MS: Final = 1000
 _FORGET_S: Final = 30.0  # a question after a longer pause belongs to another hand-over
-_FRESH_PART: Final = 1 / 8  # of the rest of a lease: the end in its rows is good for so long
-
-
-class _Stored(NamedTuple):
-    """The rows of a lease are stored ahead. They need no change until `fresh_until_s`, unless its worker moves `deadline_s`."""
-
-    deadline_s: float
-    fresh_until_s: float
 
 
 class HandOver:
@@ -51,7 +43,8 @@ class HandOver:
         self._clock = leases.mailboxes.clock
         self._pause_claims = pause_claims
         self._first_asked_s = self._last_asked_s = -inf
-        self._stored: WeakKeyDictionary[Lease, _Stored] = WeakKeyDictionary()
+        # The leases whose rows are stored ahead, each with the deadline that these rows have.
+        self._stored_deadlines_s: WeakKeyDictionary[Lease, float] = WeakKeyDictionary()
 
     def ask(self, *, is_of_many: bool) -> str:
         """Why the next leader could not continue all deliveries; empty if it can. `is_of_many`: several slots close together."""
@@ -97,10 +90,7 @@ class HandOver:
                 continue
             self._stage_lease(mailbox, group, lease)
             mailbox.backend.commit.then(ignore_result)
-            now_s = self._clock.monotonic_s()
-            self._stored[lease] = _Stored(
-                lease.deadline_s, now_s + _FRESH_PART * (lease.deadline_s - now_s)
-            )
+            self._stored_deadlines_s[lease] = lease.deadline_s
             rows += lease.held
             if rows >= step_rows:
                 rows = 0
@@ -124,25 +114,16 @@ class HandOver:
 
     def _unstored(self, group: Group) -> list[Lease]:
         """The leases that need new rows."""
-        now_s = self._clock.monotonic_s()
-
-        def is_stored(lease: Lease) -> bool:
-            stored = self._stored.get(lease)
-            return (
-                stored is not None
-                and stored.deadline_s == lease.deadline_s
-                and now_s < stored.fresh_until_s
-            )
-
-        return [lease for lease in _leases_of(group) if not is_stored(lease)]
+        deadlines_s = self._stored_deadlines_s
+        return [lease for lease in _leases_of(group) if deadlines_s.get(lease) != lease.deadline_s]
 
     def _stage_lease(self, mailbox: Mailbox, group: Group, lease: Lease) -> None:
         group.separate()
         held = [each for each in lease.deliveries if each.state == LEASED and each.lease is lease]
         now_ms, left_s = self._clock.wall_ms(), lease.deadline_s - self._clock.monotonic_s()
         if lease.fence:
-            # A worker continues its lease whenever a third of it has passed.
-            due_ms = now_ms + round(min(left_s, max(RECONNECT_S, left_s / 2)) * 1000)
+            # Its worker stays connected, and relies on the end that a reply has confirmed.
+            due_ms = now_ms + round(left_s * 1000)
             for delivery in held:
                 self._leases.store(mailbox, group, delivery, fence=lease.fence, due_ms=due_ms)
         elif held and group.reader is None:

@@ -23,8 +23,9 @@ An ordinary lease with places of `key_limit` is *lasting*: it is stored before t
 broker ends the connection, restarts or is replaced. Its worker may still run, and has no token to renew the lease.
 A lease with a token is lasting if its FETCH asks for that. It also continues when the worker closes its connection.
 
-A row also remains for a message that a worker returned with a reason or a delay, until it is acknowledged. A message with limits
-(attempts.py) is in `Group.stored` from its delivery on, and gets its row like the others or when an attempt fails.
+A message that a worker has returned keeps a row until it is acknowledged (ack_processor.py).
+A message with limits (attempts.py) is in `Group.stored` from its delivery on, and gets its row
+like the others or when an attempt fails.
 """
 
 from __future__ import annotations
@@ -245,7 +246,14 @@ class Leases:
         if held and mailbox.has_group(group):
             for delivery in held:
                 self.store(mailbox, group, delivery, fence=lease.fence)
-            mailbox.backend.commit.then(ignore_result)
+            mailbox.after_ack_commit(ignore_result)
+
+    def store_new_leases(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery]) -> None:
+        """Store the leases of these deliveries, unless their rows already have them."""
+        for delivery in deliveries:
+            lease, row = delivery.lease, group.stored.get(delivery.msg_id)
+            if lease is not None and (row is None or row.fence != lease.fence):
+                self._store_held(mailbox, group, lease)
 
     def close(self) -> None:
         """The partition closes: store the newest leases too."""
@@ -679,34 +687,38 @@ class Leases:
     ) -> Iterable[Delivery]:
         for tier in range(TIERS):
             cursor = group.tiers[tier]
-            last_id = max(
-                [msg_id for msg_id, stored in rows.items() if stored.tier == tier], default=0
-            )
+            msg_ids = [msg_id for msg_id, stored in rows.items() if stored.tier == tier]
+            last_id = max(msg_ids, default=0)
             if last_id <= cursor.floor:
                 continue
-            if has_keys_after(mailbox, tier, cursor.floor) or any(
+            is_out_of_order = has_keys_after(mailbox, tier, cursor.floor) or any(
                 stored.is_ahead for stored in rows.values()
-            ):
-                yield from reach_stored(
-                    mailbox,
-                    group,
-                    tier,
-                    [msg_id for msg_id, stored in rows.items() if stored.tier == tier],
-                )
-                continue
-            start, stop = tier_range(mailbox.id, tier, cursor.floor, last_id)
-            keys = mailbox.store.keys(Table.MESSAGE, start, stop, 2 * UNACKED_PER_GROUP_MAX)
-            msg_ids = [int.from_bytes(key[-8:]) for key in keys]
-            for acked_until, run in groupby(
-                msg_ids, cursor.acked_until if cursor.unread_ranges else lambda _: 0
-            ):
-                if acked_until:
-                    cursor.last_delivered_id = acked_until
-                else:
-                    yield from group.track_all(tier, list(run))
+            )
+            if not is_out_of_order:
+                yield from _reach_in_order(mailbox, group, tier, last_id)
+            yield from reach_stored(mailbox, group, tier, msg_ids)
         for msg_id, stored in rows.items():
             if stored.replaced is not None and msg_id not in group.separate_by_id():
                 yield group.track_ahead(stored.tier, msg_id - 1, msg_id)
+
+
+def _reach_in_order(mailbox: Mailbox, group: Group, tier: int, last_id: int) -> Iterable[Delivery]:
+    """Let a group that was just loaded reach its unacknowledged messages of a tier, up to an id.
+
+    The work is limited, so it can end earlier: one long pause keeps the floor low, while the group
+    acknowledges any number of later messages.
+    """
+    cursor = group.tiers[tier]
+    start, stop = tier_range(mailbox.id, tier, cursor.floor, last_id)
+    keys = mailbox.store.keys(Table.MESSAGE, start, stop, 2 * UNACKED_PER_GROUP_MAX)
+    msg_ids = [int.from_bytes(key[-8:]) for key in keys]
+    for acked_until, run in groupby(
+        msg_ids, cursor.acked_until if cursor.unread_ranges else lambda _: 0
+    ):
+        if acked_until:
+            cursor.last_delivered_id = acked_until
+        else:
+            yield from group.track_all(tier, list(run))
 
 
 def _put(mailbox: Mailbox, group: Group, msg_id: int, stored: StoredDelivery) -> None:

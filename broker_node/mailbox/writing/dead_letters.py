@@ -292,7 +292,7 @@ class DeadLetters:
         waiting.timer = None
         if not waiting.groups or self.mailboxes.by_id.get(mailbox.id) is not mailbox:
             mailbox.waiting_letters = None
-        elif self._is_permitted(mailbox):
+        elif not mailbox.definition.dead_letter or self._is_permitted(mailbox):
             delivery, group = waiting.groups.popitem(last=False)
             try:
                 self._move_again(mailbox, group, delivery)
