@@ -27,7 +27,7 @@ from mq9 import limits
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error
 from mq9.features import COPY_RATE, SHARDS, STORED_VIEWS, WITHOUT_STORAGE
-from mq9.meta.rpc import CODE_KEY, LEADER_KEY, RPCS, SERVICE, serialize
+from mq9.meta.rpc import CODE_KEY, LEADER_KEY, MEMBERS_KEY, RPCS, SERVICE, serialize
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
 
@@ -373,6 +373,10 @@ class Api:
     ) -> AsyncIterator[meta.Delta]:
         rev, cluster_id = request.from_rev, request.cluster_id
         async with self._stream(context):
+            # a single node may know only the address that it listens on, such as 0.0.0.0
+            if len(self._addresses) > 1:
+                members = ",".join(sorted(self._addresses.values()))
+                await context.send_initial_metadata(((MEMBERS_KEY, members),))
             while not self._is_closing and self._engine.failure is None:
                 delta = self._cache.delta_since(rev, cluster_id)
                 yield delta

@@ -35,6 +35,7 @@ from meta_service.raft import RaftNode
 from meta_service.state import Changed, State
 from meta_service.transport import Address, Identity, NodeInfo, Transport
 from mq9 import __version__, limits
+from mq9.address_book import AddressBook
 from mq9.errors import Mq9Error, error
 from mq9.features import FEATURE_LEVEL
 from mq9.v1 import meta_pb2 as meta
@@ -120,7 +121,8 @@ class Engine:
         self.disk = Disk(options.directory, sync=options.sync)
         try:
             self.state = State(self.disk, events.on_change)
-            self.transport = Transport(options.identity, options.peers, self)
+            book = AddressBook(options.directory)
+            self.transport = Transport(options.identity, options.peers, self, book)
             self.raft = RaftNode(
                 options.identity.node,
                 list(options.peers),

@@ -14,6 +14,7 @@ import anyio
 import grpc
 
 from meta_service.api import Api
+from meta_service.cluster_check import ClusterCheck
 from meta_service.cluster_time import ClusterTime
 from meta_service.contracts import Tuning
 from meta_service.duties import Duties
@@ -69,7 +70,8 @@ class Server:
         addresses = {name: each.api_address for name, each in members.items()}
         self._time = ClusterTime(settings.node, clock)
         self._api = Api(self.engine, self._cache, self._sessions, clock, self._time, addresses)
-        interceptors = (_TokenCheck(settings.token),) if settings.token else ()
+        token_checks = (_TokenCheck(settings.token),) if settings.token else ()
+        interceptors = (*token_checks, ClusterCheck(self._cache))
         self._grpc = grpc.aio.server(options=SERVER_OPTIONS, interceptors=interceptors)
         self._grpc.add_generic_rpc_handlers((self._api.handlers(),))
         self._monitor: MonitorServer | None = None

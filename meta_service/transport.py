@@ -44,6 +44,7 @@ from meta_service.frames import (
     welcome_mac,
 )
 from mq9 import limits
+from mq9.address_book import SAVE_S, AddressBook, Route
 from mq9.certificates import ClusterTls, Rejections, Renewed, names_host
 from mq9.v1 import raft_pb2 as pb
 
@@ -102,8 +103,13 @@ class Transport:
     """The connections of one node."""
 
     def __init__(
-        self, identity: Identity, peers: Mapping[str, Address], events: TransportEvents
+        self,
+        identity: Identity,
+        peers: Mapping[str, Address],
+        events: TransportEvents,
+        book: AddressBook | None = None,
     ) -> None:
+        self._book = book or AddressBook()
         self._identity = identity
         self._peers = dict(peers)
         self._events = events
@@ -123,6 +129,7 @@ class Transport:
             async with anyio.create_task_group() as tasks:
                 for peer in self._peers:
                     tasks.start_soon(self._stay_connected, peer)
+                tasks.start_soon(self._save_addresses)
                 task_status.started(server.sockets[0].getsockname()[1])
                 await anyio.sleep_forever()
         finally:
@@ -157,10 +164,17 @@ class Transport:
 
     # --- Connections that this node opens -----------------------------------------------------------------------------
 
+    async def _save_addresses(self) -> None:
+        self._book.keep_only({host for host, _ in self._peers.values()})
+        while True:
+            await anyio.sleep(SAVE_S)
+            self._book.save()
+
     async def _stay_connected(self, peer: str) -> None:
         while True:
             try:
-                await self._connect(peer)
+                async with self._book.dialing(self._peers[peer][0]) as route:
+                    await self._connect(peer, route)
             except (
                 OSError,
                 UnicodeError,
@@ -173,18 +187,21 @@ class Transport:
                 self._rejections.report(peer, failure)
             await anyio.sleep(random.uniform(*RECONNECT_S))
 
-    async def _connect(self, peer: str) -> None:
+    async def _connect(self, peer: str, route: Route) -> None:
         host, port = self._peers[peer]
         certificates = self._identity.certificates
         tls = certificates.latest().client if certificates is not None else None
         with anyio.fail_after(CONNECT_TIMEOUT_S):
-            reader, writer = await asyncio.open_connection(
-                host, port, ssl=tls, server_hostname=host if tls else None
+            reader, writer = await route.connect(
+                lambda ip: asyncio.open_connection(
+                    ip, port, ssl=tls, server_hostname=host if tls else None
+                )
             )
         try:
             _set_socket_options(writer)
             with anyio.fail_after(limits.META_HELLO_TIMEOUT_S):
                 seal = await self._authenticate(peer, reader, writer)
+            self._book.on_worked(route)
             self._out[peer] = (writer, seal)
             log.info("connected to %s", peer)
             self._rejections.forget(peer)

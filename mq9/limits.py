@@ -910,6 +910,13 @@ PEER_DESCRIPTORS_SHARE: Final = 0.25
 PEER_KEEPALIVE_MS: Final = 2000
 # longest time between two attempts to connect to a broker
 PEER_REDIAL_S_MAX: Final = 2.0
+# An attempt to connect waits this long for the name server, and then uses the known addresses. A
+# healthy name server needs milliseconds, and a lease must outlast several such waits.
+LOOKUP_WAIT_S: Final = 0.25
+# an answer of the name server counts as current for this time; the default TTL of CoreDNS
+LOOKUP_FRESH_S: Final = 5.0
+# An address that a name no longer has is tried this rarely, because each attempt can take a second.
+EARLIER_ADDRESS_PAUSE_S: Final = 5.0
 # requests wait this long for a new leader of their slot; the SDKs stop waiting after the same time
 FORWARD_WAIT_S: Final = 5.0
 # brokers that start together join in this time; after it, replies say that too few are running

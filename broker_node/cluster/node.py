@@ -38,7 +38,7 @@ from broker_node.cluster.routing.envelopes import Forward, read_forwards
 from broker_node.cluster.routing.link_backlog import Handler, LinkBacklog
 from broker_node.cluster.routing.mailbox_router import MailboxRouter
 from broker_node.cluster.transport.link import Link
-from broker_node.cluster.transport.peers import VERSION, VERSION_MIN, PeerLinks
+from broker_node.cluster.transport.peers import VERSION, VERSION_MIN, PeerLinks, SharedWithSession
 from broker_node.cluster.view import ReplicaState
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.pause import Pauses
@@ -135,9 +135,8 @@ class ClusterNode:
         )
         if broker.timekeeper is not None and broker.timekeeper.is_continued:
             self.session.time.resume(broker.timekeeper.doubt_ms)
-        self.peers = PeerLinks(
-            settings, self._identity, clock, self, certificates=self.session.certificates
-        )
+        shared = SharedWithSession(self.session.certificates, self.session.addresses.book)
+        self.peers = PeerLinks(settings, self._identity, clock, self, shared=shared)
         self._peer_statuses = PeerStatuses(self.session.has_meta_lease, clock)
         self._lost_links = LostLinks(settings.node_id)
         self._standstills = Standstills(clock.monotonic_s)

@@ -15,17 +15,19 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections import Counter
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self, TypeVar, cast
 
 import grpc
 
+from mq9.address_book import Route
 from mq9.certificates import ClusterTls, Renewed
 from mq9.errors import CODES, Mq9Error, error, from_reply
-from mq9.meta.rpc import CHANNEL_OPTIONS, CODE_KEY, LEADER_KEY, RPCS, SERVICE, serialize
-from mq9.text_files import without_line_break
+from mq9.meta.channels import channel_target, is_reply, request_metadata, trailing
+from mq9.meta.nodes import Attempt, Destination, LeaderSearch, MetaNodes
+from mq9.meta.rpc import CODE_KEY, LEADER_KEY, MEMBERS_KEY, RPCS, SERVICE, serialize
 from mq9.v1 import meta_pb2 as meta
 
 T = TypeVar("T")
@@ -33,7 +35,7 @@ T = TypeVar("T")
 ATTEMPT_S: Final = 2.0  # timeout of a request to one node
 # between attempts, so that the clients do not flood the nodes during an election
 PAUSE_S: Final = 0.05
-LOOKUP_S: Final = 1.0  # a channel without a connection is replaced after this time
+LOOKUP_S: Final = 1.0  # a channel whose calls fail is replaced after this time
 _RETRIED: Final = {
     grpc.StatusCode.FAILED_PRECONDITION,
     grpc.StatusCode.UNAVAILABLE,
@@ -54,22 +56,42 @@ class Access:
     certificates: Renewed[ClusterTls] | None = None
 
 
+@dataclass(slots=True, eq=False)
+class _Channel:
+    """A gRPC channel to one address."""
+
+    raw: grpc.aio.Channel
+    route: Route | None
+    tls: ClusterTls | None
+    opened_s: float
+    has_failed: bool = False  # its latest call has ended with an error
+    calls: int = 0  # running calls and streams
+
+    def method(self, name: str) -> Any:
+        rpc = RPCS[name]
+        return getattr(self.raw, rpc.kind)(f"/{SERVICE}/{name}", serialize, rpc.reply.FromString)
+
+
 class MetaClient:
     """A client for one process. Many tasks of one event loop can use it at the same time."""
 
     def __init__(
-        self, addresses: Sequence[str], access: Access | None = None, *, deadline_s: float = 10.0
+        self,
+        addresses: Sequence[str] | MetaNodes,
+        access: Access | None = None,
+        *,
+        deadline_s: float = 10.0,
     ) -> None:
         """`addresses`: host:port of the APIs of some or all nodes; `deadline_s`: for a call with all its
         attempts."""
-        self._addresses = list(addresses)
+        self._nodes = addresses if isinstance(addresses, MetaNodes) else MetaNodes(addresses)
+        self._search = LeaderSearch(self._nodes)
         self._access = access or Access()
         self._deadline_s = deadline_s
-        self._channels: dict[str, grpc.aio.Channel] = {}
-        self._opened_s: dict[str, float] = {}  # when each channel was opened
-        self._calls: Counter[str] = Counter()  # running calls and streams, by address
-        self._tls: ClusterTls | None = None  # what the channels use
-        self._leader = self._addresses[0]
+        self._channels: dict[str, _Channel] = {}  # by address
+        self._replaced: list[_Channel] = []  # each is closed when its calls have ended
+        # the API addresses of all nodes, as the node of the latest `watch` has named them
+        self.members: list[str] = []
         self._id = secrets.token_hex(8)
         self._seq = 0
 
@@ -80,14 +102,15 @@ class MetaClient:
         await self.close()
 
     async def close(self) -> None:
-        channels, self._channels = self._channels, {}
-        for channel in channels.values():
-            await channel.close()
+        channels = [*self._channels.values(), *self._replaced]
+        self._channels, self._replaced = {}, []
+        for channel in channels:
+            await channel.raw.close()
 
     @property
     def leader(self) -> str:
         """The address that the next call tries first."""
-        return self._leader
+        return self._search.destination.address
 
     # --- Calls --------------------------------------------------------------------------------------------------------
 
@@ -133,18 +156,12 @@ class MetaClient:
         """The status of one node. Raises UNAVAILABLE if it does not reply."""
         try:
             return await self._attempt(
-                "Status", address, meta.StatusRequest(), meta.StatusReply, timeout_s
+                "Status", Destination(address), meta.StatusRequest(), meta.StatusReply, timeout_s
             )
         except grpc.aio.AioRpcError as failure:
             raise _error(failure) from failure
 
     # --- Streams: one attempt each; the caller continues with the next node -------------------------------------------
-
-    def next_node(self) -> str:
-        """Skip the current node, and return the address of the next one."""
-        place = self._addresses.index(self._leader) if self._leader in self._addresses else -1
-        self._leader = self._addresses[(place + 1) % len(self._addresses)]
-        return self._leader
 
     async def watch(
         self,
@@ -160,41 +177,31 @@ class MetaClient:
             request = meta.WatchRequest(
                 from_rev=0 if begins_full else from_rev, cluster_id=cluster_id
             )
-            address = self._leader
-            await self._close_if_failed(address)
-            call = self._stub("Watch", address)(request, metadata=self._metadata())
-            self._calls[address] += 1
+            destination = self._search.destination
             try:
-                while True:
-                    async with asyncio.timeout(silence_s):
-                        delta = await call.read()
-                    if delta is grpc.aio.EOF:
-                        break
-                    yield delta
-                    from_rev = delta.rev
-                    cluster_id = delta.config.cluster_id or cluster_id
+                async with self._calling("Watch", destination, request) as (call, attempt):
+                    while (delta := await _read(call, silence_s)) is not None:
+                        self._nodes.on_reply(attempt)
+                        if delta.full:
+                            self.members = _members(await call.initial_metadata())
+                        yield delta
+                        from_rev = delta.rev
+                        cluster_id = delta.config.cluster_id or cluster_id
             except grpc.aio.AioRpcError as failure:
                 if failure.code() not in _RETRIED:
                     raise _error(failure) from failure
-            except TimeoutError:
-                pass  # the node may have lost the connection to the others, so try the next one
-            finally:
-                self._calls[address] -= 1
-                call.cancel()
-            self.next_node()
+            self._search.move_on(destination.address)
             await asyncio.sleep(PAUSE_S)
 
     def heartbeats(self) -> grpc.aio.StreamStreamCall:
         """A new heartbeat stream to the last known leader. If it fails, call `learn` with the error."""
-        return self._stub("Heartbeat", self._leader)(metadata=self._metadata())
+        channel = self._channels.get(self.leader) or self._open(self.leader, None)
+        metadata = request_metadata(self._access.token, Attempt(self.leader))
+        return channel.method("Heartbeat")(metadata=metadata)
 
     def learn(self, failure: grpc.aio.AioRpcError) -> None:
         """Choose the node for the next attempt: the leader that the error names, or the next node."""
-        leader = _trailing(failure, LEADER_KEY)
-        if leader and leader != self._leader:
-            self._leader = leader
-        else:
-            self.next_node()
+        self._search.move_on(self.leader, trailing(failure, LEADER_KEY))
 
     # --- Attempts -----------------------------------------------------------------------------------------------------
 
@@ -213,93 +220,147 @@ class MetaClient:
         # the last of the replies that say best why the request has to be repeated
         reason: grpc.aio.AioRpcError | None = None
         while True:
-            left_s = until_s - time.monotonic()
+            left_s, destination = until_s - time.monotonic(), self._search.destination
             try:
                 return await self._attempt(
-                    name, self._leader, request, kind, min(ATTEMPT_S, max(left_s, 0.01))
+                    name, destination, request, kind, min(ATTEMPT_S, max(left_s, 0.01))
                 )
             except grpc.aio.AioRpcError as failure:
                 if reason is None or _telling(failure) >= _telling(reason):
                     reason = failure
                 if failure.code() not in _RETRIED or left_s <= PAUSE_S:
                     raise _error(reason) from failure
-                self.learn(failure)
+                self._search.move_on(destination.address, trailing(failure, LEADER_KEY))
             await asyncio.sleep(PAUSE_S)
 
     async def _attempt(
-        self, name: str, address: str, request: Any, kind: type[T], timeout_s: float
+        self, name: str, destination: Destination, request: Any, kind: type[T], timeout_s: float
     ) -> T:
         """`kind` is the type of the result, for type checkers. A stream of replies becomes a list."""
-        await self._close_if_failed(address)
-        call = self._stub(name, address)(request, timeout=timeout_s, metadata=self._metadata())
-        self._calls[address] += 1
+        async with self._calling(name, destination, request, timeout_s) as (call, attempt):
+            is_stream = RPCS[name].kind != "unary_unary"
+            result = [reply async for reply in call] if is_stream else await call
+            self._nodes.on_reply(attempt)
+            return cast("T", result)
+
+    @asynccontextmanager
+    async def _calling(
+        self, name: str, destination: Destination, request: Any, timeout_s: float | None = None
+    ) -> AsyncIterator[tuple[Any, Attempt]]:
+        """One gRPC call, which ends with the block. Raises AioRpcError for every failure."""
+        await self._close_replaced()
+        channel = await self._channel(destination.address)
+        attempt = self._nodes.attempt(destination, channel.route)
+        metadata = request_metadata(self._access.token, attempt)
+        call = channel.method(name)(request, timeout=timeout_s, metadata=metadata)
+        channel.calls += 1
+        channel.has_failed = False
         try:
-            if RPCS[name].kind == "unary_unary":
-                return await call  # type: ignore[no-any-return]  # grpc is published without types
-            return [reply async for reply in call]  # type: ignore[return-value]  # as above
+            yield call, attempt
+        except grpc.aio.AioRpcError as failure:
+            channel.has_failed = True
+            if is_reply(failure):
+                self._nodes.on_reply(attempt, trailing(failure, LEADER_KEY))
+                raise
+            self._nodes.on_no_reply(attempt)
+            if attempt.cluster_id and failure.code() is grpc.StatusCode.UNAUTHENTICATED:
+                # The node may belong to another cluster, so it must not reject this broker.
+                raise _unavailable(f"{attempt.address}: {failure.details()}") from failure
+            raise
         finally:
-            self._calls[address] -= 1
+            channel.calls -= 1
+            call.cancel()
 
-    async def _close_if_failed(self, address: str) -> None:
-        """A new channel looks its name up at once. An old one waits longer after each failed lookup, up to two minutes."""
+    # --- Channels ---------------------------------------------------------------------------------
+
+    async def _channel(self, address: str) -> _Channel:
+        """The channel for the next call. After a failed call, the name is looked up again."""
         channel = self._channels.get(address)
-        if (
-            channel is None
-            or self._calls[address]
-            or time.monotonic() - self._opened_s[address] < LOOKUP_S
-        ):
-            return
-        if channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
-            await self._channels.pop(address).close()
+        # A channel cannot change its certificates. Running calls keep the old ones.
+        if channel is not None and not channel.has_failed and channel.tls is self._tls():
+            return channel
+        try:
+            route = await self._nodes.find(address)
+        except OSError as failure:
+            self._nodes.on_no_reply(Attempt(address))
+            raise _unavailable(f"cannot resolve {address}: {failure}") from failure
+        channel = self._channels.get(address)  # a concurrent call may have replaced it
+        if channel is None or self._is_outdated(channel, route):
+            return self._open(address, route)
+        return channel
 
-    def _metadata(self) -> tuple[tuple[str, str], ...]:
-        return (
-            (("authorization", f"Bearer {without_line_break(self._access.token)}"),)
-            if self._access.token
-            else ()
-        )
+    def _is_outdated(self, channel: _Channel, route: Route | None) -> bool:
+        if channel.tls is not self._tls():
+            return True
+        if route is not None and channel.route is not None:
+            return set(route.ips) != set(channel.route.ips)
+        # gRPC resolves this address. A new channel does so at once, but an old one waits longer
+        # after each failed look-up, up to two minutes.
+        is_unconnected = channel.raw.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
+        return is_unconnected and time.monotonic() - channel.opened_s >= LOOKUP_S
 
-    def _stub(self, name: str, address: str) -> Any:
+    def _tls(self) -> ClusterTls | None:
         certificates = self._access.certificates
-        if certificates is not None and self._tls is not (tls := certificates.latest()):
-            # A channel cannot change its certificates. Running calls keep the old ones.
-            self._tls, self._channels = tls, {}
-        if address not in self._channels:
-            self._channels[address], self._opened_s[address] = self._open(address), time.monotonic()
-        rpc = RPCS[name]
-        return getattr(self._channels[address], rpc.kind)(
-            f"/{SERVICE}/{name}", serialize, rpc.reply.FromString
-        )
+        return certificates.latest() if certificates is not None else None
 
-    def _open(self, address: str) -> grpc.aio.Channel:
-        access = self._access
+    def _open(self, address: str, route: Route | None) -> _Channel:
+        """Open a channel, which replaces the previous one to this address."""
+        access, tls = self._access, self._tls()
         pem = (access.tls_ca, access.tls_key, access.tls_cert)
-        if self._tls is not None:
-            cert, key, ca = self._tls.contents
+        if tls is not None:
+            cert, key, ca = tls.contents
             pem = (ca or None, key or None, cert or None)
-        if not any(pem):
-            return grpc.aio.insecure_channel(address, options=list(CHANNEL_OPTIONS))
-        credentials = grpc.ssl_channel_credentials(*pem)
-        return grpc.aio.secure_channel(address, credentials, options=list(CHANNEL_OPTIONS))
+        target, options = channel_target(address, route)
+        if any(pem):
+            opened = grpc.aio.secure_channel(target, grpc.ssl_channel_credentials(*pem), options)
+        else:
+            opened = grpc.aio.insecure_channel(target, options)
+        if address in self._channels:
+            self._replaced.append(self._channels[address])
+        channel = self._channels[address] = _Channel(opened, route, tls, time.monotonic())
+        return channel
+
+    async def _close_replaced(self) -> None:
+        unused = [channel for channel in self._replaced if not channel.calls]
+        self._replaced = [channel for channel in self._replaced if channel.calls]
+        for channel in unused:
+            await channel.raw.close()
 
 
-def _trailing(failure: grpc.aio.AioRpcError, key: str) -> str:
-    value = dict(failure.trailing_metadata() or ()).get(key, "")
-    return value if isinstance(value, str) else value.decode()
+async def _read(call: Any, silence_s: float) -> meta.Delta | None:
+    """The next message of a watch; None at its end. Raises AioRpcError, also after a silence."""
+    try:
+        async with asyncio.timeout(silence_s):
+            delta = await call.read()
+    except TimeoutError:
+        raise _unavailable(f"the node has been silent for {silence_s} s") from None
+    return None if delta is grpc.aio.EOF else cast("meta.Delta", delta)
+
+
+def _members(metadata: grpc.aio.Metadata) -> list[str]:
+    members = dict(metadata or ()).get(MEMBERS_KEY, "")
+    return members.split(",") if members else []
+
+
+def _unavailable(reason: str) -> grpc.aio.AioRpcError:
+    """A failure that this client has found itself, and after which it tries the next node."""
+    return grpc.aio.AioRpcError(
+        grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata(), reason
+    )
 
 
 def _telling(failure: grpc.aio.AioRpcError) -> int:
     """How much a failure says: a timeout least; then a node that is away or does not lead; then an error of the leader."""
     if failure.code() not in _RETRIED:
         return 3
-    if failure.code() is grpc.StatusCode.UNAVAILABLE and _trailing(failure, CODE_KEY):
+    if failure.code() is grpc.StatusCode.UNAVAILABLE and trailing(failure, CODE_KEY):
         return 2
     return int(failure.code() is not grpc.StatusCode.DEADLINE_EXCEEDED)
 
 
 def _error(failure: grpc.aio.AioRpcError) -> Mq9Error:
     """The Mq9Error for a gRPC status."""
-    code = _trailing(failure, CODE_KEY)
+    code = trailing(failure, CODE_KEY)
     if code in CODES:
         return from_reply(code, failure.details() or code)
     if failure.code() == grpc.StatusCode.UNAUTHENTICATED:

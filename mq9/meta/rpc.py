@@ -18,6 +18,10 @@ SERVICE: Final = "mq9.v1.Meta"
 # trailing metadata of an error: the API address of the leader, if it is known
 LEADER_KEY: Final = "mq9-leader"
 CODE_KEY: Final = "mq9-code"  # trailing metadata of an error: the code of mq9/errors.py
+# metadata of a request: the id of the cluster that it is meant for, in hexadecimal
+CLUSTER_KEY: Final = "mq9-cluster"
+# initial metadata of a Watch: the API addresses of all members, comma-separated
+MEMBERS_KEY: Final = "mq9-members"
 
 # Keepalive detects a dead server. The limits of messages are Raft's limit and some space for the envelope.
 CHANNEL_OPTIONS: Final = (

@@ -345,6 +345,7 @@ class World:
                 or key in self.links
                 or frozenset(key) in self.partitioned
                 or not other.session.incarnation
+                or not self.finds_broker(broker.name, name)
             ):
                 continue
             link = Link(self, broker, name, other.session.incarnation)
@@ -352,6 +353,10 @@ class World:
             link.other.other = link
             self.links[key] = link
             broker.replicator.on_link_up(link)
+
+    def finds_broker(self, name: str, other: str) -> bool:
+        """Whether a broker knows the IP address of another one."""
+        return True
 
     def sending_s(self, link: Link, message: Message) -> float:
         """How long a message occupies this direction of a link."""

@@ -30,6 +30,7 @@ from broker_node.cluster.membership.cluster_time import ClusterTime
 from broker_node.cluster.membership.first_broker import check_view
 from broker_node.cluster.membership.heartbeats import HeartbeatThread
 from broker_node.cluster.membership.isr_client import IsrClient
+from broker_node.cluster.membership.known_addresses import KnownAddresses
 from broker_node.cluster.membership.lease import Lease, short_lease_s
 from broker_node.cluster.membership.offset_reporter import OffsetReporter
 from broker_node.cluster.membership.view_check import ViewCheck, has_data
@@ -39,6 +40,7 @@ from broker_node.cluster.transport.tasks import uncancelled
 from broker_node.mailbox.reports.lag_reporter import LagReporter
 from broker_node.storage.interface import Store
 from mq9 import __version__
+from mq9.address_book import SAVE_S
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, UnavailableError, error
 from mq9.features import FEATURE_LEVEL, PROMISES
@@ -46,7 +48,7 @@ from mq9.limits import SLOTS
 from mq9.meta.client import Access, MetaClient
 from mq9.meta.versions import is_behind, known_view
 from mq9.peer_status import PeerStatus
-from mq9.settings import Settings, meta_addresses
+from mq9.settings import Settings
 from mq9.v1 import meta_pb2 as meta
 
 log = logging.getLogger("mq9.cluster")
@@ -105,7 +107,8 @@ class BrokerSession:
         self.rev = 0
         self.certificates = cluster_certificates(settings)
         self._access = Access(settings.cluster_token, certificates=self.certificates)
-        self.client = MetaClient(meta_addresses(settings), self._access)
+        self.addresses = KnownAddresses.load(settings)
+        self.client = MetaClient(self.addresses.meta_nodes, self._access)
         self._isr_client = IsrClient(self)
         self.request_isr = self._isr_client.request
         self._offset_reporter = OffsetReporter(self.client, self.slots)
@@ -324,6 +327,7 @@ class BrokerSession:
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(uncancelled, "the watch", self._watch)
                 tasks.start_soon(uncancelled, "the heartbeat", self._send_heartbeats)
+                tasks.start_soon(self._update_addresses)
         except* Exception as group:  # whatever ends a task ends the membership
             failure = group.exceptions[0]
             bug = None if isinstance(failure, Mq9Error) else failure
@@ -333,6 +337,11 @@ class BrokerSession:
             self.failure = failure if isinstance(failure, Mq9Error) else error("INTERNAL")
             self._end_lease()
             self._first_lease.set()
+
+    async def _update_addresses(self) -> None:
+        while True:
+            self.addresses.update(self.brokers.values())
+            await asyncio.sleep(SAVE_S)
 
     # --- The session ----------------------------------------------------------------------------------------------
 
@@ -363,7 +372,7 @@ class BrokerSession:
     async def _send_heartbeats(self) -> None:
         """Keep the heartbeat thread up to date, and register again when the session has ended, until the task is cancelled."""
         thread = HeartbeatThread(
-            meta_addresses(self._settings),
+            self.addresses.meta_nodes,
             self._access,
             self._clock,
             self._add_times,
@@ -533,6 +542,9 @@ class BrokerSession:
                 if delta.full and self._is_behind(delta):
                     return
                 self._apply(delta)
+                # a node without data sends views too, but it may have any members
+                if delta.config.cluster_id == self.cluster_id:
+                    self.addresses.meta_nodes.learn(self.cluster_id, self.client.members)
 
     async def _compare_views(self) -> None:
         """Find out whether only that node lags, or the whole service. Then the registration offers it the view."""

@@ -21,13 +21,14 @@ import anyio
 import msgspec
 
 from broker_node.base.start_wait import Postponed
+from broker_node.cluster.membership.known_addresses import KnownAddresses
 from broker_node.cluster.membership.server_data import GROWTH_FILE, write_file
 from broker_node.cluster.transport.certificates import cluster_certificates
 from mq9.errors import Mq9Error, error
 from mq9.features import FEATURE_LEVEL
 from mq9.limits import SLOTS
 from mq9.meta.client import Access, MetaClient
-from mq9.settings import Settings, meta_addresses
+from mq9.settings import Settings
 from mq9.v1 import meta_pb2 as meta
 
 log = logging.getLogger("mq9.cluster")
@@ -74,7 +75,7 @@ async def check_turn(client: MetaClient, settings: Settings) -> None:
 def client_of(settings: Settings) -> MetaClient:
     """A client of the meta service for the time before and beside the session."""
     return MetaClient(
-        meta_addresses(settings),
+        KnownAddresses.load(settings).meta_nodes,
         Access(settings.cluster_token, certificates=cluster_certificates(settings)),
     )
 

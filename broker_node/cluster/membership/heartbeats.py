@@ -12,15 +12,18 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Sequence
-from typing import Any, Final
+from collections.abc import Callable
+from typing import Final
 
 import grpc
 
+from mq9.address_book import Route
 from mq9.certificates import ClusterTls
 from mq9.clock import Clock
+from mq9.meta.channels import channel_target, is_reply, request_metadata, trailing
 from mq9.meta.client import PAUSE_S, Access
-from mq9.meta.rpc import CHANNEL_OPTIONS, LEADER_KEY, SERVICE, serialize
+from mq9.meta.nodes import Attempt, LeaderSearch, MetaNodes
+from mq9.meta.rpc import LEADER_KEY, SERVICE, serialize
 from mq9.v1 import meta_pb2 as meta
 
 log = logging.getLogger("mq9.cluster")
@@ -39,14 +42,13 @@ class HeartbeatThread:
 
     def __init__(
         self,
-        addresses: Sequence[str],
+        nodes: MetaNodes,
         access: Access,
         clock: Clock,
         on_send: OnSend,
         on_reply: OnReply,
     ) -> None:
-        """`addresses`: of the meta nodes; the first one is tried first."""
-        self._addresses = list(addresses)
+        self._nodes = nodes
         self._access = access
         self._now_s = clock.monotonic_s
         self._on_send = on_send
@@ -58,8 +60,9 @@ class HeartbeatThread:
         self._loop_thread = threading.get_ident()
         self._used_s = 0.0  # processor time of the event loop
         self._seq = 0
-        self._address = self._addresses[0]
-        self._channel: grpc.Channel | None = None  # to `_address`
+        self._search = LeaderSearch(nodes)
+        self._channel: grpc.Channel | None = None  # to the destination of the search
+        self._route: Route | None = None  # of the channel
         self._tls: ClusterTls | None = None  # what the channel uses
         self._woken = threading.Event()
         self._is_closed = False
@@ -116,7 +119,12 @@ class HeartbeatThread:
 
     def _send(self, latest: meta.HeartbeatRequest, sent_s: float) -> bool:
         """Send one heartbeat, and pass its reply on. False: there was none, and the next node is tried."""
-        channel = self._connect()
+        destination = self._search.destination
+        try:
+            channel = self._connect(destination.address)
+        except OSError as failure:  # the name has no address
+            self._choose_node(Attempt(destination.address), failure)
+            return False
         if self._is_closed:  # `close` may have looked for the channel before
             return False
         self._seq += 1
@@ -128,41 +136,46 @@ class HeartbeatThread:
         call = channel.unary_unary(
             f"/{SERVICE}/Heartbeat", serialize, meta.HeartbeatReply.FromString
         )
-        metadata = (
-            (("authorization", f"Bearer {self._access.token}"),) if self._access.token else ()
-        )
+        attempt = self._nodes.attempt(destination, self._route)
+        metadata = request_metadata(self._access.token, attempt)
         try:
             reply = call(request, timeout=self._timeout_s, metadata=metadata)
         except (grpc.RpcError, ValueError) as failure:  # ValueError: `close` has closed the channel
             if not self._is_closed:
-                self._choose_node(failure)
+                self._choose_node(attempt, failure)
             return False
+        self._nodes.on_reply(attempt)
         self._on_reply(request, sent_s, reply)
         return True
 
-    def _choose_node(self, failure: Any) -> None:
+    def _choose_node(self, attempt: Attempt, failure: Exception) -> None:
         """Continue with the leader that the error names, or with the next node."""
-        log.debug("no reply to a heartbeat from %s: %s", self._address, failure)
-        trailing = dict(failure.trailing_metadata() or ()) if isinstance(failure, grpc.Call) else {}
-        leader = str(trailing.get(LEADER_KEY, ""))
-        if not leader or leader == self._address:
-            place = self._addresses.index(self._address) if self._address in self._addresses else -1
-            leader = self._addresses[(place + 1) % len(self._addresses)]
+        log.debug("no reply to a heartbeat from %s: %s", attempt.address, failure)
         self._close_channel()
-        self._address = leader
+        if isinstance(failure, grpc.Call) and is_reply(failure):
+            leader = trailing(failure, LEADER_KEY)
+            self._nodes.on_reply(attempt, leader)
+            self._search.move_on(attempt.address, leader)
+        else:
+            self._nodes.on_no_reply(attempt)
+            self._search.move_on(attempt.address)
 
-    def _connect(self) -> grpc.Channel:
-        """The channel to the current node. A channel cannot change its certificates, so new ones need a new channel."""
+    def _connect(self, address: str) -> grpc.Channel:
+        """The channel to the current node. Raises OSError if its name has no address.
+
+        A channel cannot change its certificates, so new ones need a new channel.
+        """
         tls = self._access.certificates.latest() if self._access.certificates is not None else None
         if self._channel is None or tls is not self._tls:
             self._close_channel()
-            self._tls, options = tls, list(CHANNEL_OPTIONS)
+            self._tls, self._route = tls, self._nodes.find_blocking(address)
+            target, options = channel_target(address, self._route)
             if tls is None:
-                self._channel = grpc.insecure_channel(self._address, options)
+                self._channel = grpc.insecure_channel(target, options)
             else:
                 cert, key, ca = (pem or None for pem in tls.contents)
                 self._channel = grpc.secure_channel(
-                    self._address, grpc.ssl_channel_credentials(ca, key, cert), options
+                    target, grpc.ssl_channel_credentials(ca, key, cert), options
                 )
         return self._channel
 

@@ -18,8 +18,8 @@ import anyio
 from broker_node.base.start_wait import StartWait
 from broker_node.cluster.membership.broker_session import START_ATTEMPT_S
 from broker_node.cluster.membership.disk_identity import CLUSTER_KEY, read_id
+from broker_node.cluster.membership.first_broker import client_of
 from broker_node.cluster.membership.without_storage import empty_store
-from broker_node.cluster.transport.certificates import cluster_certificates
 from broker_node.dispatch.broker import Broker, open_disk_store
 from broker_node.storage.directory import is_damage_accepted
 from broker_node.storage.interface import Store
@@ -27,8 +27,7 @@ from broker_node.storage.page_check import check_pages
 from broker_node.storage.repair import accept_loss, damaged_folders, set_aside
 from mq9.errors import Mq9Error, error
 from mq9.limits import DAMAGED_FOLDERS_MAX, PAGE_CHECK_S
-from mq9.meta.client import Access, MetaClient
-from mq9.settings import Settings, check_cluster, meta_addresses
+from mq9.settings import Settings, check_cluster
 from mq9.v1 import meta_pb2 as meta
 
 log = logging.getLogger("mq9.cluster")
@@ -84,9 +83,8 @@ def _check_pages(directory: Path) -> None:
 
 async def _own_slots(settings: Settings, damage: Mq9Error) -> list[meta.Slot]:
     """The slots of which this broker has a replica. Raises `damage` if the broker must not repair itself."""
-    access = Access(settings.cluster_token, certificates=cluster_certificates(settings))
     state = None
-    async with MetaClient(meta_addresses(settings), access) as client:
+    async with client_of(settings) as client:
         view = await client.view(deadline_s=START_ATTEMPT_S)
         with anyio.move_on_after(_SESSION_END_S):
             # Until the old session has ended, the in-sync sets are out of date, and the meta service rejects a new disk.

@@ -15,7 +15,7 @@ import socket
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -27,6 +27,7 @@ from broker_node.cluster.transport.grpc_stream import GrpcStream, Headers, Strea
 from broker_node.cluster.transport.link import Bounds, Link
 from broker_node.cluster.transport.tasks import uncancelled
 from mq9 import limits
+from mq9.address_book import AddressBook, Route, host_of
 from mq9.backoff import next_pause
 from mq9.certificates import ClusterTls, Rejections, Renewed, names_host
 from mq9.clock import Clock
@@ -65,6 +66,13 @@ class _Peer:
     link: Link | None = None
 
 
+class SharedWithSession(NamedTuple):
+    """What the links use together with the meta client of their broker."""
+
+    certificates: Renewed[ClusterTls] | None
+    book: AddressBook
+
+
 class LinkEvents(Protocol):
     """What happens on the links."""
 
@@ -95,18 +103,19 @@ class PeerLinks:
         clock: Clock,
         events: LinkEvents,
         *,
-        certificates: Renewed[ClusterTls] | None = None,
+        shared: SharedWithSession | None = None,
         bounds: Bounds | None = None,
     ) -> None:
         """`identity` returns the hello of this broker. While it has no incarnation, no link is opened or accepted.
 
-        Without `certificates`, the settings select them."""
+        Without `shared`, the settings select the certificates, and no address is stored."""
         check_cluster(settings)
         self._settings = settings
         self._identity = identity
         self._clock = clock
         self._bounds = bounds or Bounds()
-        self._certificates = certificates or cluster_certificates(settings)
+        shared = shared or SharedWithSession(cluster_certificates(settings), AddressBook())
+        self._certificates, self._book = shared
         self._rejections = Rejections()
         self._listener: asyncio.Task[None] | None = None
         self._connections = 0  # that other brokers opened
@@ -222,7 +231,8 @@ class PeerLinks:
         while True:
             began_s = self._clock.monotonic_s()
             try:
-                await self._dial(peer)
+                async with self._book.dialing(host_of(peer.address)) as route:
+                    await self._dial(peer, route)
             except (
                 OSError,
                 UnicodeError,
@@ -246,13 +256,12 @@ class PeerLinks:
             # spreads the dialing of many brokers
             await asyncio.sleep(wait_s * random.uniform(0.5, 1.0))
 
-    async def _dial(self, peer: _Peer) -> None:
-        host, _, port = peer.address.rpartition(":")
-        host = host.strip("[]")
+    async def _dial(self, peer: _Peer, route: Route) -> None:
+        port = int(peer.address.rpartition(":")[2])
         stream = None
         try:
             async with asyncio.timeout(self._bounds.hello_timeout_s):
-                stream = await self._connect(host, int(port), peer.tls_name)
+                stream = await route.connect(partial(self._connect, peer, port))
                 stream.write(PeerBatch(hello=self._identity()).SerializeToString())
                 hello = PeerBatch.FromString(await stream.first).hello
             reason = self._mismatch(hello)
@@ -263,6 +272,7 @@ class PeerLinks:
             link = peer.link = Link(
                 peer.node, hello.incarnation, self._bounds, stream, is_dialed=True
             )
+            self._book.on_worked(route)
             log.info("link to %s at %s", peer.node, peer.address)
             self._rejections.forget(f"{peer.node} at {peer.address}")
             self._notify(self._events.on_link_up, link)
@@ -272,13 +282,13 @@ class PeerLinks:
             if stream is not None:
                 stream.abort()
 
-    async def _connect(self, host: str, port: int, tls_name: str) -> GrpcStream:
+    async def _connect(self, peer: _Peer, port: int, ip: str) -> GrpcStream:
         tls = self._certificates.latest().client if self._certificates is not None else None
         request = [
             (":method", "POST"),
             (":scheme", "https" if tls is not None else "http"),
             (":path", PATH),
-            (":authority", host_port(host, port)),
+            (":authority", host_port(host_of(peer.address), port)),
             ("te", "trailers"),
             ("content-type", "application/grpc"),
         ]
@@ -288,10 +298,10 @@ class PeerLinks:
         # With TLS, the protocol that uvloop returns here can be its own.
         await asyncio.get_running_loop().create_connection(
             lambda: stream,
-            host,
+            ip,
             port,
             ssl=tls,
-            server_hostname=tls_name if tls is not None else None,
+            server_hostname=peer.tls_name if tls is not None else None,
         )
         return stream
 
