@@ -27,7 +27,7 @@ from mq9.meta.nodes import Attempt, LeaderSearch, MetaNodes
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster import simulation
 from tests.cluster.failovers import FailoverWorld
-from tests.cluster.simulated_broker import InvariantError
+from tests.cluster.simulated_broker import Broker, InvariantError
 from tests.cluster.simulation import NODES, World
 
 METAS = ("m1", "m2", "m3")
@@ -208,6 +208,10 @@ class NameWorld(FailoverWorld):
         if (broker := self.brokers.get(name)) is not None:
             broker.run(partial(self._dial, broker))
 
+    def may_register(self, broker: Broker) -> bool:
+        """The world assigns the shards at its first moment, before any process has dialled."""
+        return self.now_s == 0 or super().may_register(broker)
+
     def reaches_meta(self, name: str) -> bool:
         process = self.processes.get(name)
         if process is None or self.meta_leader is None:
@@ -275,7 +279,7 @@ class NameWorld(FailoverWorld):
         self.count("moved")
 
     def lose_machine(self) -> None:
-        """A broker and a meta node fail, which in every second case is the leader."""
+        """A broker fails, together with the leading meta node or the one in `--meta`."""
         leader = self.meta_leader.name if self.meta_leader is not None else METAS[0]
         self.kill(self.random.choice((leader, METAS[0])))
         self.kill(self.random.choice(NODES))

@@ -38,9 +38,9 @@ def network(tmp_path):
 
 async def check_messages_are_confirmed(cluster, replicas):
     await cluster.settled(replicas=replicas)
-    async with mq9.Client(cluster.running[0].url) as client:
+    async with mq9.connect(cluster.running[0].url) as client:
         for mailbox in MAILBOXES:
-            await client.create(mailbox)
+            await client.mailbox_create(mailbox)
             await client.send(mailbox, b"hello")
 
 
