@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
+import logging
 import math
 import socket
 import threading
@@ -35,6 +36,8 @@ import msgspec
 
 from mq9.cache_file import CacheFile
 from mq9.limits import EARLIER_ADDRESS_PAUSE_S, LOOKUP_FRESH_S, LOOKUP_WAIT_S
+
+log = logging.getLogger("mq9.cluster")
 
 T = TypeVar("T")
 
@@ -250,9 +253,13 @@ class AddressBook:
         self._look_up(host, unless_within_s=LOOKUP_FRESH_S)
 
     def keep_only(self, hosts: Collection[str]) -> None:
-        """Forget all other names."""
+        """Forget all other names, except those that somebody is trying to reach."""
         with self._lock:
-            self._names = {host: name for host, name in self._names.items() if host in hosts}
+            self._names = {
+                host: name
+                for host, name in self._names.items()
+                if host in hosts or self._has_lookup(name, within_s=LOOKUP_FRESH_S)
+            }
 
     def save(self) -> None:
         """Write the addresses to the data directory, if they have changed."""
@@ -275,21 +282,26 @@ class AddressBook:
             return None
         with self._lock:
             name = self._names.setdefault(host, _Name())
-            now_s, latest = self._now_s(), name.lookup
-            if latest is not None:
-                is_recent = now_s < latest.began_s + unless_within_s
-                if is_recent or not latest.ended.done():
-                    return latest
-            lookup = name.lookup = Lookup(now_s, Future())
+            if self._has_lookup(name, within_s=unless_within_s):
+                return name.lookup
+            lookup = name.lookup = Lookup(self._now_s(), Future())
             # from here on, a caller that stops waiting cannot cancel the future
             lookup.ended.set_running_or_notify_cancel()
 
         def on_result(result: Ips | OSError) -> None:
+            if isinstance(result, OSError) and name.answer and name.lookup_error is None:
+                log.warning("cannot look up %s, which keeps its last address: %s", host, result)
             self._store_result(name, result)
             lookup.ended.set_result(None)
 
         self._resolver(host, on_result)
         return lookup
+
+    def _has_lookup(self, name: _Name, *, within_s: float) -> bool:
+        """Whether a look-up of the name runs, or has begun within this time."""
+        if name.lookup is None:
+            return False
+        return not name.lookup.ended.done() or self._now_s() < name.lookup.began_s + within_s
 
     def _store_result(self, name: _Name, result: Ips | OSError) -> None:
         with self._lock:

@@ -40,6 +40,7 @@ class CacheFile(Generic[T]):
             return
         draft = self._path.with_suffix(".new")
         try:
+            draft.touch(mode=0o600)
             draft.write_bytes(msgspec.json.encode(value))
             draft.replace(self._path)
         except OSError as failure:

@@ -439,7 +439,7 @@ class Settings:
         "", "Name of this broker in its cluster; must never change. Empty: a single broker."
     )
     meta: str = setting(
-        "", "API addresses of the meta service, some or all: host:port, comma-separated."
+        "", "API addresses of meta nodes: host:port, comma-separated. The broker learns the others."
     )
     first_broker: str = setting(
         "",

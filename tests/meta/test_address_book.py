@@ -47,6 +47,13 @@ def test_error_of_the_name_server_keeps_the_address(names, code):
     assert names.look_up(socket.gaierror(code, "failed")).ips == OLD
 
 
+def test_outage_is_logged_once(names, caplog):
+    names.look_up(NO_SUCH_NAME)
+    names.look_up(NO_SUCH_NAME)
+    [message] = caplog.messages
+    assert message.startswith("cannot look up host")
+
+
 def test_silent_name_server_gets_one_question_and_one_wait(names):
     waits_s = []
     for _ in range(50):
@@ -135,7 +142,10 @@ def test_next_process_has_the_addresses(names, tmp_path):
 
 
 def test_forgotten_name_leaves_the_file(names, tmp_path):
+    names.book.keep_only({"another"})
     names.book.save()
+    assert "host" in (tmp_path / ADDRESSES_FILE).read_text(), "it has just been dialled"
+    names.now_s += LOOKUP_FRESH_S
     names.book.keep_only({"another"})
     names.book.save()
     assert (tmp_path / ADDRESSES_FILE).read_text() == "{}"
