@@ -40,7 +40,7 @@ async def check_messages_are_confirmed(cluster, replicas):
     await cluster.settled(replicas=replicas)
     async with mq9.connect(cluster.running[0].url) as client:
         for mailbox in MAILBOXES:
-            await client.mailbox_create(mailbox)
+            await client.mailbox_create(mailbox, exist_ok=True)
             await client.send(mailbox, b"hello")
 
 

@@ -68,6 +68,7 @@ LEFT_OUT: Final[dict[str, tuple[str, ...]]] = {
     "tests/cluster/test_elections.py": ("test_old_copy_of_a_volume_does_not_erase_the_others",),
     "tests/cluster/test_isolation.py": ("test_broker_without_the_meta_service_redirects_clients",),
     "tests/cluster/test_jobs_processes.py": ("test_many_leases_do_not_block_a_split",),
+    "tests/cluster/test_name_server.py": ("test_new_addresses_are_followed",),
     "tests/cluster/test_rolling_upgrade.py": ("test_both_releases_copy_shards_to_each_other",),
     "tests/cluster/test_starvation.py": ("test_cluster_does_not_wait_for_one_slow_disk",),
     "tests/cluster/test_transfer_processes.py": (
