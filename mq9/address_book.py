@@ -68,7 +68,7 @@ def resolve_on_thread(host: str, on_result: OnResult) -> None:
         else:
             # unlike the first field of a socket address, this text includes an IPv6 scope
             flags = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
-            ips = (socket.getnameinfo(address, flags)[0] for *_, address in found)  # type: ignore[arg-type]  # only IP families
+            ips = (socket.getnameinfo(address, flags)[0] for *_, address in found)
             on_result(tuple(dict.fromkeys(ips)))
 
     try:

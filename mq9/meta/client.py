@@ -16,7 +16,7 @@ import asyncio
 import secrets
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
 from typing import Any, Final, Self, TypeVar, cast
 
@@ -35,7 +35,7 @@ T = TypeVar("T")
 ATTEMPT_S: Final = 2.0  # timeout of a request to one node
 # between attempts, so that the clients do not flood the nodes during an election
 PAUSE_S: Final = 0.05
-LOOKUP_S: Final = 1.0  # a channel whose calls fail is replaced after this time
+LOOKUP_S: Final = 1.0  # a channel without a connection is replaced after this time
 _RETRIED: Final = {
     grpc.StatusCode.FAILED_PRECONDITION,
     grpc.StatusCode.UNAVAILABLE,
@@ -177,21 +177,29 @@ class MetaClient:
             request = meta.WatchRequest(
                 from_rev=0 if begins_full else from_rev, cluster_id=cluster_id
             )
-            destination = self._search.destination
-            try:
-                async with self._calling("Watch", destination, request) as (call, attempt):
-                    while (delta := await _read(call, silence_s)) is not None:
-                        self._nodes.on_reply(attempt)
-                        if delta.full:
-                            self.members = _members(await call.initial_metadata())
-                        yield delta
-                        from_rev = delta.rev
-                        cluster_id = delta.config.cluster_id or cluster_id
-            except grpc.aio.AioRpcError as failure:
-                if failure.code() not in _RETRIED:
-                    raise _error(failure) from failure
-            self._search.move_on(destination.address)
+            async with aclosing(self._watch_one_node(request, silence_s)) as deltas:
+                async for delta in deltas:
+                    yield delta
+                    from_rev = delta.rev
+                    cluster_id = delta.config.cluster_id or cluster_id
             await asyncio.sleep(PAUSE_S)
+
+    async def _watch_one_node(
+        self, request: meta.WatchRequest, silence_s: float
+    ) -> AsyncGenerator[meta.Delta, None]:
+        """Yield the changes of one stream, and choose the next node at its end."""
+        destination = self._search.destination
+        try:
+            async with self._calling("Watch", destination, request) as (call, attempt):
+                while (delta := await _read(call, silence_s)) is not None:
+                    self._nodes.on_reply(attempt)
+                    if delta.full:
+                        self.members = _members(await call.initial_metadata())
+                    yield delta
+        except grpc.aio.AioRpcError as failure:
+            if failure.code() not in _RETRIED:
+                raise _error(failure) from failure
+        self._search.move_on(destination.address)
 
     def heartbeats(self) -> grpc.aio.StreamStreamCall:
         """A new heartbeat stream to the last known leader. If it fails, call `learn` with the error."""

@@ -4,7 +4,7 @@
         async with NamedCluster(tmp_path, network) as cluster:
             network.name_server.fault = SILENT
 
-Each process has a network namespace (namespaces.py), whose only name server is a thread of the test.
+Each process has a network namespace (namespaces.py). Its name server is a thread of the test.
 """
 
 from __future__ import annotations

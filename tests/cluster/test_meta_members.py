@@ -16,7 +16,9 @@ from mq9.errors import UnavailableError
 from mq9.meta.client import Access, MetaClient
 from mq9.meta.nodes import MEMBERS_FILE, MetaNodes
 from mq9.settings import Settings
-from tests.meta.cluster import MetaCluster, until
+from mq9.v1 import meta_pb2 as meta
+from tests.cluster.namespaces import Network, unavailable
+from tests.meta.cluster import MetaCluster, Place, until
 from tests.support.certificates import Authority
 
 pytestmark = pytest.mark.anyio
@@ -65,9 +67,7 @@ async def wait_for_renewal(session):
 
 
 @pytest.mark.parametrize("foreign_token", ["ours", "theirs"])
-async def test_broker_stays_with_its_cluster_when_another_one_takes_its_only_address(
-    tmp_path, foreign_token
-):
+async def test_broker_ignores_another_cluster_at_its_only_address(tmp_path, foreign_token):
     async with MetaCluster(tmp_path / "ours", token="ours", **ONE_BROKER) as ours:
         await ours.leader()
         address, places = ours.address("n0"), {"n0": ours.places["n0"]}
@@ -87,6 +87,32 @@ async def test_broker_stays_with_its_cluster_when_another_one_takes_its_only_add
                 assert session.cluster_id == cluster_id
                 await wait_for_renewal(session)
             assert not (await foreign_client.view()).brokers
+
+
+async def test_broker_leaves_a_node_that_has_lost_the_others(tmp_path):
+    """The node still replies, and its watch never ends. But it learns of no further change."""
+    if reason := unavailable():
+        pytest.skip(reason)
+    with Network(["n0", "n1", "n2"]) as network:
+        places = {name: Place(host, 9423, 9323) for name, host in network.hosts.items()}
+        async with MetaCluster(
+            tmp_path / "meta", places=places, wrap=network.wrap, token="ours", **ONE_BROKER
+        ) as cluster:
+            leader = await cluster.leader()
+            async with started_session(tmp_path, cluster.address(leader), "ours") as session:
+                await wait_for_stored_members(tmp_path)
+                for other in network.hosts.keys() - {leader}:
+                    network.block(leader, other)
+                    network.block(other, leader)
+                async with cluster.client() as client:
+                    change = meta.AdminRequest(configure=meta.Configure(rebalance=False))
+                    changed_rev = (await client.admin(change)).rev
+
+                async def has_the_change():
+                    return session.rev >= changed_rev
+
+                await until("the broker to learn of the change", has_the_change)
+                await wait_for_renewal(session)
 
 
 async def test_certificate_must_contain_the_name_that_was_dialled(tmp_path):

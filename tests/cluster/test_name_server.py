@@ -69,7 +69,7 @@ async def wait_for_stored_addresses(cluster):
         pytest.param(REFUSED, id="refused", marks=pytest.mark.long),
     ],
 )
-async def test_loss_of_the_machine_with_the_name_server_stops_no_other(tmp_path, network, fault):
+async def test_lost_machine_with_the_name_server_stops_no_other(tmp_path, network, fault):
     async with NamedCluster(tmp_path, network) as cluster:
         await wait_for_stored_addresses(cluster)
         leader = await cluster.metas.leader()

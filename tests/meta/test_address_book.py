@@ -92,7 +92,7 @@ def test_wrong_answer_does_not_replace_the_address_that_worked(names):
     assert not names.book.is_fresh(route)
 
 
-def test_host_that_has_moved_is_rarely_tried_at_its_former_address(names):
+def test_former_address_is_rarely_tried(names):
     names.book.on_failed(names.book.route("host"))
     names.book.on_failed(names.look_up(NEW))
     assert names.look_up(NEW).ips == NEW

@@ -47,7 +47,7 @@ def test_two_requests_that_fail_together_skip_no_node():
     assert search.destination.address == "m2:1"
 
 
-def test_another_cluster_is_accepted_only_at_a_configured_address_and_as_the_last_resort():
+def test_another_cluster_is_only_the_last_resort():
     nodes = informed_nodes("m1:1")
     configured, learned = Destination("m1:1"), Destination("m2:1", is_configured=False)
     for address in MEMBERS:
@@ -72,7 +72,7 @@ def test_remembered_ip_address_never_leads_to_another_cluster():
     assert nodes.attempt(Destination("m1:1"), route).cluster_id == OURS
 
 
-def test_member_at_the_former_address_of_the_leader_does_not_hold_the_client():
+def test_member_at_former_address_of_the_leader_is_left():
     answers = [("10.0.0.2",), ("10.0.0.1",)]
     now_s = [0.0]
     book = AddressBook(None, lambda _, on_result: on_result(answers.pop()), lambda: now_s[0])
@@ -102,7 +102,7 @@ def test_node_of_an_older_release_does_not_erase_the_members():
 
 
 @pytest.mark.parametrize("address", ["10.0.0.1:1", "[::1]:1", "dns:///m1:1", "unix:/run/m1:1"])
-def test_address_without_a_plain_host_name_goes_to_grpc_unchanged(address):
+def test_address_without_a_name_goes_to_grpc_unchanged(address):
     route = MetaNodes([address], AddressBook()).find_blocking(address)
     assert channel_target(address, route)[0] == address
 

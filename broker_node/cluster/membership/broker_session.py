@@ -105,6 +105,7 @@ class BrokerSession:
         self.leaders: dict[int, str] = {}  # slot -> leader; only slots that have one
         self.config: meta.ClusterConfig | None = None
         self.rev = 0
+        self._announced_rev = 0  # of the last change, according to the latest heartbeat reply
         self.certificates = cluster_certificates(settings)
         self._access = Access(settings.cluster_token, certificates=self.certificates)
         self.addresses = KnownAddresses.load(settings)
@@ -439,6 +440,7 @@ class BrokerSession:
 
     def _process_reply(self, request: meta.HeartbeatRequest, reply: meta.HeartbeatReply) -> None:
         self.cut_from = set(reply.cut_from)
+        self._announced_rev = reply.changed_rev
         if reply.renewed:
             self._update_lease()
         elif request.incarnation == self.incarnation:
@@ -536,11 +538,16 @@ class BrokerSession:
             await asyncio.sleep(REGISTER_PAUSE_S)
 
     async def _follow_changes(self) -> None:
-        """Returns if a meta node sends a view that lacks a known change."""
+        """Returns if a meta node lacks a change that this broker knows, or has heard of."""
+        previous_rev = -1
         async with aclosing(self.client.watch(begins_full=True)) as deltas:
             async for delta in deltas:
                 if delta.full and self._is_behind(delta):
                     return
+                # A node that has lost the other members repeats its last revision for ever.
+                if delta.rev == previous_rev and self.rev < self._announced_rev:
+                    return
+                previous_rev = delta.rev
                 self._apply(delta)
                 # a node without data sends views too, but it may have any members
                 if delta.config.cluster_id == self.cluster_id:
