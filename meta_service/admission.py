@@ -50,8 +50,6 @@ class Admission:
         self._last_index = 0
         with disk.snapshot() as snapshot:
             self.is_pending = snapshot.get(NODE, MEMBER_KEY) is None
-        if self.is_pending and not peers:
-            self._become_member("as the only node")
 
     @property
     def is_blank(self) -> bool:
@@ -74,6 +72,8 @@ class Admission:
 
     def update(self, leader: str, term: int, commit_index: int, now_s: float) -> None:
         """Become a member if this node has everything that it may have acknowledged before."""
+        if self.is_pending and not self._peers:
+            self._become_member("as the only node")
         if self.has_caught_up or (leader, term) != (self._leader, self._term) or not leader:
             return
         if commit_index > self._last_index and now_s - self._since_s >= self._wait_s:

@@ -31,6 +31,8 @@ from pysyncobj.config import FAIL_REASON
 from meta_service.contracts import RaftBroken, Tuning
 from meta_service.disk import Disk
 from meta_service.frames import Message
+from meta_service.histories import first_difference, samples_of
+from meta_service.members import describe, is_majority
 from meta_service.raft import RaftNode
 from meta_service.state import Changed, State
 from meta_service.transport import Address, Identity, NodeInfo, Transport
@@ -143,6 +145,8 @@ class Engine:
         # for the next turn, unless a message or a proposal comes first
         self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
+        self._is_listening_alone = False
+        self._peers_with_another_history: set[str] = set()
         self._was_leader = False
         self._is_bootstrapping = False
         self._waiting_barriers: list[Barrier] = []
@@ -278,6 +282,11 @@ class Engine:
                 except OSError as failure:
                     self._port.set_exception(failure)
                     return
+                await self._listen_alone()
+                if self.failure is not None:
+                    self._port.set_exception(self.failure)
+                    tasks.cancel_scope.cancel()
+                    return
                 self._port.set_result(port)
                 self._turn()
                 await self._stop_requested.wait()
@@ -289,6 +298,19 @@ class Engine:
             self.raft.fail_pending()
             self.raft.close()
             self.disk.close()
+
+    async def _listen_alone(self) -> None:
+        """Before a node first leads alone, let an existing cluster claim it (`on_stranger`).
+
+        Without stored members, only the other nodes can know that its --members is missing.
+        """
+        may_be_expected = self.options.port != 0  # no node can know a port that is chosen now
+        if self.options.peers or self.raft.members.stored or not may_be_expected:
+            return
+        self._is_listening_alone = True
+        with anyio.move_on_after(limits.META_LISTEN_ALONE_S):
+            await self._stop_requested.wait()
+        self._is_listening_alone = False
 
     async def _hand_over(self) -> None:
         """Tell a peer to lead, so that the cluster need not wait for an election timeout."""
@@ -364,8 +386,14 @@ class Engine:
         return config.founding_id or config.cluster_id
 
     def node_info(self) -> NodeInfo:
+        raft = self.raft
         return NodeInfo(
-            self.raft.admission.is_blank, self._founding_id, FEATURE_LEVEL, self.raft.progress
+            raft.admission.is_blank,
+            self._founding_id,
+            FEATURE_LEVEL,
+            raft.progress,
+            raft.members.configured,
+            samples_of(raft.journal, raft.progress.committed),
         )
 
     def on_hello(self, peer: str, info: NodeInfo) -> str:
@@ -374,9 +402,48 @@ class Engine:
             return f"{peer} has the data of another cluster"
         if info.feature_level < config.feature_level:
             return f"{peer} runs an older release than the cluster"
+        if reason := self._compare_history(peer, info):
+            return reason
         self._peer_levels[peer] = info.feature_level
+        self.raft.members.on_hello(peer, info.members)
         self._call_raft(self.raft.on_hello, peer, info.is_blank, info.progress)
         return ""
+
+    def _compare_history(self, peer: str, info: NodeInfo) -> str:
+        """Return a reason to reject a peer that has committed other entries, or an empty string.
+
+        Two nodes cannot tell which of them is right. So a node stops only if it differs from a
+        majority of the members, which can go on without it.
+        """
+        raft = self.raft
+        index = first_difference(
+            raft.journal, raft.progress.committed, info.progress.committed, info.samples
+        )
+        others = self._peers_with_another_history
+        if index is None:
+            others.discard(peer)
+            return ""
+        others.add(peer)
+        if is_majority(others, raft.members.configured):
+            self._fail(
+                RaftBroken(
+                    f"{describe(frozenset(others))} have committed another entry {index} than this "
+                    "node: it has run with other --members, or they have lost entries. Keep its "
+                    "directory, and start it with an empty one"
+                )
+            )
+        return f"{peer} has committed another entry {index} than this node"
+
+    def on_stranger(self, sender: str, info: NodeInfo) -> None:
+        if not self._is_listening_alone or not info.cluster_id:
+            return
+        cluster = describe(info.members) or "an older release"
+        reason = (
+            f"this node was started with {describe(self.raft.members.configured)} alone, but "
+            f"{sender} expects a member of its cluster ({cluster}) at this address. Set --members "
+            f"as on {sender}. For a separate cluster, choose another --raft-port"
+        )
+        self._fail(error("INVALID_REQUEST", reason=reason))
 
     def on_connected(self, peer: str) -> None:
         self._call_raft(self.raft.on_connected, peer)

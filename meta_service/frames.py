@@ -160,6 +160,8 @@ def _encode_append(message: Message, append: pb.AppendEntries) -> None:
     append.term = message["term"]
     append.commit_index = message["commit_index"]
     append.last_index = message["last_index"]
+    for names in message.get("members", ()):
+        append.members.add(names=sorted(names))
     if "serialized" in message:
         append.snapshot.CopyFrom(message["serialized"])
         return
@@ -177,6 +179,10 @@ def _decode_append(append: pb.AppendEntries) -> Message:
         "commit_index": append.commit_index,
         "last_index": append.last_index,
     }
+    if append.members:
+        if not all(each.names for each in append.members):
+            raise FrameError("an empty list of members")
+        message["members"] = tuple(frozenset(each.names) for each in append.members)
     if append.HasField("snapshot"):
         return {**message, "serialized": append.snapshot}
     if append.prev_index < 1 or any(not entry.command for entry in append.entries):

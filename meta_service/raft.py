@@ -18,6 +18,8 @@ test for it):
   (admission.py).
 - A node that has restarted may have forgotten entries and votes, so it compares its log with those of the
   peers first (comparison.py). A leader forgets what such a node had acknowledged (`_forget_acknowledgements`).
+- PySyncObj counts majorities among the configured nodes. Votes and commits also need a majority of
+  the stored members (members.py).
 
 This module uses private names of PySyncObj. contracts.PYSYNCOBJ_INTERNALS lists all of them, and a test fails
 if one changes.
@@ -28,7 +30,8 @@ from __future__ import annotations
 import logging
 import random
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, Final
 
 from pysyncobj import SyncObj, SyncObjConf
@@ -43,7 +46,8 @@ from meta_service.comparison import Comparison, Position, Progress
 from meta_service.contracts import Done, Link, Machine, RaftBroken, Tuning
 from meta_service.disk import Disk
 from meta_service.frames import Message
-from meta_service.journal import Entry, LmdbJournal
+from meta_service.journal import NO_OP, Entry, LmdbJournal
+from meta_service.members import Members
 from meta_service.snapshot import Snapshots
 from mq9 import limits
 from mq9.errors import error
@@ -88,6 +92,8 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
         self._pre_vote_due_s = 0.0
         self._must_elect = False  # start the next election without pre-votes
         self._leader_seen_s = float("-inf")
+        self.members = Members(node, peers, disk.directory)
+        self._members_index = 0  # the entry that this leader logged when it changed the members
         self.admission = Admission(disk, self.journal, frozenset(peers), 2 * tuning.election_max_s)
         self.comparison = Comparison(frozenset(peers), tuning.peer_wait_s)
         super().__init__(
@@ -112,7 +118,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
             # for PySyncObj's own transport; it must only be larger than the other timeouts
             connectionTimeout=3600,
             commandsWaitLeader=False,
-            # PySyncObj does not prevent two changes at once, so the members are fixed
+            # PySyncObj does not prevent two changes at once, so members.py makes them
             dynamicMembershipChange=False,
             journalFile=None,
             fullDumpFile=None,
@@ -232,13 +238,15 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
         True: call again at once, because the peers wait for the new commit index.
         """
         self._flush_and_reply()
+        self._lead_members()
         self._checkCommandsToApply()
         if not self._peers:
             self.journal.flush()  # this node is the majority, so it commits in this tick
         committed, last = self._SyncObj__raftCommitIndex, self.journal.last_index
         if self.journal.is_dirty:
             self._SyncObj__newAppendEntriesTime = 0
-        self._onTick(0)
+        with self._acknowledgements_of_members():
+            self._onTick(0)
         self._flush_and_reply()
         self.admission.update(self.leader, self.term, self._SyncObj__raftCommitIndex, monotonic())
         self._update_comparison()
@@ -251,6 +259,38 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
             # the next tick sends the commit index to the peers
             self._SyncObj__newAppendEntriesTime = 0
         return has_progress and self.is_leader
+
+    def _lead_members(self) -> None:
+        """As the leader, store the members, or take the next step of their change."""
+        if not self.is_leader:
+            self._members_index = 0
+            return
+        committed = self.progress.committed
+        has_committed = committed.term == self.term and committed.entry >= self._members_index
+        if self.members.lead(has_committed=has_committed):
+            self._members_index = self.journal.last_index + 1
+            self.journal.add(NO_OP, self._members_index, self.term)
+
+    @contextmanager
+    def _acknowledgements_of_members(self) -> Iterator[None]:
+        """Hide from PySyncObj the acknowledgements of entries that most stored members lack.
+
+        It would commit them with a majority of the configured nodes alone.
+        """
+        if not self.is_leader or self.members.lists == (self.members.configured,):
+            yield
+            return
+        acknowledged = self._SyncObj__raftMatchIndex
+        last_indexes = {node.id: index for node, index in acknowledged.items()}
+        last_indexes[self.selfNode.id] = self.journal.last_index
+        limit = self.members.majority_index(last_indexes)
+        self._SyncObj__raftMatchIndex = {
+            node: min(index, limit) for node, index in acknowledged.items()
+        }
+        try:
+            yield
+        finally:
+            self._SyncObj__raftMatchIndex = acknowledged
 
     def rest_s(self) -> float | None:
         """How long `tick` has nothing to do without a message or a proposal. None: unknown, because this node joins or looks
@@ -416,6 +456,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
             "term": self.term,
             "commit_index": self._SyncObj__raftCommitIndex,
             "last_index": self.journal.last_index,
+            "members": self.members.lists,
         }
         self._link.send(node.id, {"type": "append_entries", **head, **content})
 
@@ -452,9 +493,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
                 self._must_elect = True
                 self._SyncObj__raftElectionDeadline = 0
         elif kind == "response_vote":
-            if peer not in self._votes and message["term"] == self.term:
-                self._votes.add(peer)
-                self._SyncObj__onMessageReceived(node, message)
+            self._on_vote(peer, message)
         elif kind == "request_vote":
             self._on_vote_request(node, message)
 
@@ -469,6 +508,8 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
         ):
             # a leader has all committed entries of earlier terms
             self._check_not_committed(message["last_index"] + 1)
+        leader_log = Position(message["term"], message["last_index"])
+        self.members.follow(message.get("members", ()), leader_log)
         if "serialized" in message:
             self._on_snapshot_chunk(node, message)
             return
@@ -589,10 +630,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
         if self._must_elect or not self._peers:
             self._must_elect = False
             return True
-        if (
-            self._pre_vote_term == self.term + 1
-            and len(self._pre_votes) + 1 > (len(self._peers) + 1) / 2
-        ):
+        if self._pre_vote_term == self.term + 1 and self.members.elects(self._pre_votes):
             self._pre_vote_term = 0
             return True
         if now_s >= self._pre_vote_due_s:
@@ -622,6 +660,15 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
         peer_log = Position(message["last_log_term"], message["last_log_index"])
         if message["term"] > self.comparison.used_term and self._supports(peer_log):
             self._SyncObj__onMessageReceived(node, message)
+
+    def _on_vote(self, peer: str, message: Message) -> None:
+        """Collect votes, and pass them to PySyncObj only when they elect this node."""
+        if message["term"] != self.term:
+            return
+        self._votes.add(peer)
+        if self.members.elects(self._votes):
+            for voter in self._votes:
+                self._SyncObj__onMessageReceived(self._peers[voter], message)
 
     def _supports(self, last: Position) -> bool:
         """Whether this node may help to elect a node whose log ends at `last`, if the rules of Raft allow it too."""

@@ -20,6 +20,7 @@ from meta_service.contracts import Tuning
 from meta_service.duties import Duties
 from meta_service.engine import TICK_S, ClusterDefaults, Engine, EngineOptions
 from meta_service.growth import raise_replication
+from meta_service.members import check_members
 from meta_service.repair import open_or_repair
 from meta_service.sessions import Leases, Sessions
 from meta_service.settings import ENV_PREFIX, MetaSettings, parse_members
@@ -66,6 +67,7 @@ class Server:
             if name != settings.node
         }
         options = _engine_options(settings, peers, self._certificates)
+        check_members(options.directory, frozenset(members))
         self.engine = open_or_repair(options.directory, len(peers), lambda: Engine(options, self))
         addresses = {name: each.api_address for name, each in members.items()}
         self._time = ClusterTime(settings.node, clock)

@@ -214,7 +214,19 @@ def parse_members(settings: MetaSettings) -> dict[str, Member]:
             in {1, 3, 5},
         }
     )
+    _check_addresses_differ(members)
     return members
+
+
+def _check_addresses_differ(members: Mapping[str, Member]) -> None:
+    """Raises INVALID_REQUEST if two names have the same Raft address."""
+    names_by_address: dict[str, str] = {}
+    for name, member in members.items():
+        address = host_port(member.host.lower(), member.raft_port)
+        first_name = names_by_address.setdefault(address, name)
+        if first_name != name:
+            reason = f"--members: {first_name} and {name} have the same address, {address}"
+            raise error("INVALID_REQUEST", reason=reason)
 
 
 def _split_host(address: str) -> tuple[str, list[str]]:

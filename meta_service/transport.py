@@ -43,6 +43,7 @@ from meta_service.frames import (
     hello_mac,
     welcome_mac,
 )
+from meta_service.histories import Sample
 from mq9 import limits
 from mq9.address_book import SAVE_S, AddressBook, Route
 from mq9.certificates import ClusterTls, Rejections, Renewed, names_host
@@ -78,6 +79,8 @@ class NodeInfo:
     cluster_id: bytes
     feature_level: int
     progress: Progress = Progress()  # noqa: RUF009  # a tuple
+    members: frozenset[str] = frozenset()  # the names in its --members
+    samples: tuple[Sample, ...] = ()
 
 
 class TransportEvents(Protocol):
@@ -88,6 +91,9 @@ class TransportEvents(Protocol):
 
     def on_hello(self, peer: str, info: NodeInfo) -> str:
         """An authenticated peer has connected. Returns a reason to reject it, or an empty string."""
+
+    def on_stranger(self, sender: str, info: NodeInfo) -> None:
+        """An authenticated node that is no peer has tried to connect, and is rejected."""
 
     def on_connected(self, peer: str) -> None:
         """Messages to this peer can be sent now."""
@@ -115,6 +121,9 @@ class Transport:
         self._events = events
         self._out: dict[str, tuple[asyncio.StreamWriter, Seal]] = {}
         self._in: dict[str, asyncio.StreamWriter] = {}
+        self._process = secrets.token_bytes(NONCE_BYTES)
+        # the process that answered last at the address of each peer; empty for an older release
+        self._processes: dict[str, bytes] = {}
         # of accepted connections that are not authenticated; oldest first
         self._hellos: list[anyio.CancelScope] = []
         self._rejections = Rejections()
@@ -220,6 +229,7 @@ class Transport:
         challenge = pb.Challenge.FromString(await _read_hello(reader))
         if challenge.version != VERSION:
             raise FrameError(f"{peer} uses protocol version {challenge.version}")
+        self._processes[peer] = challenge.process
         term, last, committed = info.progress
         hello = pb.Hello(
             version=VERSION,
@@ -235,6 +245,12 @@ class Transport:
             last_index=last.entry,
             commit_term=committed.term,
             commit_index=committed.entry,
+            process=self._process,
+            members=sorted(info.members),
+            samples=[
+                pb.Sample(index=each.entry, term=each.term, checksum=each.checksum)
+                for each in info.samples
+            ],
         )
         hello.mac = hello_mac(identity.secret, challenge.nonce, hello)
         _write_hello(writer, hello)
@@ -283,7 +299,8 @@ class Transport:
             try:
                 if self._identity.certificates is not None:
                     await writer.start_tls(self._identity.certificates.latest().server)
-                _write_hello(writer, pb.Challenge(version=VERSION, nonce=nonce))
+                challenge = pb.Challenge(version=VERSION, nonce=nonce, process=self._process)
+                _write_hello(writer, challenge)
                 hello = pb.Hello.FromString(await _read_hello(reader))
             finally:
                 if hello_scope in self._hellos:
@@ -306,11 +323,16 @@ class Transport:
         identity = self._identity
         if not hmac.compare_digest(hello.mac, hello_mac(identity.secret, nonce, hello)):
             raise FrameError("it does not know the secret")
-        if (
-            hello.version != VERSION
-            or hello.cluster != identity.cluster
-            or hello.receiver != identity.node
-        ):
+        if hello.process == self._process:
+            raise FrameError(
+                f"this node is {identity.node}, but it has reached itself at the address of "
+                f"{hello.receiver}: check --node and --members"
+            )
+        info = _announced_in(hello)
+        is_same_cluster = hello.version == VERSION and hello.cluster == identity.cluster
+        if is_same_cluster and hello.sender not in self._peers:
+            self._events.on_stranger(hello.sender, info)
+        if not is_same_cluster or hello.receiver != identity.node:
             raise FrameError(
                 f"it expects {hello.receiver!r} of cluster {hello.cluster!r}, version {hello.version}"
             )
@@ -321,19 +343,26 @@ class Transport:
             certificate, self._peers[hello.sender][0]
         ):
             raise FrameError(f"its certificate does not name the host of {hello.sender}")
-        last, committed = (
-            Position(hello.last_term, hello.last_index),
-            Position(hello.commit_term, hello.commit_index),
-        )
-        info = NodeInfo(
-            hello.blank,
-            hello.cluster_id,
-            hello.feature_level,
-            Progress(hello.term, last, committed),
-        )
+        # A node with a wrong --node would otherwise displace the connection of the real one.
+        can_compare = bool(hello.process) and hello.sender in self._out
+        if can_compare and hello.process != self._processes[hello.sender]:
+            raise FrameError(f"another process runs at the address of {hello.sender}")
         reason = self._events.on_hello(hello.sender, info)
         if reason:
             raise FrameError(reason)
+
+
+def _announced_in(hello: pb.Hello) -> NodeInfo:
+    last = Position(hello.last_term, hello.last_index)
+    committed = Position(hello.commit_term, hello.commit_index)
+    return NodeInfo(
+        hello.blank,
+        hello.cluster_id,
+        hello.feature_level,
+        Progress(hello.term, last, committed),
+        frozenset(hello.members),
+        tuple(Sample(each.index, each.term, each.checksum) for each in hello.samples),
+    )
 
 
 async def _read_hello(reader: asyncio.StreamReader) -> bytes:

@@ -825,6 +825,11 @@ META_APPEND_BYTES_MAX: Final = 1024 * 1024
 META_FRAME_BYTES_MAX: Final = 4 * 1024 * 1024
 # what a peer may send before it is authenticated
 META_HELLO_BYTES_MAX: Final = 4096
+# committed entries that a meta node describes in its hello; they need at most 1.5 KiB of it
+META_HELLO_SAMPLES_MAX: Final = 48
+# A sole meta node without stored members listens this long for the nodes of an existing cluster.
+# They try to connect at least every 0.3 s.
+META_LISTEN_ALONE_S: Final = 0.75
 # same as for the CONNECT of a client
 META_HELLO_TIMEOUT_S: Final = 2.0
 # connections that are not authenticated yet; for a further one, the node closes the oldest

@@ -8,15 +8,17 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Challenge(_message.Message):
-    __slots__ = ("version", "nonce")
+    __slots__ = ("version", "nonce", "process")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     NONCE_FIELD_NUMBER: _ClassVar[int]
+    PROCESS_FIELD_NUMBER: _ClassVar[int]
     version: int
     nonce: bytes
-    def __init__(self, version: _Optional[int] = ..., nonce: _Optional[bytes] = ...) -> None: ...
+    process: bytes
+    def __init__(self, version: _Optional[int] = ..., nonce: _Optional[bytes] = ..., process: _Optional[bytes] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("version", "cluster", "sender", "receiver", "nonce", "blank", "cluster_id", "mac", "feature_level", "term", "last_term", "last_index", "commit_term", "commit_index")
+    __slots__ = ("version", "cluster", "sender", "receiver", "nonce", "blank", "cluster_id", "mac", "feature_level", "term", "last_term", "last_index", "commit_term", "commit_index", "process", "members", "samples")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     SENDER_FIELD_NUMBER: _ClassVar[int]
@@ -31,6 +33,9 @@ class Hello(_message.Message):
     LAST_INDEX_FIELD_NUMBER: _ClassVar[int]
     COMMIT_TERM_FIELD_NUMBER: _ClassVar[int]
     COMMIT_INDEX_FIELD_NUMBER: _ClassVar[int]
+    PROCESS_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    SAMPLES_FIELD_NUMBER: _ClassVar[int]
     version: int
     cluster: str
     sender: str
@@ -45,7 +50,20 @@ class Hello(_message.Message):
     last_index: int
     commit_term: int
     commit_index: int
-    def __init__(self, version: _Optional[int] = ..., cluster: _Optional[str] = ..., sender: _Optional[str] = ..., receiver: _Optional[str] = ..., nonce: _Optional[bytes] = ..., blank: _Optional[bool] = ..., cluster_id: _Optional[bytes] = ..., mac: _Optional[bytes] = ..., feature_level: _Optional[int] = ..., term: _Optional[int] = ..., last_term: _Optional[int] = ..., last_index: _Optional[int] = ..., commit_term: _Optional[int] = ..., commit_index: _Optional[int] = ...) -> None: ...
+    process: bytes
+    members: _containers.RepeatedScalarFieldContainer[str]
+    samples: _containers.RepeatedCompositeFieldContainer[Sample]
+    def __init__(self, version: _Optional[int] = ..., cluster: _Optional[str] = ..., sender: _Optional[str] = ..., receiver: _Optional[str] = ..., nonce: _Optional[bytes] = ..., blank: _Optional[bool] = ..., cluster_id: _Optional[bytes] = ..., mac: _Optional[bytes] = ..., feature_level: _Optional[int] = ..., term: _Optional[int] = ..., last_term: _Optional[int] = ..., last_index: _Optional[int] = ..., commit_term: _Optional[int] = ..., commit_index: _Optional[int] = ..., process: _Optional[bytes] = ..., members: _Optional[_Iterable[str]] = ..., samples: _Optional[_Iterable[_Union[Sample, _Mapping]]] = ...) -> None: ...
+
+class Sample(_message.Message):
+    __slots__ = ("index", "term", "checksum")
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    CHECKSUM_FIELD_NUMBER: _ClassVar[int]
+    index: int
+    term: int
+    checksum: int
+    def __init__(self, index: _Optional[int] = ..., term: _Optional[int] = ..., checksum: _Optional[int] = ...) -> None: ...
 
 class Welcome(_message.Message):
     __slots__ = ("mac", "version")
@@ -82,7 +100,7 @@ class Entry(_message.Message):
     def __init__(self, term: _Optional[int] = ..., command: _Optional[bytes] = ...) -> None: ...
 
 class AppendEntries(_message.Message):
-    __slots__ = ("term", "commit_index", "last_index", "prev_index", "prev_term", "entries", "snapshot")
+    __slots__ = ("term", "commit_index", "last_index", "prev_index", "prev_term", "entries", "snapshot", "members")
     TERM_FIELD_NUMBER: _ClassVar[int]
     COMMIT_INDEX_FIELD_NUMBER: _ClassVar[int]
     LAST_INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -90,6 +108,7 @@ class AppendEntries(_message.Message):
     PREV_TERM_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
     term: int
     commit_index: int
     last_index: int
@@ -97,7 +116,14 @@ class AppendEntries(_message.Message):
     prev_term: int
     entries: _containers.RepeatedCompositeFieldContainer[Entry]
     snapshot: SnapshotChunk
-    def __init__(self, term: _Optional[int] = ..., commit_index: _Optional[int] = ..., last_index: _Optional[int] = ..., prev_index: _Optional[int] = ..., prev_term: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., snapshot: _Optional[_Union[SnapshotChunk, _Mapping]] = ...) -> None: ...
+    members: _containers.RepeatedCompositeFieldContainer[MemberList]
+    def __init__(self, term: _Optional[int] = ..., commit_index: _Optional[int] = ..., last_index: _Optional[int] = ..., prev_index: _Optional[int] = ..., prev_term: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., snapshot: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., members: _Optional[_Iterable[_Union[MemberList, _Mapping]]] = ...) -> None: ...
+
+class MemberList(_message.Message):
+    __slots__ = ("names",)
+    NAMES_FIELD_NUMBER: _ClassVar[int]
+    names: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, names: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Appended(_message.Message):
     __slots__ = ("term", "next_index", "reset", "success")

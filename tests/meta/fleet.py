@@ -92,11 +92,9 @@ class Running:
 
     def __init__(self, fleet: Fleet, name: str) -> None:
         directory = fleet.directory / name
-        self.disk = open_or_repair(
-            directory, len(fleet.names) - 1, lambda: Disk(directory, sync=False)
-        )
+        others = fleet.peers_of(name)
+        self.disk = open_or_repair(directory, len(others), lambda: Disk(directory, sync=False))
         self.history = History(self.disk)
-        others = [other for other in fleet.names if other != name]
         self.raft = fleet.kind(name, others, self.disk, self.history, Wire(fleet, name), TUNING)
         # a set has no repeatable order
         self.raft._SyncObj__otherNodes = dict.fromkeys(self.raft._peers.values()).keys()
@@ -129,13 +127,17 @@ class Fleet:
         for name in self.names:
             self.start(name)
 
+    def peers_of(self, name: str) -> list[str]:
+        """The other nodes in the --members of a node."""
+        return [other for other in self.names if other != name]
+
     def is_connected(self, one: str, other: str) -> bool:
         return one in self.up and other in self.up and (one, other) not in self.cut
 
     def start(self, name: str) -> None:
         node = self.up[name] = Running(self, name)
-        for other in self.names:
-            if other != name and other in self.up:
+        for other in self.peers_of(name):
+            if other in self.up and name in self.peers_of(other):
                 peer = self.up[other].raft
                 node.raft.on_connected(other)
                 peer.on_connected(name)
@@ -159,8 +161,9 @@ class Fleet:
         self.up.pop(name).crash()
         self.crashes += 1
         self.network = [message for message in self.network if name not in message[:2]]
-        for node in self.up.values():
-            node.raft.on_disconnected(name)
+        for other, node in self.up.items():
+            if name in self.peers_of(other):
+                node.raft.on_disconnected(name)
 
     def wipe(self, name: str) -> None:
         """Replace the disk with an empty one. That is allowed while all other nodes run and are members."""

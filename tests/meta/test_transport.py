@@ -64,6 +64,9 @@ class Node:
         self.hellos.append((peer, info))
         return self.rejection
 
+    def on_stranger(self, sender: str, info: NodeInfo) -> None:
+        return
+
     def on_connected(self, peer: str) -> None:
         self.connected.add(peer)
 
