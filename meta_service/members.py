@@ -109,6 +109,10 @@ class Members:
         else:
             self._announced.pop(peer, None)
 
+    def disagrees(self, peer: str) -> bool:
+        """Whether a peer has announced another list than the configured one of this node."""
+        return self._announced.get(peer, self.configured) != self.configured
+
     # --- Majorities -------------------------------------------------------------------------------
 
     def elects(self, peers: Iterable[str]) -> bool:
@@ -124,8 +128,7 @@ class Members:
             return True
         if self.stored:
             return self._is_change_agreed()
-        dissenters = {peer for peer, names in self._announced.items() if names != self.configured}
-        return is_majority(voters - dissenters, self.configured)
+        return is_majority((each for each in voters if not self.disagrees(each)), self.configured)
 
     def majority_index(self, last_indexes: Mapping[str, int]) -> int:
         """Return the last entry that a majority of each list has, given that of each node."""

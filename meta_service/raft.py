@@ -208,7 +208,8 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
         self.comparison.on_hello(peer, progress, monotonic())
         if self.comparison.used_term > self.term:
             self._enter_term(self.comparison.used_term)
-        self.admission.on_hello(peer, is_blank)
+        # A peer with another list cannot found a cluster with this node: it may belong to one.
+        self.admission.on_hello(peer, is_blank and not self.members.disagrees(peer))
 
     def on_connected(self, peer: str) -> None:
         self._SyncObj__onNodeConnected(self._peers[peer])

@@ -42,6 +42,7 @@ def test_flags_precede_environment_file_and_default(tmp_path: Path) -> None:
         ({"members": "a=h,b=h,c=h"}, "does not name this node, meta1"),
         ({"members": "meta1=a:0"}, "is not name=host"),
         ({"members": "meta1=a,meta1=b,c=d"}, "the name occurs twice"),
+        ({"members": "meta1=a,b=A:9423:1,c=d"}, "meta1 and b have the same address, a:9423"),
         ({"nonsense": 1}, "no such setting: nonsense"),
     ],
 )

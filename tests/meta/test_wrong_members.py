@@ -1,0 +1,102 @@
+"""Whatever --members says on which node, there is one history, and a healthy majority serves.
+
+MQ9_META_SCHEDULES=10000 pytest -s -m long tests/meta/test_wrong_members.py
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+from collections import Counter
+
+import pytest
+
+from meta_service.contracts import RaftBroken
+from meta_service.members import Members
+from meta_service.raft import RaftNode
+from tests.meta import misconfigured_fleet
+from tests.meta.fleet import SafetyError
+from tests.meta.misconfigured_fleet import MisconfiguredFleet
+
+LONG_RUNS = int(os.environ.get("MQ9_META_SCHEDULES", "1000"))
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def _quiet(caplog):
+    caplog.set_level(logging.CRITICAL)
+
+
+def run_many(directory, seeds, size, kind=RaftNode, fleet_kind=MisconfiguredFleet):
+    """Run the schedules, and return how often each event has occurred."""
+    totals = Counter()
+    for seed in seeds:
+        try:
+            fleet = misconfigured_fleet.run(directory / "fleet", seed, size, kind, fleet_kind)
+        except Exception as failure:
+            failure.add_note(f"seed {seed}, {size} nodes")
+            raise
+        totals += fleet.faults
+        shutil.rmtree(directory / "fleet")
+    return totals
+
+
+@pytest.mark.parametrize("size", [3, 5])
+def test_wrong_and_changing_members_leave_one_history_that_serves(ram, size):
+    totals = run_many(ram, range(6), size)
+    assert {"refused", "mistakes", "changes", "second histories"} <= totals.keys()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(14_400)
+@pytest.mark.parametrize("size", [3, 5])
+def test_many_schedules_with_wrong_members(ram, size):
+    run_many(ram, range(LONG_RUNS), size)
+
+
+# --- Nodes without one of the rules: the same schedules must find each of them --------------------
+
+
+class CountsItsFlag(Members):
+    """It counts majorities among the nodes in --members."""
+
+    def elects(self, peers):
+        return 2 * (len(set(peers)) + 1) > len(self.configured)
+
+    def majority_index(self, last_indexes):
+        return max(last_indexes.values())
+
+
+class OnlyRefusesAtItsStart(RaftNode):
+    """It refuses a list without most of its members, but obeys any other list at once."""
+
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self.members.__class__ = CountsItsFlag
+
+
+class RefusesNoList(MisconfiguredFleet):
+    def check_start(self, name):
+        return
+
+
+class AcceptsEveryHistory(MisconfiguredFleet):
+    def has_other_history(self, receiver, sender):
+        return False
+
+
+@pytest.mark.parametrize(
+    ("kind", "fleet_kind", "seed"),
+    [
+        (OnlyRefusesAtItsStart, RefusesNoList, 0),
+        (OnlyRefusesAtItsStart, MisconfiguredFleet, 0),
+        (RaftNode, AcceptsEveryHistory, 0),
+    ],
+)
+def test_the_schedules_find_a_missing_rule(ram, kind, fleet_kind, seed):
+    """The search begins at a seed that is known to find it, to save time."""
+    with pytest.raises((SafetyError, RaftBroken)) as found:
+        run_many(ram, range(seed, seed + 200), 3, kind, fleet_kind)
+    print("FOUND", found.value, found.value.__notes__)
