@@ -31,12 +31,14 @@ from meta_service.members_file import (
     read_members,
     write_members,
 )
+from mq9 import limits
 from mq9.errors import error
 
 log = logging.getLogger(__name__)
 
 
 def is_majority(nodes: Iterable[str], members: Names) -> bool:
+    """Whether `nodes` contains more than half of `members`."""
     return 2 * len(members.intersection(nodes)) > len(members)
 
 
@@ -90,6 +92,8 @@ class Members:
         self._announced: dict[str, Names] = {}
         # The end of the leader's log in the newest message that this node has followed.
         self._followed = Position()
+        # Rounds of pre-votes since the last leader in which a majority supported this node.
+        self._rounds_declined = 0
         if self.stored and self.configured not in self.stored:
             log.warning(
                 "--members has %s, but the members are %s until most of them have the new list",
@@ -118,17 +122,27 @@ class Members:
     def elects(self, peers: Iterable[str]) -> bool:
         """Whether this node may lead with the votes of these peers.
 
-        A node whose configured list is not stored also needs voters that are configured alike.
-        If its list is a mistake, it could not reach all members as their leader.
+        A node whose configured list is not stored may have a wrong one, and would not reach all
+        members as their leader. So it leads only nodes that are configured alike, or as the last
+        resort: its log may be the only one that is new enough.
         """
         voters = {self._node, *peers}
-        if not all(is_majority(voters, names) for names in (*self.lists, self.configured)):
+        if not self._is_quorum(voters):
             return False
-        if self.configured in self.stored:
+        if not self.stored:
+            alike = {voter for voter in voters if not self.disagrees(voter)}
+            return is_majority(alike, self.configured)
+        if self.configured in self.stored or self._is_change_agreed():
             return True
-        if self.stored:
-            return self._is_change_agreed()
-        return is_majority((each for each in voters if not self.disagrees(each)), self.configured)
+        return self._rounds_declined >= limits.META_ROUNDS_DECLINED_MAX
+
+    def on_round_ended(self, peers: Iterable[str]) -> None:
+        """The pre-votes of these peers have not led to an election."""
+        if self._is_quorum({self._node, *peers}):
+            self._rounds_declined += 1
+
+    def _is_quorum(self, voters: set[str]) -> bool:
+        return all(is_majority(voters, names) for names in (*self.lists, self.configured))
 
     def majority_index(self, last_indexes: Mapping[str, int]) -> int:
         """Return the last entry that a majority of each list has, given that of each node."""
@@ -152,6 +166,7 @@ class Members:
         `has_committed`: this leader has committed an entry that it logged with the present lists.
         Returns whether the lists have changed. The leader must then log an entry.
         """
+        self._rounds_declined = 0
         before = self.lists
         if not self.stored:
             self._store(before)
@@ -171,6 +186,7 @@ class Members:
         if leader_log < self._followed:
             return
         self._followed = leader_log
+        self._rounds_declined = 0
         self._store(lists or self.lists)
 
     def _store(self, lists: MemberLists) -> None:

@@ -635,6 +635,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
             self._pre_vote_term = 0
             return True
         if now_s >= self._pre_vote_due_s:
+            self.members.on_round_ended(self._pre_votes)
             self._pre_votes, self._pre_vote_term = set(), self.term + 1
             self._pre_vote_due_s = now_s + self._tuning.election_min_s * random.uniform(0.3, 0.6)
             log_end = {

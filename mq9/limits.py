@@ -830,6 +830,9 @@ META_HELLO_SAMPLES_MAX: Final = 48
 # A sole meta node without stored members listens this long for the nodes of an existing cluster.
 # They try to connect at least every 0.3 s.
 META_LISTEN_ALONE_S: Final = 0.75
+# A meta node whose --members differs from its stored members lets the others lead, unless they
+# elect nobody in so many rounds of pre-votes. That is about 3 s, or five election timeouts.
+META_ROUNDS_DECLINED_MAX: Final = 20
 # same as for the CONNECT of a client
 META_HELLO_TIMEOUT_S: Final = 2.0
 # connections that are not authenticated yet; for a further one, the node closes the oldest

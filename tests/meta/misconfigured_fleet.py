@@ -115,14 +115,21 @@ class MisconfiguredFleet(FaultyFleet):
         for name in sorted(flag - self.flags.keys()):
             self.restart(name, flag, is_empty=True)
 
-    def disturb_network(self) -> None:
-        """Serve for a while, often with the machines in two groups that cannot reach each other."""
-        group = {name for name in self.names if self.rng.random() < 0.5}
+    def disturb_network(self, restarted: str) -> None:
+        """Let a restarted node try to lead, and then split the machines in two groups.
+
+        The worst split is that between the nodes that have its list and all others.
+        """
+        self.cut = set()
+        for _ in range(self.rng.choice([0, 2, 6])):
+            self.time_out(restarted)
+            self.serve(2)
+        alike = {name for name in self.names if self.flags[name] == self.flags[restarted]}
+        some = {name for name in self.names if self.rng.random() < 0.5}
+        group = self.rng.choice([alike, some])
         links = itertools.permutations(self.names, 2)
-        split = {(one, other) for one, other in links if (one in group) != (other in group)}
-        self.cut = self.rng.choice([set(), split, split])
-        if self.up:
-            self.serve(self.rng.choice([3, 12, 25]))
+        self.cut = {(one, other) for one, other in links if (one in group) != (other in group)}
+        self.serve(self.rng.choice([3, 20]))
         for _ in range(self.rng.choice([0, 40])):
             self.step()
 
@@ -137,7 +144,7 @@ class MisconfiguredFleet(FaultyFleet):
             may_be_empty = turn >= len(victims) and bool(flag & (self.members - set(victims)))
             self.restart(name, flag, is_empty=may_be_empty and self.rng.random() < 0.4)
             self.start_spares(flag)
-            self.disturb_network()
+            self.disturb_network(name)
         self.start_all()
         self.commit()
 
@@ -150,8 +157,7 @@ class MisconfiguredFleet(FaultyFleet):
         kept = self.rng.sample(sorted(old & new), len(old & new))
         for name in kept:
             self.restart(name, new)
-            self.disturb_network()
-            self.disturb_network()
+            self.disturb_network(name)
         if self.rng.random() < 0.7:
             self.faults["changes"] += 1
             self.members = new
@@ -159,7 +165,7 @@ class MisconfiguredFleet(FaultyFleet):
         self.faults["changes taken back"] += 1
         for name in kept:
             self.restart(name, old)
-            self.disturb_network()
+            self.disturb_network(name)
 
     def return_with_second_history(self) -> None:
         """A node has led alone under a release without stored members, and returns."""

@@ -1,5 +1,7 @@
 """Faults of disks in a minority of the meta nodes lose no committed command, and the nodes repair themselves.
 
+test_wrong_members.py runs the same nodes with wrong lists of members.
+
 MQ9_META_SCHEDULES=10000 pytest -s -m long tests/meta/test_storage_faults.py
 """
 

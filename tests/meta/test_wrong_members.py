@@ -56,6 +56,22 @@ def test_many_schedules_with_wrong_members(ram, size):
     run_many(ram, range(LONG_RUNS), size)
 
 
+def test_a_node_with_another_list_leads_if_no_other_node_can(ram):
+    """n2 is dead and gets replaced. n0 has the new list first, and a longer log than n1."""
+    fleet = MisconfiguredFleet(ram, 0, 3)
+    fleet.correct()
+    fleet.crash("n1")
+    fleet.commit()
+    fleet.crash("n2")
+    fleet.start("n1")
+    fleet.restart("n0", frozenset({"n0", "n1", "n3"}))
+    fleet.serve(20)
+    assert not fleet.up["n0"].raft.is_leader
+    fleet.commit()
+    assert fleet.up["n0"].raft.members.stored == (fleet.members,)
+    fleet.close()
+
+
 # --- Nodes without one of the rules: the same schedules must find each of them --------------------
 
 
@@ -90,13 +106,12 @@ class AcceptsEveryHistory(MisconfiguredFleet):
 @pytest.mark.parametrize(
     ("kind", "fleet_kind", "seed"),
     [
-        (OnlyRefusesAtItsStart, RefusesNoList, 0),
+        (OnlyRefusesAtItsStart, RefusesNoList, 4),
         (OnlyRefusesAtItsStart, MisconfiguredFleet, 0),
         (RaftNode, AcceptsEveryHistory, 0),
     ],
 )
 def test_the_schedules_find_a_missing_rule(ram, kind, fleet_kind, seed):
     """The search begins at a seed that is known to find it, to save time."""
-    with pytest.raises((SafetyError, RaftBroken)) as found:
+    with pytest.raises((SafetyError, RaftBroken)):
         run_many(ram, range(seed, seed + 200), 3, kind, fleet_kind)
-    print("FOUND", found.value, found.value.__notes__)
