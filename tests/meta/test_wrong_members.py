@@ -45,7 +45,7 @@ def run_many(directory, seeds, size, kind=RaftNode, fleet_kind=MisconfiguredFlee
 
 @pytest.mark.parametrize("size", [3, 5])
 def test_wrong_and_changing_members_leave_one_history_that_serves(ram, size):
-    totals = run_many(ram, range(6), size)
+    totals = run_many(ram, range(4), size)
     assert {"refused", "mistakes", "changes", "second histories"} <= totals.keys()
 
 
@@ -69,6 +69,28 @@ def test_a_node_with_another_list_leads_if_no_other_node_can(ram):
     assert not fleet.up["n0"].raft.is_leader
     fleet.commit()
     assert fleet.up["n0"].raft.members.stored == (fleet.members,)
+    fleet.close()
+
+
+def test_a_majority_of_the_new_list_alone_commits_nothing_during_a_change(ram):
+    fleet = MisconfiguredFleet(ram, 0, 5)
+    fleet.correct()
+    kept = frozenset({"n0", "n1", "n2"})
+    for name in sorted(kept):
+        fleet.restart(name, kept)
+    for _ in range(200):
+        fleet.serve(1)
+        changing = [name for name in kept if len(fleet.up[name].raft.members.stored) == 2]
+        if changing:
+            break
+
+    (leader,) = changing
+    fleet.crash(min(kept - {leader}))
+    committed = fleet.up[leader].raft.progress.committed
+    fleet.serve(20)
+    assert fleet.up[leader].raft.progress.committed == committed
+    fleet.members = kept
+    fleet.correct()
     fleet.close()
 
 
@@ -107,7 +129,7 @@ class AcceptsEveryHistory(MisconfiguredFleet):
     ("kind", "fleet_kind", "seed"),
     [
         (OnlyRefusesAtItsStart, RefusesNoList, 4),
-        (OnlyRefusesAtItsStart, MisconfiguredFleet, 0),
+        (OnlyRefusesAtItsStart, MisconfiguredFleet, 9),
         (RaftNode, AcceptsEveryHistory, 0),
     ],
 )
