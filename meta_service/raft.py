@@ -74,6 +74,8 @@ class _Wire(Transport):  # type: ignore[misc]  # PySyncObj is published without 
 class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without types
     """One node. One thread calls all methods. The node must stop after a storage failure or RaftBroken."""
 
+    _SyncObj__raftMatchIndex: dict[Node, int]
+
     def __init__(
         self, node: str, peers: list[str], disk: Disk, machine: Machine, link: Link, tuning: Tuning
     ) -> None:
