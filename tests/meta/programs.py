@@ -91,7 +91,7 @@ def run_engines(directory: Path, nodes: int, *options: str, follower: str = "") 
             identity=Identity(name, "storm", b"secret"),
             peers={other: address for other, address in addresses.items() if other != name},
             directory=directory / name,
-            port=port,
+            port=port if nodes > 1 else 0,  # on a known port, a sole node first listens for peers
             tuning=tuning,
             barrier_s=0.05,
             sync="nosync" not in options,
