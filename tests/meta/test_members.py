@@ -39,7 +39,7 @@ def test_a_list_without_most_members_is_refused(ram, stored, configured):
     ("stored", "configured"),
     [("abc", "cba"), ("abc", "abd"), ("abc", "abcde"), ("abcde", "abc"), ("a", "abc"), ("a", "x")],
 )
-def test_a_list_with_most_members_and_any_list_of_a_sole_node_is_accepted(ram, stored, configured):
+def test_a_list_that_leaves_no_majority_out_is_accepted(ram, stored, configured):
     write_members(ram, (frozenset(stored),))
     check_members(ram, frozenset(configured))
 
@@ -50,7 +50,7 @@ def test_restarts_with_small_steps_do_not_add_up(ram):
         check_members(ram, frozenset("abx"))
 
 
-def test_a_change_needs_most_members_and_then_a_commit_of_both_lists(ram):
+def test_a_change_needs_most_members_and_then_a_joint_commit(ram):
     members = node_a(ram, ABCDE, ABC)
     for peer in "de":
         members.on_hello(peer, ABCDE)
@@ -71,7 +71,7 @@ def test_a_change_needs_most_members_and_then_a_commit_of_both_lists(ram):
     assert members.elects("de")
 
 
-def test_a_node_without_stored_members_leads_only_nodes_with_its_list(ram):
+def test_a_new_node_leads_only_nodes_with_its_list(ram):
     members = node_a(ram, ABD)
     members.on_hello("b", ABC)
     assert not members.elects("b")
@@ -94,7 +94,7 @@ def test_a_damaged_file_is_replaced_by_the_list_of_the_leader(ram):
     assert read_members(ram) == (ABC,)
 
 
-def test_an_unwritable_file_stops_a_node_only_if_its_members_change(ram):
+def test_an_unwritable_file_stops_a_node_only_during_a_change(ram):
     (ram / f"{MEMBERS_FILE}.new").mkdir()
     members = node_a(ram, ABC)
     members.follow((ABC,), Position(1, 2))
@@ -140,7 +140,7 @@ def test_both_nodes_recognize_a_second_history(log_of, one, other):
     assert differs(log_of(other), log_of(one))
 
 
-def test_a_second_history_shows_without_samples_and_without_common_entries(log_of):
+def test_terms_alone_can_show_a_second_history(log_of):
     healthy = log_of("1- 2- 2- 2- 2- 2-", compacted=5)
     assert first_difference(*healthy, Position(3, 4), ()) is not None
     assert first_difference(*log_of("1- 3- 3-"), healthy[1], ()) is not None

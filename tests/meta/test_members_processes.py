@@ -72,7 +72,7 @@ async def assert_serves(cluster):
         await load.acknowledged(5)
 
 
-async def test_a_node_that_lost_its_members_does_not_lead_a_second_cluster(tmp_path):
+async def test_a_node_that_lost_its_members_leads_no_second_cluster(tmp_path):
     async with MetaCluster(tmp_path, **STORE) as cluster:
         await bootstrapped(cluster)
         members = cluster.names
@@ -128,7 +128,7 @@ async def test_a_node_with_the_name_of_another_does_not_displace_it(tmp_path):
         await assert_serves(cluster)
 
 
-async def test_a_sole_node_with_stored_members_ignores_a_cluster_that_lists_it(tmp_path):
+async def test_an_established_sole_node_ignores_nodes_that_list_it(tmp_path):
     async with MetaCluster(tmp_path, **STORE) as cluster:
         await bootstrapped(cluster)
         members = cluster.names

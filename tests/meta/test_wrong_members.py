@@ -44,7 +44,7 @@ def run_many(directory, seeds, size, kind=RaftNode, fleet_kind=MisconfiguredFlee
 
 
 @pytest.mark.parametrize("size", [3, 5])
-def test_wrong_and_changing_members_leave_one_history_that_serves(ram, size):
+def test_wrong_members_leave_one_history_that_serves(ram, size):
     totals = run_many(ram, range(4), size)
     assert {"refused", "mistakes", "changes", "second histories"} <= totals.keys()
 
@@ -72,7 +72,7 @@ def test_a_node_with_another_list_leads_if_no_other_node_can(ram):
     fleet.close()
 
 
-def test_a_majority_of_the_new_list_alone_commits_nothing_during_a_change(ram):
+def test_the_new_list_alone_commits_nothing_during_a_change(ram):
     fleet = MisconfiguredFleet(ram, 0, 5)
     fleet.correct()
     kept = frozenset({"n0", "n1", "n2"})
