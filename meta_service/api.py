@@ -21,8 +21,10 @@ import grpc
 from meta_service import offsets
 from meta_service.cluster_time import ClusterTime
 from meta_service.engine import Engine, NotLeader, OutcomeUnknown
+from meta_service.peer_addresses import is_reached, rivals_of
 from meta_service.sessions import Sessions
 from meta_service.watch_cache import WatchCache
+from meta_service.witnesses import Witnesses
 from mq9 import limits
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error
@@ -71,6 +73,7 @@ class Api:
         self._stream_count = 0
         self.heartbeats: dict[str, meta.HeartbeatRequest] = {}  # the latest one of each broker
         self._removed_rev = 0  # of the view, when the heartbeats were last compared with it
+        self._witnesses = Witnesses()
         self._is_closing = False
 
     def handlers(self) -> grpc.GenericRpcHandler:
@@ -161,6 +164,7 @@ class Api:
                     "UNAVAILABLE", reason="the cluster does not support brokers without storage yet"
                 ),
             )
+        await self._refuse_duplicate_address(request, context)
         # A remembered reply would outlast a broker without storage, and a repeated registration costs it nothing.
         result = await self._propose(
             context, None if request.without_storage else request.request, register=request
@@ -176,6 +180,45 @@ class Api:
             heartbeat_ms=int(leases.heartbeat_s * 1000),
         )
 
+    async def _refuse_duplicate_address(
+        self, request: meta.RegisterRequest, context: grpc.aio.ServicerContext
+    ) -> None:
+        """End the RPC with an error if the brokers reach another one at this peer address."""
+        rivals = rivals_of(request, self._cache.view)
+        if not rivals:
+            return
+        if not self._sessions.is_leader:
+            await self._redirect(context, self._engine.status().leader)
+        heartbeat = await self._witnesses.next_heartbeat(rivals)
+        if heartbeat is not None and is_reached(heartbeat, self._running_data_brokers()):
+            reason = (
+                f"{request.peer_address} is the address of the running broker {heartbeat.node}: "
+                f"give {request.node} its own with --peer-advertise"
+            )
+            await self._abort(context, error("INVALID_REQUEST", reason=reason))
+
+    async def _await_data_broker(self, context: grpc.aio.ServicerContext) -> None:
+        """End the RPC with an error unless a data broker will learn of a change of the rights.
+
+        Data brokers that have all lost this service continue by the promises of each other, with
+        the old rights. A change could still arrive through a broker without data, whose promise
+        nobody needs, and would be confirmed without any effect.
+        See docs/design/replication.md#promises.
+        """
+        view, witnesses = self._cache.view, self._running_data_brokers()
+        is_in_use = any(slot.replicas for slot in view.slots.values())
+        have_all_data = witnesses.issuperset(filter(view.is_serving, view.brokers))
+        if have_all_data or not is_in_use:
+            return
+        if not self._sessions.is_leader:
+            await self._redirect(context, self._engine.status().leader)
+        if await self._witnesses.next_heartbeat(witnesses) is None:
+            reason = "users and grants cannot change: no broker with data reaches the meta service"
+            await self._abort(context, error("UNAVAILABLE", reason=reason))
+
+    def _running_data_brokers(self) -> set[str]:
+        return set(filter(self._cache.view.is_serving, self._cache.data_brokers))
+
     def _forget_removed(self) -> None:
         """Drop the heartbeats of brokers that the cluster does not have any more."""
         if self._removed_rev != self._cache.view.config.removed_rev:
@@ -186,6 +229,7 @@ class Api:
             for name in self.heartbeats.keys() - brokers.keys():
                 del self.heartbeats[name]
             self._sessions.keep_only(brokers)
+            self._time.keep_only(brokers)
 
     def _on_heartbeat(self, request: meta.HeartbeatRequest) -> None:
         self._forget_removed()
@@ -198,11 +242,10 @@ class Api:
         if request.node not in brokers:
             # it is removed, or this node has not applied its registration yet: look again
             self._removed_rev = -1
-        elif not brokers[request.node].without_storage:
-            # many of them on one machine must not decide the time
-            self._time.on_heartbeat(
-                request, [name for name, each in brokers.items() if not each.without_storage]
-            )
+        else:
+            self._time.on_heartbeat(request, self._cache.data_brokers)
+        if self._has_session(request.node, request.incarnation):
+            self._witnesses.on_heartbeat(request)
 
     async def leave(
         self, request: meta.LeaveRequest, context: grpc.aio.ServicerContext
@@ -298,6 +341,8 @@ class Api:
                 text="a limit for copies needs the newest release on all brokers",
             )
             return meta.AdminReply(rev=self._cache.rev, result=refusal)
+        if request.configure.HasField("access"):
+            await self._await_data_broker(context)
         if op == "transfer" and request.transfer.slot in self._cache.view.slots:
             self._sessions.balancer.on_transfer(
                 self._cache.view.slots[request.transfer.slot], self._clock.monotonic_s()

@@ -2,8 +2,9 @@
 
 Pure logic; the caller passes the heartbeats. There are two questions:
 
-- **What is the real time?** What most machines show: the median of the clocks of the brokers and, if their number is even, of
-  this node. So one wrong clock changes nothing.
+- **What is the real time?** What most machines show: the median of the clocks of the data brokers
+  and, if their number is even, of this node. So one wrong clock changes nothing. The clocks of
+  brokers without data are only compared with it.
 - **What is the broker time?** (see mq9/clock.py) It must continue after each change of the leader. The brokers remember it: the
   first heartbeat of a broker that knows it is enough for a new leader.
 
@@ -63,7 +64,8 @@ class ClusterTime:
 
     def on_role_changed(self) -> None:
         """Begin again: another node may have led meanwhile."""
-        self._brokers: dict[str, _Broker] = {}
+        self._brokers: dict[str, _Broker] = {}  # the data brokers
+        self._bystanders: dict[str, _Broker] = {}  # the others
         # brokers of a release that does not know the time of the cluster
         self._older: set[str] = set()
         # continues the broker time, and follows small corrections of the real time
@@ -76,7 +78,11 @@ class ClusterTime:
     # --- Heartbeats -----------------------------------------------------------------------------------------------
 
     def on_heartbeat(self, request: meta.HeartbeatRequest, members: Collection[str]) -> None:
-        """A broker has sent its times. `members`: all brokers of the cluster."""
+        """A broker has sent its times. `members`: the data brokers of the cluster."""
+        if request.node not in members:
+            self._on_bystander(request)
+            return
+        self._bystanders.pop(request.node, None)
         if not request.clock_ms:
             self._older.add(request.node)
             self._brokers.pop(request.node, None)
@@ -100,6 +106,15 @@ class ClusterTime:
             self._settle()
         if is_new or now_s - self._update_s >= UPDATE_S:
             self._update(now_s, members)
+
+    def _on_bystander(self, request: meta.HeartbeatRequest) -> None:
+        if request.clock_ms:
+            broker = self._bystanders.setdefault(request.node, _Broker())
+            broker.clocks.append(request.clock_ms - self._clock.monotonic_s() * 1000)
+
+    def keep_only(self, names: Collection[str]) -> None:
+        """Forget the clocks of brokers that the cluster does not have any more."""
+        self._bystanders = {name: each for name, each in self._bystanders.items() if name in names}
 
     def _settle(self) -> None:
         """Choose the broker time."""
@@ -170,9 +185,8 @@ class ClusterTime:
         if not self._brokers:
             return {}
         real = self._real_offset_ms()
-        clocks = {name: broker.clock for name, broker in self._brokers.items()} | {
-            self._node: self._own_offset_ms()
-        }
+        clocks = {name: each.clock for name, each in (self._brokers | self._bystanders).items()}
+        clocks[self._node] = self._own_offset_ms()
         return {
             name: round(clock - real)
             for name, clock in sorted(clocks.items())

@@ -4,17 +4,18 @@ Each command contains the epoch and the version for which it was planned. So an 
 and of two leaders that plan at the same time, only one can succeed. The most urgent commands come first.
 
 - Slots without replicas get their first ones when there are as many brokers as they need replicas.
-- A move ends when its new replicas are in sync. It is cancelled if a new replica stops.
+- A move ends when its new replicas are in sync. It is cancelled if a new replica stops or is unlinked.
 - A leader that is drained, or that the end of a move removes, hands over to the member of the in-sync set that the plan ranks
   first. balancer.py changes leaders for balance alone, and has shards split and merged.
-- Shards move to their targets, a few at a time, while every shard has enough in-sync replicas. None moves to a full disk.
+- Shards move to their targets, a few at a time, while every shard has enough in-sync replicas. None moves to a full disk,
+  or to an unlinked broker (cuts.py).
 - The replicas of a shard get the order of the plan. Elections follow it, and so does the plan of the next leading meta node.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Collection, Container, Iterator, Mapping
 from itertools import chain, groupby, islice
 from types import MappingProxyType
 
@@ -38,7 +39,7 @@ def plan(
     targets: Targets,
     kept: Container[int] = (),
     *,
-    full: Container[str] = (),
+    full: Collection[str] = (),
     late: Mapping[int, Target] = _NONE,
 ) -> list[pb.MetaCommand]:
     """The commands to propose now; empty if everything is in its place.
@@ -48,11 +49,12 @@ def plan(
     if not view.is_bootstrapped:
         return []
     wanted = targets.get(view)
+    unfit = targets.unlinked.union(full)
     return [
         *_assign(_first_replicas(view, wanted)),
-        *_end_moves(view),
+        *_end_moves(view, targets.unlinked),
         *_hand_over(view, wanted),
-        *_start_moves(view, wanted, kept if wanted.is_optional else (), full=full, late=late),
+        *_start_moves(view, wanted, kept if wanted.is_optional else (), unfit=unfit, late=late),
         *_assign(_orders(view, wanted)),
     ]
 
@@ -91,7 +93,7 @@ def _orders(view: View, wanted: ShardPlan) -> Iterator[pb.Assignment]:
                 yield pb.Assignment(replicas=order, **_version(slot))
 
 
-def _end_moves(view: View) -> Iterator[pb.MetaCommand]:
+def _end_moves(view: View, unlinked: Container[str]) -> Iterator[pb.MetaCommand]:
     for slot in view.shards():
         if not (slot.adding or slot.removing) or not slot.primary:
             continue
@@ -100,10 +102,7 @@ def _end_moves(view: View) -> Iterator[pb.MetaCommand]:
                 slot.primary in slot.removing and _staying_successors(view, slot)
             ):
                 yield pb.MetaCommand(finish_move=meta.FinishMove(**_version(slot)))
-        elif (
-            not all(view.is_serving(name) for name in slot.adding)
-            and slot.primary not in slot.adding
-        ):
+        elif not can_take_replicas(view, slot.adding, unlinked) and slot.primary not in slot.adding:
             yield pb.MetaCommand(cancel_move=meta.CancelMove(**_version(slot)))
 
 
@@ -169,7 +168,7 @@ def _start_moves(
     wanted: ShardPlan,
     kept: Container[int],
     *,
-    full: Container[str],
+    unfit: Container[str],
     late: Mapping[int, Target],
 ) -> Iterator[pb.MetaCommand]:
     assigned = [slot for slot in view.shards() if slot.replicas]
@@ -182,7 +181,7 @@ def _start_moves(
         if not target:
             continue
         add, remove = move_to(target, slot, view.config)
-        if not (add or remove) or not can_take_replicas(view, add, full):
+        if not (add or remove) or not can_take_replicas(view, add, unfit):
             continue
         is_first_copy = len(slot.replicas) == 1 and not remove
         limit = FIRST_COPIES_PER_BROKER_MAX if is_first_copy else MOVES_PER_BROKER_MAX

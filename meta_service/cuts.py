@@ -1,6 +1,8 @@
-"""Pairs of running brokers that cannot reach each other, and the leaders that more brokers would reach.
+"""Which running brokers cannot reach each other, and the leaders that more brokers would reach.
 
-A *cut* needs the reports of both brokers. A broker that has crashed or hangs reports nothing, so it causes no cut.
+A *cut* is between two data brokers, and needs the reports of both. A broker that has crashed or
+hangs reports nothing, so it causes no cut. Neither does a broker without data, so its links move
+no shard. It only stays without data while it is *unlinked*.
 See docs/design/replication.md#cuts.
 """
 
@@ -10,6 +12,7 @@ import math
 from typing import Final
 
 from meta_service.change import View
+from mq9.meta.data_brokers import data_brokers
 from mq9.v1 import meta_pb2 as meta
 
 # after a change of the cuts, a shard that its leader cannot hand over stays so long
@@ -20,34 +23,64 @@ class Cuts:
     """What the leading meta node knows from the latest heartbeats. Callers pass the time."""
 
     def __init__(self) -> None:
-        # broker -> its incarnation, and the brokers that it has lost
-        self._lost: dict[str, tuple[int, frozenset[str]]] = {}
+        self._heartbeats: dict[str, meta.HeartbeatRequest] = {}
         self._cuts: dict[str, set[str]] = {}  # only brokers that have one
         self._changed_s = -math.inf
 
     def on_heartbeat(self, request: meta.HeartbeatRequest) -> None:
-        if request.lost_brokers:
-            self._lost[request.node] = request.incarnation, frozenset(request.lost_brokers)
-        else:
-            self._lost.pop(request.node, None)
+        self._heartbeats[request.node] = request
 
     def update(self, view: View, now_s: float) -> bool:
         """Find the cuts. Returns whether they have changed."""
-        self._lost = {
-            name: (incarnation, lost)
-            for name, (incarnation, lost) in self._lost.items()
-            if view.is_serving(name) and view.brokers[name].incarnation == incarnation
+        self._heartbeats = {
+            name: heartbeat
+            for name, heartbeat in self._heartbeats.items()
+            if _is_of_present_session(heartbeat, view)
         }
-        reports = {name: lost for name, (_, lost) in self._lost.items()}
-        mutual = {
-            name: {other for other in lost if name in reports.get(other, ())}
-            for name, lost in reports.items()
-        }
-        cuts = {name: others for name, others in mutual.items() if others}
+        cuts = self._find_cuts(view)
         if cuts == self._cuts:
             return False
         self._cuts, self._changed_s = cuts, now_s
         return True
+
+    def _find_cuts(self, view: View) -> dict[str, set[str]]:
+        lost = {
+            name: set(heartbeat.lost_brokers)
+            for name, heartbeat in self._heartbeats.items()
+            if heartbeat.lost_brokers
+        }
+        if not lost:
+            return {}
+        reporters = data_brokers(view.brokers.values(), view.slots.values()).intersection(lost)
+        mutual = {
+            name: {other for other in lost[name] & reporters if name in lost[other]}
+            for name in reporters
+        }
+        return {name: others for name, others in mutual.items() if others}
+
+    def unlinked(self, view: View) -> frozenset[str]:
+        """Return the running brokers that get no copies, because they lack links with a leader.
+
+        A broker must prove its links before its first copy begins. Otherwise a small shard could
+        move there before a missing link is reported. After that, the proof is reversed, so that
+        neither a restart nor a new meta leader cancels a long copy.
+
+        Only leaders matter, because they send the copies. A data broker that nobody reaches
+        loses its shards, and so does not keep its replacement from getting any.
+        """
+        shards = view.shards()
+        leaders = {shard.primary for shard in shards if view.is_serving(shard.primary)}
+        in_use = {name for shard in shards for name in (*shard.replicas, *shard.adding)}
+
+        def missing_links(name: str) -> set[str]:
+            heartbeat = self._heartbeats.get(name)
+            if heartbeat is None or not _is_of_present_session(heartbeat, view):
+                return set() if name in in_use else leaders
+            unproven = leaders.intersection(heartbeat.unlinked_brokers)
+            return unproven.intersection(heartbeat.lost_brokers) if name in in_use else unproven
+
+        storing = (name for name, broker in view.brokers.items() if not broker.without_storage)
+        return frozenset(name for name in storing if view.is_serving(name) and missing_links(name))
 
     def of(self, name: str) -> set[str]:
         """The brokers from which this one is cut."""
@@ -88,3 +121,8 @@ class Cuts:
                     (shard, min((len(self.of(name)), name in cut, name) for name in better)[-1])
                 )
         return found
+
+
+def _is_of_present_session(heartbeat: meta.HeartbeatRequest, view: View) -> bool:
+    name = heartbeat.node
+    return view.is_serving(name) and view.brokers[name].incarnation == heartbeat.incarnation

@@ -43,6 +43,13 @@ class Planner:
         # the state for which the controller has planned nothing
         self._settled: tuple[int, int] | None = None
 
+    def check_links(self, view: View) -> None:
+        """Find the brokers that get no copies. Call it before `has_work` and `turn`."""
+        unlinked = self.balancer.cuts.unlinked(view)
+        if unlinked != self.targets.unlinked:
+            self.targets.unlinked = unlinked
+            self._settled = None
+
     def has_work(self, rev: int) -> bool:
         """Whether the controller must read the view, whose last change has this revision."""
         return self._settled != (rev, self.balancer.kept_changes)
@@ -71,9 +78,9 @@ class Planner:
             for each in balancer.update(view, self._plan, now_s, has_changed=has_work)
         ]
         if balancer.jobs.is_due(now_s, has_changed=has_work):
-            balancer.jobs.update(
-                Situation(view, self._plan, balancer.kept(view), balancer.full_brokers()), now_s
-            )
+            kept, full = balancer.kept(view), balancer.full_brokers()
+            situation = Situation(view, self._plan, kept, full, self.targets.unlinked)
+            balancer.jobs.update(situation, now_s)
         return commands[:PROPOSALS_PER_TURN_MAX]
 
     def _leave_cuts(self, view: View, now_s: float) -> list[pb.MetaCommand]:
@@ -130,7 +137,8 @@ class Duties:
             self._propose(
                 pb.MetaCommand(fence=pb.Fence(node=broker.id, incarnation=broker.incarnation))
             )
-        for broker, hold_ms in self._sessions.suspected(brokers, now_s):
+        counted = [broker for broker in brokers if broker.id in self._cache.data_brokers]
+        for broker, hold_ms in self._sessions.suspected(counted, now_s):
             self._demote(broker, hold_ms)
 
     def _demote(self, broker: meta.Broker, hold_ms: int) -> None:
@@ -159,6 +167,7 @@ class Duties:
         if self._planner.balancer is not self._sessions.balancer:
             self._planner = Planner(self._sessions.balancer)
         view, rev = self._cache.view, self._cache.changed_rev
+        self._planner.check_links(view)
         if self._planner.has_work(rev) and not self._planner.targets.is_current(view):
             self._is_computing = True
             group.start_soon(

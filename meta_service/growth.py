@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Container
 from typing import Final
 
 import anyio
@@ -19,7 +20,7 @@ from meta_service.settings import MetaSettings
 from meta_service.watch_cache import WatchCache
 from mq9.clock import Clock
 from mq9.errors import Mq9Error
-from mq9.meta.placement import places_of
+from mq9.meta.data_brokers import planned_places
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
 
@@ -28,8 +29,13 @@ log = logging.getLogger(__name__)
 INTERVAL_S: Final = 0.5
 
 
-def next_step(view: View, settings: MetaSettings) -> meta.Configure | None:
-    """The change of the configuration that is safe now, if there is one."""
+def next_step(
+    view: View, settings: MetaSettings, unlinked: Container[str] = ()
+) -> meta.Configure | None:
+    """The change of the configuration that is safe now, if there is one.
+
+    The brokers in `unlinked` could not receive the further replicas.
+    """
     if not view.is_bootstrapped:
         return None
     config, slots = view.config, view.slots.values()
@@ -38,9 +44,8 @@ def next_step(view: View, settings: MetaSettings) -> meta.Configure | None:
     if not any(slot.replicas for slot in slots):
         is_same = (config.replication_factor, config.min_in_sync) == (replicas, in_sync)
         return None if is_same else meta.Configure(replication_factor=replicas, min_in_sync=in_sync)
-    brokers = len(
-        places_of(broker for broker in view.brokers.values() if broker.state != meta.FENCED)
-    )
+    running = [broker for broker in view.brokers.values() if broker.state != meta.FENCED]
+    brokers = len(planned_places(running, slots, unlinked))
     replicas = max(replicas, min(brokers, settings.replication_factor_max))
     if config.replication_factor < replicas:
         return meta.Configure(replication_factor=replicas) if brokers >= replicas else None
@@ -59,7 +64,10 @@ async def raise_replication(
     """Propose the steps while this node leads, until cancelled."""
     while True:
         await anyio.sleep(INTERVAL_S)
-        if not sessions.is_leader or (step := next_step(cache.view, settings)) is None:
+        if not sessions.is_leader:
+            continue
+        step = next_step(cache.view, settings, sessions.balancer.cuts.unlinked(cache.view))
+        if step is None:
             continue
         try:
             await asyncio.wrap_future(

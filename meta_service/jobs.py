@@ -30,6 +30,7 @@ class Situation(NamedTuple):
     plan: ShardPlan
     kept: Container[int]
     full: Container[str]
+    unlinked: Container[str] = ()
 
 
 class Jobs:
@@ -154,6 +155,8 @@ def _unfit(name: str, situation: Situation) -> str:
     """Why a broker can take no data; empty if it can."""
     if not situation.view.is_serving(name):
         return f"{name} does not run"
+    if name in situation.unlinked:
+        return f"{name} lacks a link to a leader"
     return f"the disk of {name} is full" if name in situation.full else ""
 
 

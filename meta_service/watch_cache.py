@@ -13,6 +13,7 @@ import anyio
 
 from meta_service.change import View
 from meta_service.state import Changed
+from mq9.meta.data_brokers import data_brokers
 from mq9.v1 import meta_pb2 as meta
 
 
@@ -21,6 +22,7 @@ class WatchCache:
 
     def __init__(self) -> None:
         self.view = View()
+        self.data_brokers: frozenset[str] = frozenset()  # of the view
         self.rev = 0
         self.changed_rev = 0  # the last revision that changed the view; barriers have revisions too
         self._changed = asyncio.Event()
@@ -45,6 +47,7 @@ class WatchCache:
             self.changed_rev = change.rev
         else:
             return
+        self.data_brokers = data_brokers(view.brokers.values(), view.slots.values())
         self._changed.set()
         self._changed = asyncio.Event()
 

@@ -862,6 +862,9 @@ META_FLOORS_PER_CHUNK: Final = 2_000
 META_RUNS_MAX: Final = 64
 #: each broker has a heartbeat stream and a watch stream
 META_BROKERS_MAX: Final = 1_000
+# a request waits this long for a heartbeat that proves that a broker runs: three heartbeats by
+# default, and less than a client of the meta service waits for one node
+META_WITNESS_WAIT_S: Final = 1.5
 #: the complete slot table is in memory and in every snapshot
 META_SLOTS_MAX: Final = 4_096
 # name of a broker, zone or address

@@ -26,7 +26,7 @@ from broker_node.cluster.membership import disk_identity
 from broker_node.cluster.membership.broker_session import BrokerSession, Storage
 from broker_node.cluster.membership.hand_overs import HandOvers
 from broker_node.cluster.membership.isolation import IsolationDetector
-from broker_node.cluster.membership.lost_links import LostLinks
+from broker_node.cluster.membership.lost_links import LostLinks, explain_missing_links
 from broker_node.cluster.membership.peer_status import PeerStatuses
 from broker_node.cluster.membership.readiness import Readiness
 from broker_node.cluster.membership.shortages import Shortages
@@ -313,16 +313,17 @@ class ClusterNode:
     def _watch_failures(self) -> None:
         """Exchange what this broker knows of lost links and of standstills."""
         session, statuses, standstill = self.session, self._peer_statuses, self._standstills.share()
-        session.set_lost_brokers(
-            self._lost_links.tick(session.incarnation, session.brokers.values(), statuses.received)
-        )
+        links = self._lost_links
+        lost = links.tick(session.incarnation, session.brokers.values(), statuses.received)
+        session.set_links(lost, links.recently_linked)
+        self.readiness.set_unreachable(set(lost) - links.recently_linked)
         statuses.update(standstill)
-        storing = {
+        shares = {
             name: share
             for name, share in statuses.standstills().items()
-            if self.replicator.is_storing(name)
+            if name in session.other_data_brokers
         }
-        self.replicator.slow_brokers.standstills = storing | {self.node: standstill}
+        self.replicator.slow_brokers.standstills = shares | {self.node: standstill}
         self.isolation.update()
 
     def _commit_of(self, key: bytes) -> Commit | None:
@@ -561,8 +562,25 @@ class ClusterNode:
             )
             return f"the lease has ended: the meta service is out of reach, or has ended the session{redirected}"
         if self.isolation.is_isolated:
-            return "this broker reaches too few other brokers, and clients are sent to them"
+            problem = "this broker reaches too few other brokers, and clients are sent to them"
+            return f"{problem}: {self._explain_missing_links(self.session.other_data_brokers)}"
         return ""
+
+    def link_warning(self) -> str:
+        """Why this broker, which has no data, cannot work with some leaders; empty if it can.
+
+        That does not make it unhealthy. The fault may be the leader's, and a load balancer would
+        then lose all stateless brokers.
+        """
+        if self.session.holds_data:
+            return ""
+        leaders = self.readiness.unreachable.intersection(self.session.leaders.values())
+        return self._explain_missing_links(leaders)
+
+    def _explain_missing_links(self, names: set[str]) -> str:
+        return explain_missing_links(
+            names, self._peer_statuses.received, self.peers.failure, self.session.peer_address
+        )
 
     def fatal_failure(self) -> Mq9Error | None:
         """Why this process is of no more use to the cluster. Its next start repairs that, or names the remedy."""

@@ -127,6 +127,7 @@ def healthz(server: Server, query: Query) -> Page:
     """`status` is "ok", or "unavailable" with the reason in `error`.
 
     On a full disk, it is "ok" with a `warning`: clients must still reach the broker, because they can free space.
+    A broker without data also warns if it lacks a link with a leader.
     With `in-sync`, a member of a cluster must also have its data.
     """
     if server.is_draining:
@@ -135,17 +136,15 @@ def healthz(server: Server, query: Query) -> Page:
         server.node.health() if server.node is not None else ""
     ):
         return {"status": "unavailable", "error": failure}
+    link_warning = server.node.link_warning() if server.node is not None else ""
     if (
         is_set(query, IN_SYNC)
         and server.node is not None
         and (problem := server.node.readiness.problem(server.node.peers.up()))
     ):
-        return {"status": "unavailable", "error": problem}
-    return (
-        {"status": "ok"}
-        if server.broker.store.stat().writable
-        else {"status": "ok", "warning": FULL}
-    )
+        return {"status": "unavailable", "error": "; ".join(filter(None, (problem, link_warning)))}
+    warning = link_warning if server.broker.store.stat().writable else FULL
+    return {"status": "ok", "warning": warning} if warning else {"status": "ok"}
 
 
 def varz(server: Server, query: Query) -> Page:

@@ -214,7 +214,8 @@ async def mailbox(
 @command(app, "cluster")
 async def cluster(session: ClusterSession) -> None:
     """Check a cluster: critical if slots accept no messages or a disk is full, warning if a broker,
-    a replica or a meta node is missing, if a job makes no progress, or if a clock is wrong."""
+    a replica, a link or a meta node is missing, if a job makes no progress, or if a clock is
+    wrong."""
     from mq9.cli.cluster_status import UNREACHABLE, ClusterStatus  # noqa: PLC0415  # needs gRPC, as the next one
     from mq9.meta.jobs import stalled  # noqa: PLC0415
 
@@ -234,3 +235,7 @@ async def cluster(session: ClusterSession) -> None:
         result.measure("full_disks", len(status.full_disks), "", critical=0)
         result.measure("stalled_jobs", len(stalled(status.jobs)), "", warning=0)
         result.measure("brokers", len(status.storing) - status.fenced, "")
+        result.measure("cuts", len(status.cuts), "")
+        result.measure("unlinked", len(status.unlinked), "")
+        for problem in status.link_problems():
+            result.worsen(WARNING, problem)

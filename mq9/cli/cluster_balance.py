@@ -8,6 +8,7 @@ from typing import Final
 
 from mq9.errors import Mq9Error
 from mq9.meta.client import MetaClient
+from mq9.meta.data_brokers import data_brokers
 from mq9.meta.placement import places_of
 from mq9.meta.shard_plan import follows_plan, plan_shards
 from mq9.meta.shards import shard_of
@@ -46,7 +47,10 @@ def misplaced_slots(view: meta.Delta) -> int:
         return sum(
             len(shard_of(shard)) for shard, _ in balancing_transfers(view.brokers, view.slots)
         )
-    plan = plan_shards(view.config, places_of(view.brokers), view.slots)
+    # Only replicas can lead, and an empty broker may never get the share that it is planned.
+    counted = data_brokers(view.brokers, view.slots)
+    places = places_of(broker for broker in view.brokers if broker.id in counted)
+    plan = plan_shards(view.config, places, view.slots)
     return sum(bool(plan.next_leader(slot)) for slot in view.slots)
 
 

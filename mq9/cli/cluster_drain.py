@@ -11,6 +11,7 @@ from mq9.cli import exits, output
 from mq9.cli.cluster_session import ClusterSession, change_cluster
 from mq9.cli.cluster_status import share_fields
 from mq9.clock import Clock, SystemClock
+from mq9.meta.data_brokers import planned_places
 from mq9.meta.placement import places_of
 from mq9.meta.summary import Share, shortage, summary
 from mq9.v1 import meta_pb2 as meta
@@ -81,7 +82,8 @@ class Drain:
         """The stopped brokers that could take one of these slots. None counts while the cluster copies a slot."""
         if any(slot.adding for slot in self._view.slots):
             return []
-        stopped = self._places.keys() - self._running
+        planned = planned_places(self._view.brokers, self._view.slots)
+        stopped = planned.keys() - self._running - {self.node}
         return sorted(name for name in stopped if any(name not in slot.replicas for slot in own))
 
 

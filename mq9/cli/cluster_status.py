@@ -13,6 +13,7 @@ from mq9.cli.peers import print_peers
 from mq9.errors import Mq9Error
 from mq9.limits import GROUP_LAG_COUNT_MAX
 from mq9.meta.client import MetaClient
+from mq9.meta.data_brokers import data_brokers
 from mq9.meta.jobs import stalled_text
 from mq9.meta.shards import shard_of, shards_in
 from mq9.meta.summary import Share, Summary, shortage, summary
@@ -94,19 +95,47 @@ class ClusterStatus:
 
     @property
     def cuts(self) -> list[str]:
-        """The pairs of running brokers that have lost each other."""
-        running = {broker.id for broker in self.view.brokers if broker.state != meta.FENCED}
-        lost = {
-            (node, other)
-            for node, each in self.heartbeats.items()
-            if node in running
-            for other in each.lost_brokers
-        }
+        """The pairs of running data brokers that have lost each other."""
+        counted = data_brokers(self.view.brokers, self.view.slots)
+        lost = {node: others for node, others in self._lost_brokers().items() if node in counted}
         return [
             f"{node} and {other}"
-            for node, other in sorted(lost)
-            if node < other and (other, node) in lost
+            for node, others in lost.items()
+            for other in others
+            if node < other and node in lost.get(other, ())
         ]
+
+    @property
+    def unlinked(self) -> list[str]:
+        """The running brokers without data that have lost data brokers, each with their names."""
+        counted = data_brokers(self.view.brokers, self.view.slots)
+        return [
+            f"{node} (to {', '.join(others)})"
+            for node, others in self._lost_brokers().items()
+            if node not in counted and others
+        ]
+
+    def _lost_brokers(self) -> dict[str, list[str]]:
+        """For each running broker, the running data brokers with which it lacks a link."""
+        running = {broker.id for broker in self.view.brokers if broker.state != meta.FENCED}
+        counted = running & data_brokers(self.view.brokers, self.view.slots)
+        return {
+            node: sorted(counted.intersection(heartbeat.lost_brokers))
+            for node, heartbeat in sorted(self.heartbeats.items())
+            if node in running
+        }
+
+    def link_problems(self) -> list[str]:
+        """The missing links between brokers, with the next step."""
+        problems = []
+        if cuts := self.cuts:
+            problems.append(f"no link between {', '.join(cuts)}: check the network")
+        if unlinked := self.unlinked:
+            problems.append(
+                f"brokers without data lack links: {', '.join(unlinked)}. "
+                "Check the firewall and their --peer-advertise; their /healthz has the cause"
+            )
+        return problems
 
     @property
     def other_clusters(self) -> list[PeerStatus]:
@@ -154,7 +183,7 @@ class ClusterStatus:
             f"slots without a leader wait for the data of {', '.join(awaited)}: start these brokers, {ELECT}": awaited,
             f"the disk of {', '.join(full)} is full: add space, or delete messages": full,
             f"no heartbeat from {', '.join(fenced)}: start the broker again, or remove it with `mq9 cluster forget`": fenced,
-            f"no link between {', '.join(self.cuts)}: check the network": self.cuts,
+            **dict.fromkeys(self.link_problems(), True),
             f"meta nodes do not answer: {', '.join(unreachable)}": unreachable,
             f"{len(slots.under_replicated)} slots have a replica that is not in sync": slots.under_replicated,
             waiting: waiting,

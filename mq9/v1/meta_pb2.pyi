@@ -274,7 +274,7 @@ class GroupLag(_message.Message):
     def __init__(self, mailbox: _Optional[int] = ..., address: _Optional[str] = ..., group: _Optional[str] = ..., lag: _Optional[int] = ..., oldest_age_ms: _Optional[int] = ...) -> None: ...
 
 class HeartbeatRequest(_message.Message):
-    __slots__ = ("node", "incarnation", "seq", "free_bytes", "offsets_waiting", "groups", "archive_fails", "clock_ms", "time_ms", "time_doubt_ms", "disk_full", "other_clusters", "lease_ms", "lost_brokers", "feature_level", "release")
+    __slots__ = ("node", "incarnation", "seq", "free_bytes", "offsets_waiting", "groups", "archive_fails", "clock_ms", "time_ms", "time_doubt_ms", "disk_full", "other_clusters", "lease_ms", "lost_brokers", "unlinked_brokers", "feature_level", "release")
     NODE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     SEQ_FIELD_NUMBER: _ClassVar[int]
@@ -289,6 +289,7 @@ class HeartbeatRequest(_message.Message):
     OTHER_CLUSTERS_FIELD_NUMBER: _ClassVar[int]
     LEASE_MS_FIELD_NUMBER: _ClassVar[int]
     LOST_BROKERS_FIELD_NUMBER: _ClassVar[int]
+    UNLINKED_BROKERS_FIELD_NUMBER: _ClassVar[int]
     FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
     node: str
@@ -305,9 +306,10 @@ class HeartbeatRequest(_message.Message):
     other_clusters: _containers.RepeatedCompositeFieldContainer[OtherCluster]
     lease_ms: int
     lost_brokers: _containers.RepeatedScalarFieldContainer[str]
+    unlinked_brokers: _containers.RepeatedScalarFieldContainer[str]
     feature_level: int
     release: str
-    def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., seq: _Optional[int] = ..., free_bytes: _Optional[int] = ..., offsets_waiting: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupLag, _Mapping]]] = ..., archive_fails: _Optional[bool] = ..., clock_ms: _Optional[int] = ..., time_ms: _Optional[int] = ..., time_doubt_ms: _Optional[int] = ..., disk_full: _Optional[bool] = ..., other_clusters: _Optional[_Iterable[_Union[OtherCluster, _Mapping]]] = ..., lease_ms: _Optional[int] = ..., lost_brokers: _Optional[_Iterable[str]] = ..., feature_level: _Optional[int] = ..., release: _Optional[str] = ...) -> None: ...
+    def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., seq: _Optional[int] = ..., free_bytes: _Optional[int] = ..., offsets_waiting: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupLag, _Mapping]]] = ..., archive_fails: _Optional[bool] = ..., clock_ms: _Optional[int] = ..., time_ms: _Optional[int] = ..., time_doubt_ms: _Optional[int] = ..., disk_full: _Optional[bool] = ..., other_clusters: _Optional[_Iterable[_Union[OtherCluster, _Mapping]]] = ..., lease_ms: _Optional[int] = ..., lost_brokers: _Optional[_Iterable[str]] = ..., unlinked_brokers: _Optional[_Iterable[str]] = ..., feature_level: _Optional[int] = ..., release: _Optional[str] = ...) -> None: ...
 
 class OtherCluster(_message.Message):
     __slots__ = ("name", "connected", "links", "release", "waiting_messages", "waiting_bytes", "oldest_s", "sent", "refused", "expired", "received", "problem")

@@ -337,13 +337,16 @@ class World:
 
     # --- Links ----------------------------------------------------------------------------------------------------
 
+    def can_dial(self, caller: str, receiver: str) -> bool:
+        return frozenset((caller, receiver)) not in self.partitioned
+
     def _dial(self, broker: Broker) -> None:
         for name, other in list(self.brokers.items()):
             key = (broker.name, name)
             if (
                 name == broker.name
                 or key in self.links
-                or frozenset(key) in self.partitioned
+                or not self.can_dial(*key)
                 or not other.session.incarnation
                 or not self.finds_broker(broker.name, name)
             ):

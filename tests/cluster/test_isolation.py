@@ -160,7 +160,8 @@ def lonely_session(tmp_path: Path, clock: ManualClock) -> BrokerSession:
     settings = Settings(data_dir=str(tmp_path), node_id="a", meta="127.0.0.1:1")
     events: Any = None
     session = BrokerSession(settings, clock, b"a", LagReporter(MemoryStore(), clock), events)
-    session.brokers = {name: meta.Broker(id=name, state=meta.ALIVE) for name in "abc"}
+    brokers = [meta.Broker(id=name, state=meta.ALIVE) for name in "abc"]
+    session._store_view(meta.Delta(brokers=brokers))
     session._lease.begin(1, 2.5)
     return session
 

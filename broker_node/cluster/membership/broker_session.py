@@ -46,6 +46,7 @@ from mq9.errors import Mq9Error, UnavailableError, error
 from mq9.features import FEATURE_LEVEL, PROMISES
 from mq9.limits import SLOTS
 from mq9.meta.client import Access, MetaClient
+from mq9.meta.data_brokers import data_brokers
 from mq9.meta.versions import is_behind, known_view
 from mq9.peer_status import PeerStatus
 from mq9.settings import Settings
@@ -103,6 +104,8 @@ class BrokerSession:
         self.brokers: dict[str, meta.Broker] = {}
         self.slots: dict[int, meta.Slot] = {}
         self.leaders: dict[int, str] = {}  # slot -> leader; only slots that have one
+        self.other_data_brokers: set[str] = set()  # that have a session
+        self.holds_data = False  # whether this one is a data broker
         self.config: meta.ClusterConfig | None = None
         self.rev = 0
         self._announced_rev = 0  # of the last change, according to the latest heartbeat reply
@@ -135,6 +138,7 @@ class BrokerSession:
         self.has_meta_lease = self._lease.is_from_meta
         self.is_renewal_late = self._lease.is_late
         self._lost_brokers: list[str] = []
+        self._recently_linked: set[str] = set()
         # running brokers that have lost this one, as it has lost them
         self.cut_from: set[str] = set()
         self._must_reregister = False
@@ -222,15 +226,16 @@ class BrokerSession:
     def report(self, node: str, incarnation: int) -> None:
         """Report that the link to another broker broke. If its heartbeats stop too, its slots get new leaders early."""
         known = self.brokers.get(node)
-        if known is None or known.without_storage or self.without_storage:
+        if known is None or not self.holds_data or node not in self.other_data_brokers:
             return
-        if self._is_running() and known.incarnation == incarnation and known.state != meta.FENCED:
+        if self._is_running() and known.incarnation == incarnation:
             self._start(self._report(node, incarnation))
 
-    def set_lost_brokers(self, names: list[str]) -> None:
-        """This broker lacks a link to these ones. If they say the same, the meta service selects other leaders."""
-        if names != self._lost_brokers and not self.without_storage:
-            self._lost_brokers = names
+    def set_links(self, lost: list[str], recently_linked: set[str]) -> None:
+        """Tell the meta service with which data brokers this one lacks links (lost_links.py)."""
+        lost = [name for name in lost if name in self.other_data_brokers]
+        if (lost, recently_linked) != (self._lost_brokers, self._recently_linked):
+            self._lost_brokers, self._recently_linked = lost, recently_linked
             self._wake_heartbeat.set()
 
     def _start(self, request: Coroutine[Any, Any, None]) -> None:
@@ -409,6 +414,7 @@ class BrokerSession:
             archive_fails=self._has_archive_problem(),
             disk_full=self._lag_reporter.is_disk_full,
             lost_brokers=self._lost_brokers,
+            unlinked_brokers=sorted(self.other_data_brokers - self._recently_linked),
             feature_level=FEATURE_LEVEL,
             other_clusters=[
                 meta.OtherCluster(**msgspec.structs.asdict(each)) for each in self.other_clusters()
@@ -620,8 +626,16 @@ class BrokerSession:
                 number: slot.primary for number, slot in self.slots.items() if slot.primary
             }
             self._offset_reporter.hurry()
+        if delta.full or delta.slots or delta.brokers:
+            self._find_data_brokers()
         self.rev = delta.rev
         return news
+
+    def _find_data_brokers(self) -> None:
+        names = data_brokers(self.brokers.values(), self.slots.values())
+        running = {name for name, broker in self.brokers.items() if broker.state != meta.FENCED}
+        self.holds_data = self.node in names
+        self.other_data_brokers = (running & names) - {self.node}
 
     def _has_ended(self) -> bool:
         """Whether the view says that this session has ended."""

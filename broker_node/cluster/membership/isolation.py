@@ -1,17 +1,22 @@
-"""Whether this broker is isolated while others serve: then its clients should move (docs/design/cluster.md#isolation).
+"""Decides whether this broker is isolated while others serve, so that its clients should move.
 
-A broker that is connected to less than half of the living brokers cannot commit changes, and cannot forward requests to most
-mailboxes, even if its lease is valid. It is isolated at once if the meta service says that the others run.
+Only running data brokers are counted (mq9/meta/data_brokers.py), and this broker only if it is
+one. So brokers without data can be isolated, but cannot isolate another one.
 
-A broker that cannot reach the meta service soon loses its session. But if the whole meta service is down, no other
-broker is better, and clients should stay. Brokers therefore tell each other whether they have a lease from the meta
-service. This broker is isolated if it has had none for some time, and during all of this time
+A broker that is linked with less than half of them cannot commit changes, and cannot forward
+requests to most mailboxes, even if its lease is valid. It is isolated after some time, or at once
+if the meta service says that the others run.
 
-- a connected broker had one, or
-- the connected brokers and this one were at most half of all living brokers: the meta service may be with the
-  others.
+A broker that cannot reach the meta service soon loses its session. But if the whole meta service
+is down, no other broker is better, and clients should stay. Brokers therefore tell each other
+whether they have a lease from the meta service. This broker is isolated if it has had none for
+some time, and during all of this time
 
-It stops being isolated when its lease is valid and it is connected again. Only brokers with storage are counted.
+- a data broker with a link to this one had a lease, or
+- its side had at most half of the data brokers: the meta service may be with the others.
+
+It stops being isolated when its lease is valid and it is linked again.
+See docs/design/cluster.md#isolation.
 """
 
 from __future__ import annotations
@@ -20,7 +25,7 @@ import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from mq9.v1 import meta_pb2 as meta
+from broker_node.cluster.membership.lost_links import linked_brokers
 
 if TYPE_CHECKING:
     from broker_node.cluster.membership.broker_session import BrokerSession
@@ -51,7 +56,6 @@ class IsolationDetector:
     ) -> None:
         self.is_isolated = False
         self._session = session
-        self._itself = 0 if session.without_storage else 1
         self._statuses = statuses
         self._clock = clock
         self._on_change = on_change
@@ -60,45 +64,41 @@ class IsolationDetector:
 
     def update(self) -> None:
         """Check the conditions: called at every tick, and when the lease changes."""
-        has_lease, (others, connected) = self._session.has_meta_lease(), self._count_others()
-        is_connected = 2 * (self._itself + connected) >= self._itself + others
-        is_as_good_as_others = has_lease or (
-            self._session.lease_lasts() and not self._may_others_serve()
-        )
         now_s = self._clock.monotonic_s()
         passed_s, self._updated_s = min(now_s - self._updated_s, STEP_S_MAX), now_s
-        if is_as_good_as_others and is_connected:
+
+        session = self._session
+        others = session.other_data_brokers
+        linked = others & linked_brokers(self._statuses.received)
+        total = len(others) + session.holds_data
+        on_this_side = len(linked) + session.holds_data
+        has_lease = session.has_meta_lease()
+        has_majority = not others or 2 * on_this_side > total
+        # Then no other broker can offer the clients more than this one.
+        is_meta_outage = not has_lease and has_majority and not self._has_other_lease()
+
+        if is_meta_outage:
+            self._true_s = 0.0
+            # Without promises this broker serves nothing, so clients that have left stay away.
+            if session.lease_lasts():
+                self._set_isolated(False)
+        elif has_lease and 2 * on_this_side >= total:
             self._true_s = 0.0
             self._set_isolated(False)
-        elif has_lease and 2 * len(self._session.cut_from) > self._itself + others:
+        elif has_lease and 2 * len(session.cut_from & others) > total:
             self._set_isolated(True)
-        elif not has_lease and not self._may_others_serve():
-            # an isolated broker stays isolated: clients that have moved do not return for this
-            self._true_s = 0.0
         else:
             self._true_s += passed_s
-            is_alone = not (connected or self._session.lease_lasts())
-            if (
-                self._true_s
-                >= (ALONE_PATIENCE_LEASES if is_alone else PATIENCE_LEASES) * self._session.lease_s
-            ):
+            is_alone = not linked and not session.lease_lasts()
+            patience_leases = ALONE_PATIENCE_LEASES if is_alone else PATIENCE_LEASES
+            if self._true_s >= patience_leases * session.lease_s:
                 self._set_isolated(True)
 
-    def _count_others(self) -> tuple[int, int]:
-        """How many other brokers live, and how many of them are connected."""
-        brokers = self._session.brokers.values()
-        others = {
-            broker.id
-            for broker in brokers
-            if broker.state != meta.FENCED and not broker.without_storage
-        } - {self._session.node}
-        return len(others), len({link.node for link in self._statuses.received} & others)
-
-    def _may_others_serve(self) -> bool:
-        others, connected = self._count_others()
-        has_lease = any(status.lease for status in self._statuses.received.values())
-        return bool(others) and (
-            has_lease or 2 * (self._itself + connected) <= self._itself + others
+    def _has_other_lease(self) -> bool:
+        """Whether another data broker says that the meta service renews its lease."""
+        return any(
+            status.lease and link.node in self._session.other_data_brokers
+            for link, status in self._statuses.received.items()
         )
 
     def _set_isolated(self, is_isolated: bool) -> None:
@@ -107,7 +107,7 @@ class IsolationDetector:
         self.is_isolated = is_isolated
         if is_isolated:
             reason = (
-                "reaches too few other brokers"
+                "reaches too few other brokers with data"
                 if self._session.has_meta_lease()
                 else "has no valid lease"
             )

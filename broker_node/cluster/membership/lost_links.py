@@ -1,8 +1,14 @@
-"""Finds the running brokers to which this one lacks a link. Its heartbeats name them (meta_service/cuts.py)."""
+"""Follows which running brokers this one has links with. Its heartbeats name the missing ones.
+
+Two brokers are *linked* if both of their links are up: each of them opens one, and requests,
+entries and subscriptions travel only on the link of their sender. meta_service/cuts.py uses the
+reports.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass
 from typing import Final, Protocol
 
 from mq9.v1 import meta_pb2 as meta
@@ -10,6 +16,7 @@ from mq9.v1 import meta_pb2 as meta
 # Ticks, and not seconds: a busy event loop needs longer to open a link, and has fewer ticks.
 REOPEN_TICKS: Final = 5  # to open a link again
 OPEN_TICKS: Final = 50  # for the first links of a session
+CAUSES_SHOWN_MAX: Final = 3  # a firewall gives every broker the same one
 
 
 class LinkEnd(Protocol):
@@ -19,31 +26,78 @@ class LinkEnd(Protocol):
     is_dialed: bool
 
 
+def linked_brokers(links: Collection[LinkEnd]) -> set[str]:
+    """Return the brokers with a link in each direction."""
+    dialed = {link.node for link in links if link.is_dialed}
+    accepted = {link.node for link in links if not link.is_dialed}
+    return dialed & accepted
+
+
+def explain_missing_links(
+    names: set[str], links: Collection[LinkEnd], failure_of: Callable[[str], str], address: str
+) -> str:
+    """Tell an operator which links with these brokers are missing. Empty if none is.
+
+    `failure_of` returns why this broker cannot connect to another one. `address` is its own.
+    """
+    not_reached = sorted(names - {link.node for link in links if link.is_dialed})
+    not_heard = sorted(names - {link.node for link in links if not link.is_dialed})
+    causes = [f"no link to {name} ({failure_of(name)})" for name in not_reached[:CAUSES_SHOWN_MAX]]
+    if not_heard:
+        causes.append(
+            f"no link from {', '.join(not_heard)} to this broker at {address}: "
+            "check --peer-advertise, the firewall, the cluster token and the certificate"
+        )
+    return "; ".join(causes)
+
+
+@dataclass(slots=True)
+class _Pair:
+    """The links between the present sessions of this broker and another one."""
+
+    has_worked: bool = False
+    missing_ticks: int = 0  # in succession
+
+    @property
+    def is_lost(self) -> bool:
+        return self.missing_ticks >= (REOPEN_TICKS if self.has_worked else OPEN_TICKS)
+
+    @property
+    def has_worked_recently(self) -> bool:
+        return self.has_worked and self.missing_ticks < OPEN_TICKS
+
+
 class LostLinks:
-    """Two brokers need two links: each of them opens one."""
+    """Gives two answers, which err in opposite directions.
+
+    A broker is *lost* if its links should be up by now. That takes shards from their leaders,
+    so a new session gets time. A broker is in `recently_linked` if its links have worked in
+    the last seconds. That lets copies begin and continue, so a new session must prove it, and
+    a short break does not end it.
+    """
 
     def __init__(self, node: str) -> None:
         self._node = node
         self._incarnation = 0
-        self._ticks_left: dict[tuple[str, int], int] = {}  # by broker and incarnation
+        self._pairs: dict[tuple[str, int], _Pair] = {}  # by broker and incarnation
+        self.recently_linked: set[str] = set()
 
     def tick(
         self, incarnation: int, brokers: Iterable[meta.Broker], links: Collection[LinkEnd]
     ) -> list[str]:
-        """The names of the lost brokers with storage. `incarnation` is that of this broker."""
-        before = self._ticks_left if incarnation == self._incarnation else {}
-        self._incarnation, self._ticks_left = incarnation, {}
-        linked = {link.node for link in links if link.is_dialed} & {
-            link.node for link in links if not link.is_dialed
-        }
+        """Return the lost brokers with storage. `incarnation` is that of this broker."""
+        before = self._pairs if incarnation == self._incarnation else {}
+        self._incarnation, self._pairs = incarnation, {}
+        linked = linked_brokers(links)
         for broker in brokers:
-            if (
-                broker.id != self._node
-                and broker.state != meta.FENCED
-                and not broker.without_storage
-            ):
-                key = broker.id, broker.incarnation
-                self._ticks_left[key] = (
-                    REOPEN_TICKS if broker.id in linked else before.get(key, OPEN_TICKS) - 1
-                )
-        return sorted(name for (name, _), left in self._ticks_left.items() if left <= 0)
+            if broker.id == self._node or broker.state == meta.FENCED or broker.without_storage:
+                continue
+            key = broker.id, broker.incarnation
+            pair = self._pairs[key] = before.get(key) or _Pair()
+            if broker.id in linked:
+                pair.has_worked, pair.missing_ticks = True, 0
+            else:
+                pair.missing_ticks += 1
+        pairs = {name: pair for (name, _), pair in self._pairs.items()}
+        self.recently_linked = {name for name, pair in pairs.items() if pair.has_worked_recently}
+        return sorted(name for name, pair in pairs.items() if pair.is_lost)

@@ -17,7 +17,8 @@ from typing import Final, Protocol
 
 from mq9.clock import Clock
 from mq9.limits import OUT_OF_SYNC_READY_S
-from mq9.meta.placement import places_of
+from mq9.meta.data_brokers import planned_places
+from mq9.meta.placement import Place
 from mq9.meta.shard_plan import ShardPlan, plan_shards
 from mq9.meta.shards import shard_of
 from mq9.meta.summary import shortage
@@ -51,6 +52,16 @@ class Readiness:
         # since its start, the broker once had all slots that the plan gives it
         self._has_share = False
         self._plan = ShardPlan()  # for the present view; empty until it is needed
+        self.unreachable: set[str] = set()  # brokers that have lacked a link for seconds
+
+    def set_unreachable(self, names: set[str]) -> None:
+        """The meta service gives no share to those of them that are empty: wait for none."""
+        if names != self.unreachable:
+            self.unreachable, self._plan = names, ShardPlan()
+
+    def _places(self) -> dict[str, Place]:
+        view = self._view
+        return planned_places(view.brokers.values(), view.slots.values(), self.unreachable)
 
     def on_slots_changed(self, slots: Iterable[meta.Slot]) -> None:
         """The view has changed, with these slots."""
@@ -99,9 +110,7 @@ class Readiness:
     def needed_slots(self) -> int:
         """How many slots would have too few in-sync replicas without this broker, until a running broker has caught up."""
         config = self._config
-        may_get_slots = {
-            name for name in places_of(self._view.brokers.values()) if self._is_running(name)
-        }
+        may_get_slots = set(filter(self._is_running, self._places()))
 
         def is_catching_up(slot: meta.Slot) -> bool:
             if (
@@ -188,7 +197,7 @@ class Readiness:
         if self._has_share:
             return 0
         config, node, slots = self._config, self._view.node, self._view.slots.values()
-        places = places_of(self._view.brokers.values())
+        places = self._places()
         lacking = [slot for slot in slots if self._may_get(slot)] if node in places else []
         if lacking and not self._plan.targets:
             self._plan = plan_shards(config, places, slots)

@@ -17,6 +17,7 @@ from broker_node.cluster.replication.host import Session
 from broker_node.cluster.view import PeerLink
 from mq9.features import PROMISES
 from mq9.limits import CLOCK_RATES
+from mq9.meta.data_brokers import data_brokers
 from mq9.meta.shards import shards_in
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import peer_pb2 as peer
@@ -56,18 +57,28 @@ class Promises:
         self._renew()
 
     def _needed(self) -> list[tuple[str, int]]:
-        """All running brokers, because each could change the rights of users; and all that could take a shard over."""
+        """Return the brokers whose promises renew the lease, with their incarnations.
+
+        The holders of a shard could take it over. So could a broker that is being added to it,
+        because this view may lack the change that has made it a holder. Any running data broker
+        could have seen a change of the rights of users. All other brokers can do neither.
+        """
         session = self._session
         own = (
             shard for shard in shards_in(session.slots.values()) if shard.primary == session.node
         )
-        holders = {name for shard in own for name in (*shard.isr, *shard.eligible)}
+        holders, joining = set[str](), set[str]()
+        for shard in own:
+            holders.update(shard.isr, shard.eligible)
+            joining.update(shard.adding)
+        if_running = joining | data_brokers(session.brokers.values(), session.slots.values())
+
+        def is_needed(broker: meta.Broker) -> bool:
+            is_running = broker.state != meta.FENCED
+            return broker.id in holders or (is_running and broker.id in if_running)
+
         others = (broker for broker in session.brokers.values() if broker.id != session.node)
-        return [
-            (broker.id, broker.incarnation)
-            for broker in others
-            if broker.state != meta.FENCED or broker.id in holders
-        ]
+        return [(broker.id, broker.incarnation) for broker in others if is_needed(broker)]
 
     def tick(self, links: Mapping[str, PeerLink]) -> None:
         """Ask the other brokers, if that is necessary."""

@@ -42,6 +42,7 @@ from broker_node.storage.interface import Store
 from mq9.clock import Clock
 from mq9.errors import Mq9Error
 from mq9.limits import COPIES_PER_PEER_MAX, PEER_QUEUE_BYTES_MAX
+from mq9.meta.data_brokers import data_brokers
 from mq9.meta.shards import shard_of, shards_in
 from mq9.meta.versions import known_view
 from mq9.v1 import meta_pb2 as meta
@@ -167,13 +168,6 @@ class Replicator:
     def registered_incarnation(self, node: str) -> int:
         broker = self.session.brokers.get(node)
         return broker.incarnation if broker is not None and broker.state != meta.FENCED else 0
-
-    def is_storing(self, node: str) -> bool:
-        """Whether a broker has a session, and storage."""
-        return (
-            bool(self.registered_incarnation(node))
-            and not self.session.brokers[node].without_storage
-        )
 
     def min_in_sync(self) -> int:
         assert self.session.config is not None, (
@@ -354,11 +348,9 @@ class Replicator:
 
     def _hand_over_if_alone(self) -> None:
         """Give up all shards if this broker reaches the meta service, but no other broker: their clients need these shards."""
-        others = [
-            name
-            for name in self.session.brokers
-            if name != self.session.node and self.is_storing(name)
-        ]
+        session = self.session
+        names = data_brokers(session.brokers.values(), session.slots.values()) - {session.node}
+        others = list(filter(self.registered_incarnation, names))
         is_alone = bool(others) and not any(map(self.link_incarnation, others))
         self._alone_periods = self._alone_periods + 1 if is_alone else 0
         if self._alone_periods > ALONE_PERIODS_MAX:

@@ -3,6 +3,8 @@
 Each broker opens one stream to every other broker. It sends requests on this stream and receives their replies on it; the
 requests of other brokers arrive on the streams that they opened. On a new stream, each side first sends a `PeerHello` with
 its name and its cluster. The token of the cluster, certificates that name the hosts, or both prove the identity.
+The hello of the broker that dials also names the receiver, because an address can lead to another
+broker than the one that has registered it.
 """
 
 from __future__ import annotations
@@ -54,6 +56,10 @@ class Rejected(Exception):
         self.status = status
 
 
+class WrongReceiver(Rejected):
+    """The address of a broker leads to another one."""
+
+
 @dataclass(slots=True)
 class _Peer:
     """A broker that this one connects to."""
@@ -64,6 +70,7 @@ class _Peer:
     tls_name: str  # what its certificate must contain
     task: asyncio.Task[None] | None = None
     link: Link | None = None
+    failure: str = ""  # of the last attempt to connect
 
 
 class SharedWithSession(NamedTuple):
@@ -176,6 +183,13 @@ class PeerLinks:
         peer = self._peers.get(node)
         return peer.link if peer is not None else None
 
+    def failure(self, node: str) -> str:
+        """The address of `node`, and why the last attempt to connect to it has failed."""
+        peer = self._peers.get(node)
+        if peer is None:
+            return "it has no session"
+        return f"{peer.address}: {peer.failure or 'no reply yet'}"
+
     def up(self) -> list[str]:
         """The nodes for which `link` returns a link."""
         return [peer.node for peer in self._peers.values() if peer.link is not None]
@@ -241,12 +255,11 @@ class PeerLinks:
                 DecodeError,
                 Rejected,
             ) as failure:
-                log.debug(
-                    "no link to %s at %s: %s",
-                    peer.node,
-                    peer.address,
-                    str(failure) or type(failure).__name__,
-                )
+                reason = str(failure) or type(failure).__name__
+                needs_operator = isinstance(failure, WrongReceiver) and reason != peer.failure
+                level = logging.WARNING if needs_operator else logging.DEBUG
+                log.log(level, "no link to %s at %s: %s", peer.node, peer.address, reason)
+                peer.failure = reason
                 self._rejections.report(f"{peer.node} at {peer.address}", failure)
             except Exception:  # without this task, the two brokers would never have a link again
                 log.exception("a bug in the link to %s", peer.node)
@@ -262,10 +275,16 @@ class PeerLinks:
         try:
             async with asyncio.timeout(self._bounds.hello_timeout_s):
                 stream = await route.connect(partial(self._connect, peer, port))
-                stream.write(PeerBatch(hello=self._identity()).SerializeToString())
+                greeting = PeerBatch(hello=self._identity())
+                greeting.hello.receiver = peer.node
+                stream.write(greeting.SerializeToString())
                 hello = PeerBatch.FromString(await stream.first).hello
+            if hello.node and hello.node != peer.node:
+                raise WrongReceiver(
+                    f"the broker {hello.node} answers there: check --peer-advertise of {peer.node}"
+                )
             reason = self._mismatch(hello)
-            if reason or hello.node != peer.node or hello.incarnation < peer.incarnation:
+            if reason or hello.incarnation < peer.incarnation:
                 raise Rejected(
                     reason or f"broker {hello.node!r}, incarnation {hello.incarnation}, replied"
                 )
@@ -273,6 +292,7 @@ class PeerLinks:
                 peer.node, hello.incarnation, self._bounds, stream, is_dialed=True
             )
             self._book.on_worked(route)
+            peer.failure = ""
             log.info("link to %s at %s", peer.node, peer.address)
             self._rejections.forget(f"{peer.node} at {peer.address}")
             self._notify(self._events.on_link_up, link)
@@ -377,6 +397,12 @@ class PeerLinks:
         if self._hellos >= self._bounds.hellos:
             raise Rejected("too many streams without a hello", grpc.StatusCode.RESOURCE_EXHAUSTED)
         hello = await self._read_hello(stream)
+        name = self._identity().node
+        if hello.receiver and hello.receiver != name:
+            # If this broker accepted the stream, it would replace the working link of the sender.
+            # The reply has only the name, for the log of the sender.
+            stream.write(PeerBatch(hello=PeerHello(node=name)).SerializeToString())
+            raise WrongReceiver(f"this is {name}, and not {hello.receiver}")
         reason = self._mismatch(hello) or self._unknown(hello, stream)
         if reason:
             raise Rejected(reason)
