@@ -698,6 +698,15 @@ def test_status_names_brokers_that_have_lost_each_other() -> None:
     assert status.problems() == ["no link between b0 and b1: check the network"]
 
 
+def test_status_names_brokers_without_data_that_lack_links() -> None:
+    lost = {"b0": ["new"], "new": ["b0", "stopped"], "linked": []}
+    brokers = [meta.Broker(id=name, state=meta.ALIVE) for name in lost]
+    view = meta.Delta(brokers=brokers, slots=[meta.Slot(replicas=["b0", "stopped"])])
+    heartbeats = {name: meta.HeartbeatRequest(lost_brokers=others) for name, others in lost.items()}
+    status = ClusterStatus(view, summary(meta.ClusterConfig(), [], []), [], heartbeats)
+    assert (status.cuts, status.unlinked) == ([], ["new (to b0)"])
+
+
 def test_status_names_brokers_with_a_full_disk() -> None:
     brokers = [meta.Broker(id="b0", state=meta.ALIVE), meta.Broker(id="b1", state=meta.ALIVE)]
     heartbeats = {"b0": meta.HeartbeatRequest(), "b1": meta.HeartbeatRequest(disk_full=True)}

@@ -185,6 +185,24 @@ def hello(node: str = "b", incarnation: int = 2, **other: Any) -> bytes:
 # --- Messages ---------------------------------------------------------------------------------------------------------------
 
 
+async def test_link_for_another_broker_does_not_replace_the_working_one(
+    make: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    a, b = await pair(make)
+    address = f"127.0.0.1:{b.port}"
+    a.links.set_peers({"b": (address, 2), "impostor": (address, 3)})
+
+    async def has_tried_twice() -> bool:
+        return b.links.rejected >= 2
+
+    await until("two attempts", has_tried_twice)
+    assert ("accepted down", "a") not in b.events
+    assert a.links.up() == ["b"]
+    assert "the broker b answers there" in a.links.failure("impostor")
+    warnings = [each.getMessage() for each in caplog.records if each.levelname == "WARNING"]
+    assert sum("check --peer-advertise of impostor" in text for text in warnings) == 1
+
+
 async def test_link_carries_requests_and_their_replies(make: Any) -> None:
     a, b = await pair(make)
     link = await a.link(b)
