@@ -29,7 +29,7 @@ from mq9.meta.client import Access, MetaClient
 from mq9.meta.summary import summary
 from mq9.v1 import meta_pb2 as meta
 from tests.cli.conftest import COMMAND, Cli, Result, environment
-from tests.meta.cluster import until
+from tests.meta.cluster import register_linked, until
 from tests.support.certificates import Authority
 from tests.support.ports import prepare_cluster
 from tests.support.process import Process
@@ -125,7 +125,7 @@ def register(up: Up, *names: str, feature_level: int = 0) -> None:
                 node=name, disk_id=name.encode(), feature_level=feature_level
             )
             request.peer_address, request.client_address = f"{name}:1", f"{name}:2"
-            await client.register(request)
+            await register_linked(client, request)
 
         async def led() -> bool:
             return all(slot.primary for slot in (await client.view()).slots)

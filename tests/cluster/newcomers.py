@@ -196,7 +196,12 @@ class NewcomerWorld(JobWorld, FailoverWorld):
         self.serve(FAULT_S)
 
     def stop_meta(self):
-        """In half of the outages a newcomer crashes too."""
+        """In half of the outages a newcomer crashes too.
+
+        The last change has reached all brokers before: promises need equal views.
+        """
+        while any(broker.session.rev < self.changed_rev for broker in self.brokers.values()):
+            self.run(self.now_s + TICK_S)
         self.is_meta_down = True
         self.change_meta_leader()
         if self.random.random() < 0.5:
@@ -248,6 +253,7 @@ class NewcomerWorld(JobWorld, FailoverWorld):
         """Repair the network. Nothing is restarted."""
         self.mistakes = dict.fromkeys(self.mistakes, NO_MISTAKE)
         self.heal()
+        self.serve(SERVE_S)
         storing = self.mistakes.keys() - self.stateless
         for name in sorted(storing):
             self.count("joined")

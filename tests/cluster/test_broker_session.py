@@ -260,7 +260,7 @@ async def test_second_broker_of_the_same_name_is_rejected(tmp_path: Path) -> Non
 @pytest.mark.slow
 async def test_state_never_becomes_older_when_the_leader_is_killed(tmp_path: Path) -> None:
     async with MetaCluster(tmp_path, **{**SHORT_TIMES, "lease_s": 4, "session_s": 8}) as cluster:
-        broker, late = Broker(cluster, tmp_path), Broker(cluster, tmp_path, "late")
+        broker, late = Broker(cluster, tmp_path), Broker(cluster, tmp_path, "late", peer_port=9325)
         try:
             await broker.start_with_settings()
             leader = await cluster.leader()

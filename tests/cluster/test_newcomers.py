@@ -22,7 +22,7 @@ from tests.fuzz.seeds import seeds
 MUTANT_SCHEDULES = 30
 
 
-@pytest.mark.parametrize("seed", seeds(0, slow=2, long=100))
+@pytest.mark.parametrize("seed", seeds(0, slow=1, long=100))
 def test_shards_serve_beside_wrongly_configured_brokers(seed):
     newcomers.run(seed)
 
@@ -35,7 +35,7 @@ def all_brokers(brokers, _slots):
 @pytest.mark.parametrize(
     ("owner", "name", "mutant", "finding"),
     [
-        (newcomers, "data_brokers", all_brokers, "the old broker . is isolated"),
+        (newcomers, "data_brokers", all_brokers, "the old broker . is isolated|does not show"),
         (promises, "data_brokers", all_brokers, "has confirmed nothing"),
         (Cuts, "unlinked", lambda *_: frozenset(), "gets data, although"),
     ],

@@ -226,6 +226,17 @@ class MetaCluster:
         )
 
 
+async def register_linked(client: MetaClient, request: meta.RegisterRequest) -> None:
+    """Register a broker, and send one heartbeat. It names no missing link, so the broker gets data."""
+    incarnation = (await client.register(request)).incarnation
+    stream = client.heartbeats()
+    try:
+        await stream.write(meta.HeartbeatRequest(node=request.node, incarnation=incarnation))
+        await stream.read()
+    finally:
+        stream.cancel()
+
+
 async def bootstrapped(cluster: MetaCluster, brokers: int = 1) -> meta.Delta:
     """Register brokers, and return the view when every slot has a leader. The brokers send no heartbeats, so
     their sessions must be long."""

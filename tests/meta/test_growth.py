@@ -11,7 +11,7 @@ from meta_service import rules
 from meta_service.growth import next_step
 from meta_service.settings import MetaSettings
 from mq9.v1 import meta_pb2 as meta
-from tests.meta.cluster import MetaCluster, bootstrapped, until
+from tests.meta.cluster import MetaCluster, bootstrapped, register_linked, until
 from tests.meta.test_rules import World
 from tests.meta.test_state import register
 
@@ -81,7 +81,7 @@ async def test_restarted_meta_node_follows_its_new_settings(tmp_path: Path) -> N
     )
     async with higher as cluster, cluster.client() as client:
         for name in "xy":
-            await client.register(register(name))
+            await register_linked(client, register(name))
 
         async def is_raised() -> bool:
             return (await client.view()).config.replication_factor == 3
