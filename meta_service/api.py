@@ -207,7 +207,7 @@ class Api:
         """
         view, witnesses = self._cache.view, self._running_data_brokers()
         is_in_use = any(slot.replicas for slot in view.slots.values())
-        have_all_data = witnesses.issuperset(filter(view.is_serving, view.brokers))
+        have_all_data = all(name in witnesses for name in view.brokers if view.is_serving(name))
         if have_all_data or not is_in_use:
             return
         if not self._sessions.is_leader:
