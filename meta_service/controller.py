@@ -4,11 +4,12 @@ Each command contains the epoch and the version for which it was planned. So an 
 and of two leaders that plan at the same time, only one can succeed. The most urgent commands come first.
 
 - Slots without replicas get their first ones when there are as many brokers as they need replicas.
-- A move ends when its new replicas are in sync. It is cancelled if a new replica stops or is unlinked.
+- A move ends when its new replicas are in sync. It is cancelled if a new replica stops, or is
+  unlinked (cuts.py).
 - A leader that is drained, or that the end of a move removes, hands over to the member of the in-sync set that the plan ranks
   first. balancer.py changes leaders for balance alone, and has shards split and merged.
-- Shards move to their targets, a few at a time, while every shard has enough in-sync replicas. None moves to a full disk,
-  or to an unlinked broker (cuts.py).
+- Shards move to their targets, a few at a time, while every shard has enough in-sync replicas. None moves to a full disk.
+  None moves to an unlinked broker either.
 - The replicas of a shard get the order of the plan. Elections follow it, and so does the plan of the next leading meta node.
 """
 

@@ -112,8 +112,8 @@ class Sessions:
         """The brokers that must be demoted now, with the milliseconds for which their lease may still be
         valid. Call it after `expired`.
 
-        Enough other brokers have reported each of them recently, and its heartbeats have stopped. Pass only the
-        data brokers: the others count on neither side.
+        Enough other brokers have reported each of them recently, and its heartbeats have stopped.
+        Pass only the data brokers: the others count on neither side.
         """
         alive = {
             broker.id: broker

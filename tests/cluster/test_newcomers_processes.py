@@ -25,9 +25,11 @@ MAILBOXES = [f"box{number}" for number in range(8)]
 
 
 async def health(broker):
+    url = f"{broker.monitor_url}/healthz"
+
     def read():
         try:
-            with urllib.request.urlopen(f"{broker.monitor_url}/healthz", timeout=10) as reply:  # noqa: S310  # our own process
+            with urllib.request.urlopen(url, timeout=10) as reply:  # noqa: S310  # our own process
                 return json.load(reply)
         except urllib.error.HTTPError as failure:
             with failure:

@@ -227,7 +227,7 @@ class MetaCluster:
 
 
 async def register_linked(client: MetaClient, request: meta.RegisterRequest) -> None:
-    """Register a broker, and send one heartbeat. It names no missing link, so the broker gets data."""
+    """Register a broker that can get data: it sends one heartbeat, which names no missing link."""
     incarnation = (await client.register(request)).incarnation
     stream = client.heartbeats()
     try:

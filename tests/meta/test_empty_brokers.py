@@ -229,5 +229,5 @@ async def test_rights_change_only_if_a_data_broker_learns_of_it(tmp_path):
             await client.admin(access_change("two", "one"))
         assert (await client.view()).config.access == "one"
         async with beating(client, owner):
-            await client.admin(access_change("three", "one"))
-        assert (await client.view()).config.access == "three"
+            await client.admin(access_change("two", "one"))
+        assert (await client.view()).config.access == "two"
