@@ -92,7 +92,7 @@ def test_only_the_lease_of_a_data_broker_disproves_a_meta_outage(other, expected
     assert is_isolated("a", THREE, links, has_lease=False, others_with_lease=other) is expected
 
 
-def test_heartbeat_names_data_brokers_until_their_links_have_worked():
+def test_heartbeat_names_data_brokers_until_their_links_work():
     session, links = session_of("d", THREE, ManualClock()), LostLinks("d")
 
     def report_after(ticks, linked):

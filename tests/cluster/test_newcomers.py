@@ -31,25 +31,36 @@ def all_brokers(brokers, _slots):
     return frozenset(broker.id for broker in brokers)
 
 
+def isolate_by_all_brokers(patch):
+    patch.setattr(newcomers, "data_brokers", all_brokers)
+
+
+def wait_for_all_promises(patch):
+    patch.setattr(promises, "data_brokers", all_brokers)
+
+
+def copy_without_proof_of_links(patch):
+    patch.setattr(Cuts, "unlinked", lambda *_: frozenset())
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("owner", "name", "mutant", "finding"),
+    ("mutant", "finding"),
     [
-        (newcomers, "data_brokers", all_brokers, "the old broker . is isolated|does not show"),
-        (promises, "data_brokers", all_brokers, "has confirmed nothing"),
-        (Cuts, "unlinked", lambda *_: frozenset(), "gets data, although"),
+        (isolate_by_all_brokers, "the old broker . is isolated|does not show its links"),
+        (wait_for_all_promises, "has confirmed nothing"),
+        (copy_without_proof_of_links, "gets data, although"),
     ],
-    ids=["isolation", "promises", "placement"],
 )
-def test_simulation_detects_that_all_brokers_count(owner, name, mutant, finding, monkeypatch):
-    monkeypatch.setattr(owner, name, mutant)
+def test_simulation_detects_that_all_brokers_count(mutant, finding, monkeypatch):
+    mutant(monkeypatch)
     with pytest.raises(InvariantError, match=finding):
         list(map(newcomers.run, range(MUTANT_SCHEDULES)))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("is_being_added", "serves"), [(False, True), (True, False)])
-def test_leader_needs_the_promise_of_an_empty_broker_only_if_it_adds_it(is_being_added, serves):
+def test_empty_broker_must_promise_only_while_it_is_added(is_being_added, serves):
     """The leader cannot know whether the meta service has made that broker its successor."""
     with closing(NewcomerWorld(1)) as world:
         world.command(rules.configure, meta.Configure(rebalance=False))

@@ -75,7 +75,7 @@ async def holders(cluster):
     return {name for slot in (await cluster.view()).slots for name in slot.replicas}
 
 
-async def test_new_brokers_without_a_firewall_rule_harm_only_themselves(tmp_path):
+async def test_unreachable_new_brokers_harm_only_themselves(tmp_path):
     if reason := unavailable():
         pytest.skip(reason)
     with Network(["n0", *OLD, *NEW]) as network:
@@ -113,7 +113,7 @@ async def test_new_brokers_without_a_firewall_rule_harm_only_themselves(tmp_path
                 await wait_for_health(broker, '{"status": "ok"}')
 
 
-async def test_wrong_addresses_and_a_lost_stateless_broker_stop_no_shard(tmp_path):
+async def test_wrong_address_or_lost_stateless_broker_stops_no_shard(tmp_path):
     async with Cluster(tmp_path, metas=1) as cluster:
         first, second, _ = cluster.brokers.values()
         client, port = first.raw(), first.values["peer_port"]

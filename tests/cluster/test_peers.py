@@ -185,7 +185,7 @@ def hello(node: str = "b", incarnation: int = 2, **other: Any) -> bytes:
 # --- Messages ---------------------------------------------------------------------------------------------------------------
 
 
-async def test_link_for_another_broker_does_not_replace_the_working_one(
+async def test_link_for_another_broker_replaces_no_working_one(
     make: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     a, b = await pair(make)
