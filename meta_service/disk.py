@@ -51,7 +51,7 @@ from mq9 import limits
 from mq9.backups import check_no_backup
 from mq9.disk import LMDB_LOCK_FILE, META_NODE_LOCK_FILE, allocate_lmdb_lock, sync_file
 from mq9.errors import Mq9Error, error
-from mq9.lmdb_format.lmdb_file import DATA_FILE
+from mq9.lmdb_format.lmdb_file import DATA_FILE, Ballast
 
 log = logging.getLogger(__name__)
 
@@ -64,7 +64,9 @@ DAMAGED_FOLDER = "damaged"
 class Disk:
     """A data directory. Raises DATA_DAMAGED or STORAGE_FAILED; after that, the node must stop."""
 
-    def __init__(self, directory: Path, *, sync: bool = True) -> None:
+    def __init__(self, directory: Path, *, sync: bool = True, ballast_bytes: int = 0) -> None:
+        """`ballast_bytes` stay allocated in the file, so that the node survives a full disk."""
+        self._ballast_bytes = ballast_bytes
         self.directory = directory
         self._path = directory / DATA_FILE
         self._sync = sync
@@ -93,6 +95,8 @@ class Disk:
                 self.directory / COMMITS_FILE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600
             )
             os.ftruncate(self._commits_file, self._count_commits())
+            self._ballast = Ballast(self._path, self._ballast_bytes)
+            self._top_up_ballast()
         except (OSError, lmdb.Error) as failure:
             raise _read_failure(failure, self._path) from failure
 
@@ -228,10 +232,16 @@ class Disk:
                 self._env.sync(True)
             self._file = self._path.stat()
             self._count_commits()
+            self._top_up_ballast()
         except (OSError, lmdb.Error) as failure:
             raise self._failed(failure) from failure
         self.commit_s = time.perf_counter() - started_s
         self.commits += 1
+
+    def _top_up_ballast(self) -> None:
+        if self._ballast.size:
+            end_bytes = (self._env.info()["last_pgno"] + 1) * self._env.stat()["psize"]
+            self._ballast.top_up(end_bytes, 0)
 
     def _count_commits(self) -> int:
         """Write the number of commits to its file, and return the size. The file may be behind, so it needs no
@@ -272,6 +282,7 @@ class Disk:
             self._txn.abort()
             self._txn = None
         self._env.close()
+        self._ballast.close()
         os.close(self._commits_file)
         os.close(self._lock)
         self._lock = -1

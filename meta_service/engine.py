@@ -120,7 +120,8 @@ class Engine:
         self._run_id = 1 + secrets.randbits(63)  # see mq9/meta/versions.py
         # the feature levels that the peers have announced
         self._peer_levels = dict.fromkeys(options.peers, 0)
-        self.disk = Disk(options.directory, sync=options.sync)
+        ballast_bytes = min(options.disk_reserve_bytes // 4, limits.BALLAST_BYTES)
+        self.disk = Disk(options.directory, sync=options.sync, ballast_bytes=ballast_bytes)
         try:
             self.state = State(self.disk, events.on_change)
             book = AddressBook(options.directory)
@@ -186,7 +187,17 @@ class Engine:
             future: Future[pb.CommandResult] = Future()
             future.set_exception(error("INVALID_REQUEST", reason=reason))
             return future
+        if command.HasField("offsets") and self._is_in_disk_reserve():
+            # Only offsets grow with what clients do. Without the other commands, no broker could
+            # register or lead, and so no client could delete what fills the disk.
+            future = Future()
+            future.set_exception(error("STORAGE_FULL"))
+            return future
         return self._submit(partial(self._propose, body, self._is_quiet(command)))
+
+    def _is_in_disk_reserve(self) -> bool:
+        reserve_bytes = self.options.disk_reserve_bytes
+        return reserve_bytes > 0 and self.disk.free_bytes() < reserve_bytes
 
     def _is_quiet(self, command: pb.MetaCommand) -> bool:
         """Whether no watcher waits for this command. The position of a slot without a leader can cause an election."""
@@ -472,11 +483,6 @@ class Engine:
                 future,
                 error("LIMIT_EXCEEDED", reason=f"{limits.META_PROPOSALS_MAX} commands are waiting"),
             )
-        elif (
-            self.options.disk_reserve_bytes
-            and self.disk.free_bytes() < self.options.disk_reserve_bytes
-        ):
-            _fail(future, error("STORAGE_FULL"))
         else:
             self.raft.propose(body, partial(self._resolve, future), is_quiet=is_quiet)
             self._schedule_turn()

@@ -105,7 +105,7 @@ class MetaSettings:
         limits.META_LOG_ENTRIES_KEPT, "Applied entries kept for lagging nodes."
     )
     disk_reserve: int = setting(
-        64 * 1024 * 1024, "Free disk space below which changes are rejected."
+        64 * 1024 * 1024, "Free disk space below which offsets of groups are not stored."
     )
     log_level: str = setting(
         "info", "debug, info, warning or error.", choices=("debug", "info", "warning", "error")

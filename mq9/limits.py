@@ -719,10 +719,28 @@ MAP_BYTES_INITIAL: Final = 256 * 1024 * 1024
 MAP_BYTES_MAX: Final = 1 << 42
 #: a follower may fill so much of its reserve with new messages, until the leaders know
 FOLLOWER_RESERVE_FRACTION: Final = 0.25
+#: of the reserve: the allowance of each task ends here, so that other tasks can still finish
+DISK_ALLOWANCE_FRACTION: Final = 0.625
+#: of the reserve: no task stores more below it; the rest is for deletions and for a meta node
+DISK_FLOOR_FRACTION: Final = 0.5
+#: of the reserve: the data file does not grow below it, whatever requests are already on their way
+DISK_HARD_FLOOR_FRACTION: Final = 0.25
+#: an outcome of this size is stored also at the floor, because it lets its task give way
+DISK_SMALL_WRITE_BYTES: Final = 4 * 1024
+#: history keeps this part of the capacity free, which is more than ACCOUNT_SHARE leaves
+DISK_WATERMARK_FRACTION: Final = 0.125
+#: of the reserve: with less room, although all history is deleted, an operator must act
+DISK_ALERT_FRACTION: Final = 0.5
+#: of the stored bytes: unread results and failed tasks keep so much when a disk needs room
+DISK_UNREAD_FRACTION: Final = 0.5
+# history is deleted in amounts of at least this size; a store varies by less without any new data
+DISK_STEP_BYTES: Final = 1024 * 1024
 # the map grows when less than this is free, because LMDB needs free pages to delete
 MAP_RESERVE_BYTES: Final = 64 * 1024 * 1024
 # preallocated in the data file, so that deletes still work on a full disk
 BALLAST_BYTES: Final = 16 * 1024 * 1024
+# of a small disk, the ballast takes at most this part of the space above the reserve
+BALLAST_FRACTION: Final = 1 / 16
 # for two commits of the largest size; the journal begins with 1 MiB
 JOURNAL_BYTES: Final = 32 * 1024 * 1024
 # of commits that are not in LMDB yet; the more there are, the more rows share a page

@@ -302,13 +302,18 @@ class ClusterNode:
         if self._pauses is not None:
             self._pauses.tick()
         self.replicator.tick()
-        self._peer_statuses.set_room(self.replicator.rooms.get(self.node, ENOUGH_ROOM))
+        self._exchange_disk_reports()
         self._watch_failures()
         for slot, failure in self._broker.lag_reporter.step(self.router.partitions_here.slots):
             self.router.partitions_here.on_damaged(slot, failure)
         if self._broker.lag_reporter.backlog is not self._reported:
             self._reported = self._broker.lag_reporter.backlog
             self._peer_statuses.set_backlog(self._broker.report())
+
+    def _exchange_disk_reports(self) -> None:
+        disk = self._broker.disk
+        disk.node, disk.peers = self.node, self._peer_statuses.disk_reports()
+        self._peer_statuses.set_room(self.replicator.rooms.get(self.node, ENOUGH_ROOM), disk.report)
 
     def _watch_failures(self) -> None:
         """Exchange what this broker knows of lost links and of standstills."""

@@ -45,11 +45,13 @@ from broker_node.dispatch.housekeeping import Housekeeping
 from broker_node.dispatch.standalone import Standalone
 from broker_node.mailbox.accounts import open_accounts
 from broker_node.mailbox.context.histories import Histories
+from broker_node.mailbox.disk_space import DiskSpace
 from broker_node.mailbox.host import ArchivePace, PartitionHost, PartitionOwner
 from broker_node.mailbox.reading.waits import Waits
 from broker_node.mailbox.reports.flows import Flows
 from broker_node.mailbox.reports.lag_reporter import Backlog, LagReporter
 from broker_node.mailbox.tasks.live_outputs import LiveOutputs
+from broker_node.partitions.history.walk import HistoryHost
 from broker_node.partitions.partition import Partition
 from broker_node.partitions.partition_part import Parts
 from broker_node.pubsub.client import Client
@@ -61,7 +63,7 @@ from broker_node.registry.liveness import Rights
 from broker_node.registry.registry import Registry, RegistryHost
 from broker_node.storage.archive import ArchiveReader, Contents
 from broker_node.storage.commit import GroupCommit
-from broker_node.storage.interface import Store
+from broker_node.storage.interface import Batch, Store
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.memory_store import MemoryBudget, MemoryStore
 from broker_node.storage.s3_archive import S3Objects
@@ -178,10 +180,10 @@ class Broker:
         self.registry = self._open_registry()
         self.flows = Flows(self.counters)
         self.lag_reporter = LagReporter(self.store, clock, self._partitions)
-        self.commit.on_committed = self.lag_reporter.changed.add
-        self._housekeeping = Housekeeping(
-            self.store, self.commit, self.accounts, clock, self._partitions
-        )
+        self.disk = DiskSpace()
+        history_host = HistoryHost(self.disk, self.scans, clock, self._partitions)
+        self._housekeeping = Housekeeping(self.store, self.commit, self.accounts, history_host)
+        self.commit.on_committed = self._on_committed
 
         # Each extension gets this broker, and can find the parts of the earlier ones.
         self.parts = Parts()
@@ -268,6 +270,10 @@ class Broker:
         """False while the disk reserve is in use."""
         return self._housekeeping.is_writable
 
+    def _on_committed(self, batch: Batch) -> None:
+        self.lag_reporter.changed.add(batch)
+        self._housekeeping.on_committed(batch)
+
     def _partitions(self) -> list[Partition]:
         """For the parts that are built before the cluster."""
         return list(self.cluster.partitions())
@@ -290,6 +296,7 @@ class Broker:
             waits=Waits(),
             memory=MemoryStore(self.memory),
             accounts=self.accounts,
+            disk=self.disk,
             archive=self.archive,
             objects=self.objects,
             archive_pace=ArchivePace(),
@@ -694,6 +701,7 @@ class Broker:
         self.is_closed = True
         if self._tick_timer is not None:
             self._tick_timer.cancel()
+        self._housekeeping.close()
         for extension in self.extensions:
             extension.close()
         self.access.close()

@@ -3,53 +3,92 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection
 from typing import Final
 
 from broker_node.base.callbacks import ignore_result
 from broker_node.mailbox.accounts import Accounts
+from broker_node.partitions.history.counting import HistoryCount
+from broker_node.partitions.history.deleting import HistoryDeletion
+from broker_node.partitions.history.walk import HistoryHost
 from broker_node.partitions.partition import Partition
 from broker_node.storage.commit import GroupCommit
-from broker_node.storage.interface import Store, StoreStat
-from mq9.clock import Clock
+from broker_node.storage.interface import Batch, Store, StoreStat
 
 log = logging.getLogger("mq9.broker")
 
 # for partitions that may have expired data. With hundreds of them, each has its turn less often
 VISIT_S_PER_TICK: Final = 0.005
+# A fast disk can take much of a small reserve between two ticks. So the free space is also checked
+# after so many bytes.
+_UNCHECKED_BYTES_MAX: Final = 4 * 1024 * 1024
 
 
 class Housekeeping:
-    """The broker calls `tick` a few times a second."""
+    """The broker calls `tick` a few times a second, and `close` once."""
 
     def __init__(
-        self,
-        store: Store,
-        commit: GroupCommit,
-        accounts: Accounts,
-        clock: Clock,
-        partitions: Callable[[], Collection[Partition]],
+        self, store: Store, commit: GroupCommit, accounts: Accounts, host: HistoryHost
     ) -> None:
         self.is_writable = True  # False while the disk reserve is in use
         self._store = store
         self._commit = commit
         self._accounts = accounts
-        self._clock = clock
-        self._partitions = partitions
+        self._disk = host.disk
+        self._clock = host.clock
+        self._partitions = host.partitions
+        self._history_count = HistoryCount(host)
+        self._history_deletion = HistoryDeletion(host, commit)
         self._to_visit: list[Partition] = []  # in this round
+        self._unchecked_bytes = 0  # committed since the last check of the free space
 
     def tick(self) -> None:
         """Do a limited amount of work."""
         # without load, this is an empty commit, which updates the sizes of the store
         self._commit.then(ignore_result)
+        stat = self._check_space()
+        self._accounts.update(stat)
+        self._keep_room(stat)
+        self._visit_partitions()
+
+    def on_committed(self, batch: Batch) -> None:
+        """The store has a further batch."""
+        self._unchecked_bytes += batch.bytes_staged
+        if self._unchecked_bytes > _UNCHECKED_BYTES_MAX:
+            self._check_space()
+
+    def close(self) -> None:
+        """End the work on the history."""
+        self._history_count.close()
+        self._history_deletion.close()
+        self._disk.deletions.flush()
+
+    def _check_space(self) -> StoreStat:
+        """Tell each partition whether it has room for new messages."""
+        self._unchecked_bytes = 0
         stat = self._store.stat()
         was_writable = self.is_writable
         # a failed store reports its own error, not a full disk
         self.is_writable = stat.writable or stat.failed
         if was_writable != self.is_writable:
             self._log_space(stat)
-        self._accounts.update(stat)
-        self._visit_partitions()
+        for partition in self._partitions():
+            partition.durable.is_writable = (
+                self.is_writable and partition.durable.commit.have_replicas_room()
+            )
+        return stat
+
+    def _keep_room(self, stat: StoreStat) -> None:
+        """Apply the rule of mailbox/disk_space.py."""
+        now_s = self._clock.monotonic_s()
+        for partition in self._partitions():
+            if partition.durable.has_refused:
+                partition.durable.has_refused = False
+                self._disk.on_refused(now_s)
+        self._disk.update(stat, now_s, min(self._accounts.above_share.values(), default=0))
+        self._disk.deletions.tick(now_s)
+        if not stat.failed:
+            self._history_count.tick()
+            self._history_deletion.tick()
 
     def _log_space(self, stat: StoreStat) -> None:
         free = f"{stat.disk_free_bytes >> 20} MiB of {stat.disk_total_bytes >> 20} MiB are free"
@@ -66,10 +105,6 @@ class Housekeeping:
     def _visit_partitions(self) -> None:
         """Begin to reclaim and archive data in the next partitions, as many as the time allows."""
         partitions = dict.fromkeys(self._partitions())
-        for partition in partitions:
-            partition.durable.is_writable = (
-                self.is_writable and partition.durable.commit.have_replicas_room()
-            )
         self._to_visit = [each for each in self._to_visit if each in partitions] or list(partitions)
         until_s = self._clock.monotonic_s() + VISIT_S_PER_TICK
         while self._to_visit:

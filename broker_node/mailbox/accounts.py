@@ -97,15 +97,13 @@ class Accounts:
         """Find the accounts without a quota that have too many bytes: each may use most of the disk `stat`."""
         self.quotas.tick()
         self.on_tick()
-        # deletes free pages inside the file
-        room = stat.file_bytes + stat.disk_free_bytes - stat.reserve_bytes
         total_bytes = max(self._size_bytes, 1)
         self.above_share.clear()
         for name in self._changed | (self.full.keys() & self._sums.keys()):
             row = self._sums[name]
             # rows need more space than their content
             used_bytes = row.size_bytes * stat.used_bytes // total_bytes
-            share = share_of_one(room, stat.used_bytes - used_bytes)
+            share = share_of_one(stat.capacity_bytes, stat.used_bytes - used_bytes)
             is_full = used_bytes > share and not self.quotas.has_byte_quota(name)
             if is_full:
                 self.full[name] = "STORAGE_FULL"

@@ -13,6 +13,7 @@ from broker_node.base.scans import ScanQueue
 from broker_node.base.timers import TimerTurns
 from broker_node.mailbox.accounts import Accounts
 from broker_node.mailbox.context.histories import Histories
+from broker_node.mailbox.disk_space import DiskSpace
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.waits import Waits
 from broker_node.mailbox.reports.flows import Flows
@@ -62,7 +63,7 @@ class PartitionOwner(Protocol):
 
 @dataclass(slots=True)
 class ArchivePace:
-    """Limits the share of the time in which all partitions archive messages, or search for room on a full disk."""
+    """Limits the share of the time in which all partitions archive messages, or search for room in a full quota."""
 
     next_s: float = 0.0  # no such work begins before this time
 
@@ -82,6 +83,7 @@ class PartitionHost(NamedTuple):
     waits: Waits
     memory: MemoryStore  # of mailboxes in memory
     accounts: Accounts
+    disk: DiskSpace
     archive: ArchiveReader  # reads the messages of mailboxes with an archive
     objects: ObjectStore | None  # where their old messages move; None: they stay on this disk
     archive_pace: ArchivePace

@@ -321,6 +321,18 @@ class BrokerCollector(Collector):
                 "With less free space, SEND is rejected.",
                 stat.reserve_bytes,
             )
+            disk = self._server.broker.disk
+            yield GaugeMetricFamily(
+                "mq9_disk_available_bytes",
+                "Room for new data above the reserve, with the history that would give way to it."
+                " History is counted at least until the sum is half of the reserve.",
+                disk.available_bytes,
+            )
+            yield CounterMetricFamily(
+                "mq9_disk_reclaimed_bytes",
+                "Bytes of history that were deleted because a disk needed room.",
+                disk.deletions.total_bytes,
+            )
         yield GaugeMetricFamily(
             "mq9_store_writable",
             "1 while the store accepts new messages, 0 while the disk is full.",

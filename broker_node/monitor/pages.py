@@ -422,7 +422,11 @@ def _disk(server: Server) -> Page:
     if not server.settings.weight:
         return {"store_bytes": 0, "disk_free_bytes": 0, "without_storage": True}
     stat = server.broker.store.stat()
-    return {"store_bytes": stat.used_bytes, "disk_free_bytes": stat.disk_free_bytes}
+    return {
+        "store_bytes": stat.used_bytes,
+        "disk_free_bytes": stat.disk_free_bytes,
+        "disk_almost_full": server.broker.disk.is_almost_full(stat),
+    }
 
 
 def count_stops(server: Server) -> int:

@@ -23,7 +23,7 @@ import logging
 import threading
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from queue import SimpleQueue
@@ -79,6 +79,12 @@ class Commit(Protocol):
 
     def have_replicas_reserve(self) -> bool:
         """Whether they can store it at least in their disk reserve."""
+
+    def followers(self) -> Collection[str]:
+        """The other brokers that have a replica, or are getting one."""
+
+    def in_sync_followers(self) -> Collection[str]:
+        """The followers that must store a change before it is committed."""
 
 
 # completions per transaction; one change has about four rows
@@ -256,6 +262,14 @@ class GroupCommit:
     def have_replicas_reserve(self) -> bool:
         """There are none."""
         return True
+
+    def followers(self) -> Collection[str]:
+        """There are none."""
+        return ()
+
+    def in_sync_followers(self) -> Collection[str]:
+        """There are none."""
+        return ()
 
     def on_atomic_end(self) -> None:
         """An atomic block ends."""

@@ -17,6 +17,7 @@ from enum import IntEnum
 from typing import Protocol
 
 from mq9.errors import error
+from mq9.limits import DISK_WATERMARK_FRACTION
 
 
 class Table(IntEnum):
@@ -166,6 +167,53 @@ class StoreStat:
     writable: bool
     failed: bool = False
     reserve_bytes: int = 0  # below this free space, the store is not writable
+    # The store needs so many free bytes inside its file for itself: the ballast, and the pages that
+    # wait for a checkpoint. With more of them, it is writable whatever the disk has left.
+    slack_bytes: int = 0
+    unusable_bytes: int = 0  # free inside the file, but LMDB has grown the file instead
+
+    @property
+    def reusable_bytes(self) -> int:
+        """Free bytes inside the file. Deletions add to them, and no other program can use them."""
+        return max(self.file_bytes - self.used_bytes - self.unusable_bytes, 0)
+
+    @property
+    def room_bytes(self) -> int:
+        """The room for new data: on the disk above the reserve, and inside the file."""
+        return max(self.disk_free_bytes - self.reserve_bytes, 0) + self.reusable_bytes
+
+    @property
+    def capacity_bytes(self) -> int:
+        """How much the store could hold, beside the present files of other programs."""
+        return self.used_bytes + self.room_bytes
+
+    @property
+    def safe_room_bytes(self) -> int:
+        """With so much room, the store is writable, and stays so for a moment."""
+        return self.slack_bytes * 3 // 2
+
+    @property
+    def watermark_bytes(self) -> int:
+        """With less room, history gives way to new data."""
+        return self.safe_room_bytes + int(DISK_WATERMARK_FRACTION * self.capacity_bytes)
+
+    @property
+    def reserve_left(self) -> float:
+        """The part of the reserve that is unused, from 0 to 1.
+
+        The file never shrinks. So once it has grown into the reserve, its slack takes that role.
+        """
+        if self.writable:
+            return 1.0
+        on_disk = self.disk_free_bytes / self.reserve_bytes if self.reserve_bytes else 0.0
+        in_file = self.reusable_bytes / self.slack_bytes if self.slack_bytes else 0.0
+        return min(max(on_disk, in_file), 1.0)
+
+    def bytes_above(self, fraction: float) -> int:
+        """How much can be stored before only this fraction of the reserve is left."""
+        on_disk = self.disk_free_bytes - fraction * self.reserve_bytes
+        in_file = self.reusable_bytes - fraction * self.slack_bytes
+        return int(max(on_disk, in_file, 0))
 
 
 class Store(Protocol):

@@ -287,13 +287,8 @@ class Journal:
 
     def _allocate(self) -> int:
         """Allocate the file. Returns the size of the ring, which is that of the last start if it is larger than the first one."""
-        disk = os.fstatvfs(self._fd)
         known = os.fstat(self._fd).st_size - _START
-        ring_bytes = min(
-            max(known, _RING_BYTES_FIRST),
-            self.ring_bytes_max,
-            disk.f_blocks * disk.f_frsize // _DISK_SHARE,
-        )
+        ring_bytes = min(max(known, _RING_BYTES_FIRST), self._ring_limit())
         try:
             allocate(self._fd, 0, _START + ring_bytes)
         except OSError:
@@ -303,10 +298,15 @@ class Journal:
             sync_data(self._fd)  # a file that is shorter than its header states counts as damaged
         return ring_bytes
 
+    def _ring_limit(self) -> int:
+        """The largest ring on this disk. It also limits the pages that wait for a checkpoint."""
+        disk = os.fstatvfs(self._fd)
+        return min(self.ring_bytes_max, disk.f_blocks * disk.f_frsize // _DISK_SHARE)
+
     def _grow(self) -> None:
         """Double the ring if possible. The next checkpoint must contain all commits, so that no record is in the old ring."""
-        ring_bytes = min(2 * self._ring_bytes, self.ring_bytes_max)
-        if ring_bytes == self._ring_bytes:
+        ring_bytes = min(2 * self._ring_bytes, self._ring_limit())
+        if ring_bytes <= self._ring_bytes:
             return
         try:
             allocate(self._fd, 0, _START + ring_bytes)
@@ -333,7 +333,7 @@ class Journal:
         self._written_bytes += _COMMIT_BYTES + 2 * len(record)
         while (position := self._place(len(record))) is None:
             self._apply()
-            if self._running is not None and self._ring_bytes < self.ring_bytes_max:
+            if self._running is not None and self._ring_bytes < self._ring_limit():
                 self._finish_checkpoint()  # the ring is too small for the time of a checkpoint
             if self._running is None:
                 self._grow()

@@ -14,7 +14,7 @@ success would prove nothing. If there may be no room for the transaction of LMDB
 
 A full disk reports EIO or ENOSPC, so the error alone does not identify it. Therefore every commit first
 checks that the file has allocated pages ahead (the ballast). If it has, EIO means a failing disk; otherwise
-the disk is full.
+the disk is full. It also counts as full at the hard floor (docs/design/storage.md#disk-space).
 """
 
 from __future__ import annotations
@@ -128,20 +128,27 @@ class LmdbStore:
         self._last_stat = StoreStat(0, 0, 0, 0, writable=False)
         # after STORAGE_FULL: not writable until more bytes than this are free
         self._room_needed = 0
-        reserve = max(ballast_bytes, _TRANSACTION_OVERHEAD_BYTES)
-        # with so much free space inside the file, the disk may be full
-        self._reuse_bytes = 4 * reserve
-        self._small_bytes = reserve // 256  # batches up to this size are accepted on a full disk
+        # the growth of the file into the reserve, although it had free pages; see `_on_growth`
+        self._needless_growth_bytes = 0
+        self._unusable_bytes = 0  # of these free pages
+        self._used_when_unusable = 0  # the size of the rows when they turned out to be so
+        # batches up to this size are accepted on a full disk
+        self._small_bytes = max(ballast_bytes, _TRANSACTION_OVERHEAD_BYTES) // 256
+        self._is_below_watermark = False  # by the last `stat`, and no transaction has begun since
         self._recent = RecentChanges()  # the changes of commits that are not in LMDB yet
         self._unchecked_bytes = 0  # of further commits that need no `_prepare_commit`
         self._spread: SpreadWrite | None = None  # it has the older ones of them
         self._write_s = inf  # processor time of the last transaction
         self._expected_bytes = 0  # where the last page may end after the running transaction
+        self._end_before_bytes = 0  # where it ended before that transaction
         self._empty_commits = 0  # since the last transaction has begun
         self._is_idle = False  # the last commit was empty
         self._txn = 0  # the newest transaction of LMDB
         self._page_bytes = 0
         make_directory(self.directory)
+        ballast_bytes = min(ballast_bytes, self._ballast_limit())
+        # with so much free space inside the file, the disk may be full
+        self._slack_bytes = 4 * max(ballast_bytes, _TRANSACTION_OVERHEAD_BYTES)
         self._lock = DirectoryLock(self.directory)
         self._crash = CrashMarker(self.directory)
         self.may_lack_commits = self._lock.previous.phase == "repaired"
@@ -153,6 +160,12 @@ class LmdbStore:
             self._lock.release()
             raise
         self._lock.mark(b"serving", self._progress(), sync=sync)
+
+    def _ballast_limit(self) -> int:
+        """The largest ballast on this disk. A small disk must keep most of its room for data."""
+        disk = os.statvfs(self.directory)
+        above_reserve = disk.f_blocks * disk.f_frsize - self._reserve_of(disk)
+        return max(int(limits.BALLAST_FRACTION * above_reserve), _TRANSACTION_OVERHEAD_BYTES)
 
     def _progress(self, data: str = "open") -> Progress:
         journal = self._journal
@@ -361,7 +374,7 @@ class LmdbStore:
         was_idle, self._is_idle = self._is_idle, True
         self._empty_commits += bool(self._recent)
         self._unchecked_bytes = 0
-        if was_idle or not self._is_writable:
+        if was_idle or not self._is_writable or self._is_below_watermark:
             self.flush()
 
     def flush(self) -> None:
@@ -410,6 +423,8 @@ class LmdbStore:
             recent.bytes_staged > self._recent_limit
             or len(recent) > limits.RECENT_ROWS_MAX
             or self._empty_commits >= _EMPTY_COMMITS_MAX
+            # the broker deletes history by the sizes in LMDB, so they must be up to date
+            or self._is_below_watermark
             or (self._journal is not None and self._journal.is_checkpoint_due)
         )
 
@@ -441,7 +456,7 @@ class LmdbStore:
         )
         needed = self._needed_bytes(batch.bytes_staged + self._recent_limit)
         used = self._end_bytes()
-        self._ballast.top_up(used, needed)
+        self._ballast.top_up(used, needed, self._bytes_above_hard_floor(disk))
         if (
             self._ballast.is_low(used)
             and _put_bytes(batch) > self._small_bytes
@@ -458,6 +473,14 @@ class LmdbStore:
         )
         return has_room
 
+    def _bytes_above_hard_floor(self, disk: os.statvfs_result) -> int | None:
+        """How much the file may grow. None: as much as the disk allows."""
+        reserve = self._reserve_of(disk)
+        if not 0 < reserve < disk.f_blocks * disk.f_frsize:
+            return None
+        floor = int(limits.DISK_HARD_FLOOR_FRACTION * reserve)
+        return max(disk.f_bavail * disk.f_frsize - floor, 0)
+
     def _apply(self) -> None:
         """Write the recent changes to LMDB. Raises as `commit` does."""
         while self._recent.bytes_staged:
@@ -466,7 +489,9 @@ class LmdbStore:
             self._end_transaction()
 
     def _begin_transaction(self) -> None:
-        self._empty_commits, self._expected_bytes = 0, self._end_bytes() + self._needed_bytes()
+        self._end_before_bytes = self._end_bytes()
+        self._expected_bytes = self._end_before_bytes + self._needed_bytes()
+        self._empty_commits, self._is_below_watermark = 0, False
         if self._journal is not None:
             self._journal.on_applying()
 
@@ -493,6 +518,27 @@ class LmdbStore:
             if self._journal is not None:
                 self._journal.on_applied(self._end_bytes() - self._expected_bytes)
                 self._lock.advance(self._progress())
+            self._on_growth(self._end_bytes() - self._end_before_bytes)
+
+    def _on_growth(self, growth_bytes: int) -> None:
+        """A transaction has added pages. Notice if the free pages inside the file are of no use.
+
+        A store with enough of them is writable also in the reserve, because it need not grow. But
+        a large value needs adjacent pages, and a backup keeps all free pages in use. If the file
+        keeps growing, its present free pages stop counting as room, or it would take the reserve.
+        """
+        stat = self._last_stat
+        deep_in_reserve = (1 - limits.FOLLOWER_RESERVE_FRACTION) * stat.reserve_bytes
+        if not (growth_bytes and stat.writable and stat.disk_free_bytes < deep_in_reserve):
+            return
+        self._needless_growth_bytes += growth_bytes
+        if self._needless_growth_bytes > self._slack_bytes // 2:
+            self._needless_growth_bytes = 0
+            self._used_when_unusable = stat.used_bytes
+            # What is left lets accepted tasks finish.
+            usable_bytes = self._slack_bytes * 7 // 8
+            self._unusable_bytes = max(stat.file_bytes - stat.used_bytes - usable_bytes, 0)
+            self._is_writable = False
 
     def _apply_last(self) -> None:
         """Write the last commit to LMDB, which has all earlier ones. If there is no room, the commit must have no effect."""
@@ -640,7 +686,13 @@ class LmdbStore:
         # Only a commit allocates the ballast again, and while the store is not writable there may be none. So
         # check the disk.
         starved = self._ballast.starved and free < 2 * self._ballast.size
-        enough = (free >= reserve and not starved) or inside >= self._reuse_bytes
+        # When half of the rows are gone, the free pages have probably merged.
+        if free >= reserve or used <= self._used_when_unusable // 2:
+            self._unusable_bytes = self._used_when_unusable = 0
+        if free >= reserve:
+            self._needless_growth_bytes = 0
+        reusable = inside - self._unusable_bytes
+        enough = (free >= reserve and not starved) or reusable >= self._slack_bytes
         failed = self._failure is not None
         self._is_writable = enough and not self._room_needed and not failed
         self._last_stat = StoreStat(
@@ -651,7 +703,10 @@ class LmdbStore:
             writable=self._is_writable,
             failed=failed,
             reserve_bytes=reserve,
+            slack_bytes=self._slack_bytes,
+            unusable_bytes=self._unusable_bytes,
         )
+        self._is_below_watermark = self._last_stat.room_bytes < self._last_stat.watermark_bytes
         return self._last_stat
 
     def _reserve_of(self, disk: os.statvfs_result) -> int:
@@ -722,9 +777,11 @@ class LmdbStore:
 
 
 def _put_bytes(batch: Batch) -> int:
+    """The new values of a batch. The log of a shard does not count: deletions are in it too."""
     return sum(
         len(value)
-        for changes in batch.tables.values()
+        for table, changes in batch.tables.items()
+        if table != Table.SLOT_LOG
         for value in changes.values()
         if value is not None
     )

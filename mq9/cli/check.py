@@ -143,21 +143,24 @@ async def connection(
 @command(app, "server")
 def server(session: MonitorSession) -> None:
     """Read the monitoring pages: critical if a broker does not reply, cannot serve its clients, or has a full disk;
-    warning if a mailbox or a quota is almost full."""
+    warning if a disk, a mailbox or a quota is almost full."""
     with _probe(session, "server") as result:
         urls = session.brokers
         almost_full: dict[str, int] = {}  # the brokers of a cluster report the same ones
         for url in urls:
             try:
                 health = session.page(url, "/healthz")
-                if not health.get("error"):  # a broker that starts has no other page
-                    almost_full |= _almost_full(session.page(url, "/backlogz"))
+                # a broker that starts has no other page
+                backlog = {} if health.get("error") else session.page(url, "/backlogz")
             except UnavailableError as failure:  # the other brokers can have problems too
                 result.worsen(CRITICAL, failure.text)
                 continue
+            almost_full |= _almost_full(backlog)
             problem = health.get("error") or health.get("warning")
             if problem:
                 result.worsen(CRITICAL, f"{url}: {problem}")
+            elif backlog.get("disk_almost_full"):
+                result.worsen(WARNING, f"{url}: the disk is almost full of data that must stay")
         for name, percent in almost_full.items():
             result.worsen(WARNING, f"{name} is {percent} % full")
         result.measure("brokers", len(urls), "")

@@ -156,8 +156,11 @@ class Ballast:
         self._allocated = 0  # bytes of the file known to be allocated
         self.starved = False  # True while the disk has no room for the whole ballast
 
-    def top_up(self, used_bytes: int, needed_bytes: int) -> None:
+    def top_up(self, used_bytes: int, needed_bytes: int, spare_bytes: int | None = None) -> None:
         """Allocate space before a commit that may write `needed_bytes` to a file with `used_bytes` in use.
+
+        `spare_bytes`: the disk counts as full if the file would have to grow by more. The first
+        ballast may take more, because without one, nothing could be deleted on a full disk.
 
         Never raises. The commit that follows uses `starved` to detect a full disk.
         """
@@ -166,12 +169,16 @@ class Ballast:
         target = -(-(used_bytes + max(self.size, needed_bytes)) // _ROUND_BYTES) * _ROUND_BYTES
         # The pages below are in use. Some file systems emulate the allocation by writing zeros, which must
         # not touch them.
+        is_first = not self._allocated
         self._allocated = self._allocated or used_bytes
         if target <= self._allocated:
             self.starved = False
             return
         # Allocate half a ballast more than needed, so that one allocation is enough for many commits.
         for goal in (target + self.size // 2, target):
+            if spare_bytes is not None and not is_first and goal - self.file_bytes() > spare_bytes:
+                self.starved = True
+                continue
             try:
                 allocate(self._fd, self._allocated, goal - self._allocated)
             except OSError as failure:

@@ -71,7 +71,7 @@ class PeerHello(_message.Message):
     def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., version: _Optional[int] = ..., min_version: _Optional[int] = ..., receiver: _Optional[str] = ...) -> None: ...
 
 class Standing(_message.Message):
-    __slots__ = ("lease", "stage", "backlog", "kafka_address", "websocket_address", "moment", "is_stopping", "room", "standstill")
+    __slots__ = ("lease", "stage", "backlog", "kafka_address", "websocket_address", "moment", "is_stopping", "room", "disk", "standstill")
     class Stage(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         SERVES: _ClassVar[Standing.Stage]
@@ -90,6 +90,7 @@ class Standing(_message.Message):
     MOMENT_FIELD_NUMBER: _ClassVar[int]
     IS_STOPPING_FIELD_NUMBER: _ClassVar[int]
     ROOM_FIELD_NUMBER: _ClassVar[int]
+    DISK_FIELD_NUMBER: _ClassVar[int]
     STANDSTILL_FIELD_NUMBER: _ClassVar[int]
     lease: bool
     stage: Standing.Stage
@@ -99,8 +100,9 @@ class Standing(_message.Message):
     moment: bytes
     is_stopping: bool
     room: Room
+    disk: bytes
     standstill: float
-    def __init__(self, lease: _Optional[bool] = ..., stage: _Optional[_Union[Standing.Stage, str]] = ..., backlog: _Optional[bytes] = ..., kafka_address: _Optional[str] = ..., websocket_address: _Optional[str] = ..., moment: _Optional[bytes] = ..., is_stopping: _Optional[bool] = ..., room: _Optional[_Union[Room, str]] = ..., standstill: _Optional[float] = ...) -> None: ...
+    def __init__(self, lease: _Optional[bool] = ..., stage: _Optional[_Union[Standing.Stage, str]] = ..., backlog: _Optional[bytes] = ..., kafka_address: _Optional[str] = ..., websocket_address: _Optional[str] = ..., moment: _Optional[bytes] = ..., is_stopping: _Optional[bool] = ..., room: _Optional[_Union[Room, str]] = ..., disk: _Optional[bytes] = ..., standstill: _Optional[float] = ...) -> None: ...
 
 class Position(_message.Message):
     __slots__ = ("offset", "history", "log_start", "needs_snapshot", "knows_spans", "copy", "part")

@@ -14,7 +14,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from broker_node.mailbox.disk_space import DiskReport
 from broker_node.mailbox.reports.lag_reporter import Backlog
+from mq9.limits import DISK_STEP_BYTES
 from mq9.v1.peer_pb2 import ENOUGH_ROOM, Room, Standing
 
 if TYPE_CHECKING:
@@ -37,6 +39,7 @@ class PeerStatuses:
         self._is_stopping = False
         self._backlog = b""
         self._room = ENOUGH_ROOM
+        self._disk = DiskReport()
         self._standstill = 0.0
         self._had_lease = False  # in the last status for all
         # by field of `Standing`; this and the next one are set before the first link opens
@@ -91,16 +94,21 @@ class PeerStatuses:
             websocket_address=self.websocket_address,
             moment=self.moment,
             room=self._room,
+            disk=msgspec.msgpack.encode(self._disk),
             standstill=self._standstill,
             **self.addresses,
         )
         link.send("standings", status)
 
-    def set_room(self, room: Room) -> None:
-        """Send how much room the disk of this broker has, if that has changed."""
-        if room != self._room:
-            self._room = room
+    def set_room(self, room: Room, disk: DiskReport) -> None:
+        """Send how much room the disk of this broker has, and what it needs, if that has changed."""
+        if (room, disk) != (self._room, self._disk):
+            self._room, self._disk = room, disk
             self.broadcast()
+
+    def disk_reports(self) -> dict[str, DiskReport]:
+        """The report of each connected broker."""
+        return {link.node: _disk_report(status) for link, status in self.received.items()}
 
     def update(self, standstill: float) -> None:
         """Send the state of the lease and the share of standstills, if one of them has changed."""
@@ -172,3 +180,10 @@ class PeerStatuses:
             if self._clock.monotonic_s() >= until_s:
                 return
             await asyncio.sleep(POLL_S)
+
+
+def _disk_report(status: Standing) -> DiskReport:
+    """A broker of release 0.7 sends no report. It gets room as long as it says that it is full."""
+    if status.disk:
+        return msgspec.msgpack.decode(status.disk, type=DiskReport)
+    return DiskReport(delete_bytes=0 if status.room == ENOUGH_ROOM else 4 * DISK_STEP_BYTES)

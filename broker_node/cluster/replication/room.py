@@ -21,11 +21,7 @@ def room_in(stat: StoreStat) -> peer.Room:
     """A store that is not writable above its reserve has had no room for a commit. A failed store reports its own error."""
     if stat.writable or stat.failed:
         return peer.ENOUGH_ROOM
-    is_at_reserve = (
-        (1 - FOLLOWER_RESERVE_FRACTION) * stat.reserve_bytes
-        <= stat.disk_free_bytes
-        < stat.reserve_bytes
-    )
+    is_at_reserve = 1 - FOLLOWER_RESERVE_FRACTION <= stat.reserve_left < 1
     return peer.IN_RESERVE if is_at_reserve else peer.NO_ROOM
 
 

@@ -7,7 +7,7 @@ shard.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, Final
 
@@ -86,6 +86,14 @@ class ShardCommit:
         """See `Commit.have_replicas_reserve`."""
         leader = self._leader
         return leader.has_room() or not any(map(leader.lacks_room, leader.view.isr))
+
+    def followers(self) -> Collection[str]:
+        """See `Commit.followers`."""
+        return self._leader.replicas.keys()
+
+    def in_sync_followers(self) -> Collection[str]:
+        """See `Commit.in_sync_followers`."""
+        return [node for node in self._leader.view.isr if node in self._leader.replicas]
 
     def take(self) -> tuple[Batch, list[Completion]]:
         """Return everything that is staged, and start a new batch."""

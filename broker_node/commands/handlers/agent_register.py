@@ -139,7 +139,7 @@ def _register(request: Request, payload: bytes, body: AgentBody, result: Verific
         signing_keys=result.proofs, may_overdraw=_may_overdraw(request, body)
     )
     if not (broker.is_writable or client.may_overdraw):
-        raise error("STORAGE_FULL")
+        raise request.partition.durable.refuse()
     hold, audit = broker.registry.obstacle(body, client), request.partition.audit
     if hold is None:
         broker.agents.register(payload, on_registered, client)

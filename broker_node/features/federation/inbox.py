@@ -109,7 +109,7 @@ class Inbox:
         if key in self.active:
             raise error("UNAVAILABLE", reason="the peer is storing an earlier batch")
         if not backend.is_writable:
-            raise error("STORAGE_FULL")
+            raise backend.refuse()
         value = backend.store.get(Table.PEER, key)
         if value is None and peer.marks_bytes > PEER_MARKS_BYTES_MAX:
             raise error(

@@ -232,7 +232,7 @@ class Outbox:
                 reason="messages to other clusters need the newest release on all brokers",
             )
         if not backend.is_writable:
-            raise error("STORAGE_FULL")
+            raise backend.refuse()
         if not peer.outbox.has_room(account):
             raise error(
                 "UNAVAILABLE",

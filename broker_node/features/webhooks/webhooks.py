@@ -238,7 +238,7 @@ class Webhooks(PartitionPart):
         if not (
             backend.is_writable and backend.has_room(mailbox.definition.account, len(webhook.url))
         ):
-            raise error("STORAGE_FULL")
+            raise backend.refuse()
         if (
             watch is None or watch.webhook.account != webhook.account
         ) and not self.calls.webhooks.has_room(webhook.account):

@@ -25,7 +25,7 @@ from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, pin_key, slot_of
 from broker_node.storage.records import seal, unseal
-from mq9.errors import Mq9Error, error
+from mq9.errors import Mq9Error
 from mq9.limits import CONVERSATION_AGENTS_MAX, CONVERSATION_PIN_S
 
 PIN: Final = b"$mq9.IN.ROUTING.PIN"
@@ -195,7 +195,7 @@ class Pins:
             self._backend.is_writable
             or self._mailboxes.room.has_storage_overdraft(self._backend, "", 0)
         ):
-            raise error("STORAGE_FULL")
+            raise self._backend.refuse()
 
     # --- Rows -----------------------------------------------------------------------------------------------------
 

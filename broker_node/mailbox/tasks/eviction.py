@@ -31,6 +31,7 @@ from mq9.limits import RECLAIM_PER_TICK, RESULT_GRACE_S
 
 _TASK_ROWS: Final = 8  # the work for one task, as the reclaimer counts it
 _SMALL_SHARE: Final = 16  # of the limit: for results in their grace period, and for tombstones
+_COUNTED_TASKS: Final = 32  # in one step
 
 
 class Goal(NamedTuple):
@@ -40,6 +41,15 @@ class Goal(NamedTuple):
     limit_bytes: int  # the limit that is near
     last: Rank  # later ranks stay
     unread_bytes_min: int = 0  # so much of the rank UNREAD stays
+
+
+class FinishedPage(NamedTuple):
+    """What one step of `Eviction.count` has found."""
+
+    history_bytes: int = 0  # that can go before the rank UNREAD
+    unread_bytes: int = 0  # of this rank, once the tasks are trimmed
+    rows: int = 0  # the work
+    next_after_key: bytes = b""  # empty: there are no more tasks
 
 
 class Eviction:
@@ -65,6 +75,22 @@ class Eviction:
             )
             work += _run(steps, mailbox, target)
             return work + _run(self._drop_tombstones(mailbox, goal), mailbox, -1) // _TASK_ROWS
+
+    def count(self, mailbox: Mailbox, after_key: bytes) -> FinishedPage:
+        """Count the finished tasks after a TASK_ORDER key. Most mailboxes have no ledger to ask."""
+        start, stop = mailbox_range(mailbox.id)
+        if after_key:
+            start = after_key + b"\0"
+        keys = mailbox.backend.store.keys(Table.TASK_ORDER, start, stop, _COUNTED_TASKS)
+        history_bytes = unread_bytes = 0
+        for key in keys:
+            task = self._find(mailbox, unpack_task_order_key(key)[1])
+            if task is not None and task.head.has_ended:
+                sizes = self._tasks.ranking.sizes_by_rank(mailbox, task)
+                history_bytes += sizes[Rank.STEPS] + sizes[Rank.READ]
+                unread_bytes += sizes[Rank.UNREAD]
+        next_after_key = keys[-1] if len(keys) == _COUNTED_TASKS else b""
+        return FinishedPage(history_bytes, unread_bytes, _TASK_ROWS * len(keys), next_after_key)
 
     def _find(self, mailbox: Mailbox, task_id: bytes) -> Task | None:
         """None also for a damaged task, which must not keep the others from giving way."""

@@ -5,7 +5,7 @@
     above EVICT_FRACTION               tasks whose result was read
     a request has no room              unread results and failed tasks, down to UNREAD_FRACTION of the limit
 
-A disk has no such watermarks: only a full one causes evictions.
+For a disk, partitions/history/ calls `count_finished` and `evict_for_disk`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Final
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, StorageBackend
 from broker_node.mailbox.quota_use import Fill, Use
-from broker_node.mailbox.tasks.eviction import Eviction, Goal
+from broker_node.mailbox.tasks.eviction import Eviction, FinishedPage, Goal
 from broker_node.mailbox.tasks.ledger import Rank, find_ledger, ledger_of
 from broker_node.mailbox.writing.retention import Retention
 from broker_node.storage.interface import Table
@@ -26,7 +26,7 @@ from mq9.access.principal import Principal
 from mq9.errors import Mq9Error
 from mq9.features import EVICTED_TASKS
 from mq9.limits import (
-    BALLAST_BYTES,
+    DISK_HARD_FLOOR_FRACTION,
     EVICT_FRACTION,
     RECLAIM_PER_TICK,
     TRIM_FRACTION,
@@ -34,10 +34,13 @@ from mq9.limits import (
 )
 
 _WATERMARKS: Final = ((Rank.STEPS, TRIM_FRACTION), (Rank.READ, EVICT_FRACTION))
-# a round frees a sixteenth of each mailbox on a full disk, and keeps as much of a quota free
+# a round keeps a sixteenth of a quota free
 _SPARE: Final = 16
 # a request frees this part of the limit more than it needs, so that the next ones find room
 _AHEAD: Final = 1024
+# A disk has no limit for each mailbox. So the size of a mailbox decides how many tombstones and
+# recent results it keeps, and a smaller mailbox counts as having this size.
+_DISK_LIMIT_BYTES_MIN: Final = 1024 * 1024
 _ROUND_S: Final = 1.0  # between two visits of all mailboxes with tasks
 _MAILBOXES_PER_TURN: Final = 32
 _MAILBOX_ROWS: Final = 10  # a mailbox that is not in memory takes as long as this many rows
@@ -129,6 +132,29 @@ class Pressure:
             )
         return f"{use}, and the latest results stay for their callers. Retry later, or {purge}"
 
+    # --- For a disk -------------------------------------------------------------------------------
+
+    def evict_for_disk(self, mailbox: Mailbox, size: int, last: Rank) -> int:
+        """Free about so many bytes, up to the rank `last`. Returns the work in rows."""
+        if not self._gives_way_to_disk(mailbox):
+            return 0
+        return self._free(mailbox, Goal(size, max(mailbox.size_bytes, _DISK_LIMIT_BYTES_MIN), last))
+
+    def count_finished(self, mailbox: Mailbox, after_key: bytes) -> FinishedPage:
+        """Count what `evict_for_disk` could free of the next tasks. It changes nothing."""
+        if not self._gives_way_to_disk(mailbox):
+            return FinishedPage()
+        return self._eviction.count(mailbox, after_key)
+
+    def _gives_way_to_disk(self, mailbox: Mailbox) -> bool:
+        if mailbox.keeps_tasks or not self._has_tasks(mailbox):
+            return False
+        if mailbox.backend.is_writable or find_ledger(mailbox) is not None:
+            return True
+        # A new ledger takes space before it frees any.
+        stat = mailbox.backend.store.stat()
+        return stat.writable or stat.bytes_above(DISK_HARD_FLOOR_FRACTION) > 0
+
     # --- For a task that ends -------------------------------------------------------------------------------------
 
     def on_finished(self, mailbox: Mailbox) -> None:
@@ -163,12 +189,8 @@ class Pressure:
         for mailbox in list(backend.crowded):
             if self._has_tasks(mailbox):
                 yield self._relieve(mailbox)
-        is_short = self.has_work or not backend.is_writable or self._mailboxes.full_accounts
-        if (
-            is_short
-            and not backend.is_memory
-            and self._mailboxes.clock.monotonic_s() >= self._next_round_s
-        ):
+        is_round_due = self._mailboxes.clock.monotonic_s() >= self._next_round_s
+        if self.has_work and is_round_due and not backend.is_memory:
             yield from self._continue_round(backend)
 
     def _relieve(self, mailbox: Mailbox) -> int:
@@ -191,7 +213,7 @@ class Pressure:
         return work
 
     def _continue_round(self, backend: StorageBackend) -> Iterator[int]:
-        """A quota or the disk needs room: visit the next mailboxes with tasks."""
+        """A quota needs room: visit the next mailboxes with tasks."""
         start, stop = shard_range(backend.shard)
         for _ in range(_MAILBOXES_PER_TURN):
             keys = backend.store.keys(Table.TASK_ORDER, max(start, self._position, b"\0"), stop, 1)
@@ -212,15 +234,6 @@ class Pressure:
             if not mailbox.keeps_tasks:
                 work += self._relieve_unread(mailbox)
                 self._unread[account] += ledger_of(mailbox).sizes[Rank.UNREAD]
-        is_disk_full = (
-            not mailbox.backend.is_writable
-            or self._mailboxes.full_accounts.get(account) == "STORAGE_FULL"
-        )
-        # the ledger needs space first
-        if is_disk_full and mailbox.backend.store.stat().disk_free_bytes > BALLAST_BYTES:
-            work += self._shrink(
-                mailbox, Goal(mailbox.size_bytes // _SPARE, mailbox.size_bytes, Rank.READ)
-            )
         return work
 
     def _relieve_unread(self, mailbox: Mailbox) -> int:

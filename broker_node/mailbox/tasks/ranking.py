@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Final
 
 from broker_node.mailbox.mailboxes import Mailboxes
@@ -65,6 +66,21 @@ class Ranking:
         is_done = head.state is TaskState.COMPLETED and not _is_latest_turn(mailbox, task)
         if is_done and head.can_trim:
             return Rank.STEPS
+        return self._rank_of_result(mailbox, task)
+
+    def sizes_by_rank(self, mailbox: Mailbox, task: Task) -> Counter[Rank]:
+        """The bytes of a finished task, by the rank at which it loses them."""
+        size_bytes, log = self._size_bytes(mailbox, task), task.head.log
+        sizes: Counter[Rank] = Counter()
+        if self.rank(mailbox, task) is Rank.STEPS and log is not None and log.has_rows:
+            sizes[Rank.STEPS] = log.size_bytes
+        sizes[self._rank_of_result(mailbox, task)] = size_bytes - sizes[Rank.STEPS]
+        return sizes
+
+    def _rank_of_result(self, mailbox: Mailbox, task: Task) -> Rank:
+        """The rank of a finished task that cannot be trimmed, or after it has been."""
+        head = task.head
+        is_done = head.state is TaskState.COMPLETED and not _is_latest_turn(mailbox, task)
         # the next turn must learn of the loss
         is_lost_history = _is_latest_turn(mailbox, task) and not head.can_trim
         if is_lost_history or self.is_needed(mailbox, task):

@@ -75,7 +75,7 @@ from broker_node.mailbox.tasks.notes import (
     Report,
     decode_note,
 )
-from broker_node.mailbox.tasks.overdraft import check_task_room
+from broker_node.mailbox.tasks.overdraft import check_outcome_room, check_task_room
 from broker_node.mailbox.tasks.packer import Packer
 from broker_node.mailbox.tasks.ranking import Ranking
 from broker_node.mailbox.tasks.reruns import Reruns
@@ -750,7 +750,9 @@ class Tasks:
             size += self._steps.size_of(update.steps)
         if is_new:
             self._writer.check_room(mailbox, size)
-        elif size and not is_last:
+        elif is_last:
+            check_outcome_room(self._writer, mailbox, size)
+        elif size:
             check_task_room(self._writer, mailbox, task, size)
         if update.wait is not None:
             self._waits.check(mailbox, task)

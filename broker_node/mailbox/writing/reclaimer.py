@@ -141,7 +141,7 @@ class Reclaimer:
 
     def _has_work(self, backend: StorageBackend) -> bool:
         """Whether there may be something to delete. A broker with many idle partitions asks this often."""
-        is_full = not backend.is_writable or self.mailboxes.full_accounts
+        is_full = (backend.is_memory and not backend.is_writable) or self.mailboxes.full_accounts
         if is_full or backend.crowded or self.pressure.has_work or self.mailboxes.audit is not None:
             return True
         clock = self.mailboxes.clock

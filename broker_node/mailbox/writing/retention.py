@@ -15,13 +15,14 @@ A group that is created later reads what is left. These messages always stay:
 A SEND that finds no room removes some messages in its own commit (`make_room`). The reclaimer calls `relieve`, which removes
 them before a mailbox is full. `Sweep` remembers how far a mailbox was searched, so that no search reads all of it again.
 If messages do not free enough, finished tasks give way (tasks/pressure.py).
+For a disk, partitions/history/ calls `count_removable` and `remove_oldest`.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -49,11 +50,19 @@ _STEP_BYTES: Final = 1024 * 1024  # records that one step reads, because message
 _STEPS_MAX: Final = 256  # of one SEND that needs the room of many small messages
 _REST: Final = 9  # searches that find nothing take a tenth of the time
 _FRUITLESS_MAX: Final = 2  # steps of one SEND that may find nothing; then the client must retry
-_ROUND_S: Final = 5.0  # between two searches of all mailboxes, while the disk or an account is full
+_ROUND_S: Final = 5.0  # between two searches of all mailboxes, while memory or a quota is full
 _MAILBOXES_PER_TURN: Final = 16  # that such a search examines together
 _PURGE: Final = "the owner removes them with MAILBOX.PURGE or `mq9 mailbox purge --what`"
 _OPEN_TASKS: Final = "Open tasks use the space, with their inputs and steps: run their agent, answer them, or cancel some"
 _MAILBOX_ROWS: Final = 10  # a mailbox that is not in memory takes as long as this many messages
+
+
+class RemovablePage(NamedTuple):
+    """What one step of `Retention.count_removable` has found."""
+
+    size_bytes: int = 0  # of the messages that could be removed, with their files
+    rows: int = 0  # that it has read
+    next_after_id: int = 0  # 0: there are no more
 
 
 class Retention:
@@ -72,7 +81,7 @@ class Retention:
         self._spare_messages = max(self._messages_max // _SPARE, 1)
         self._spare_bytes = self._bytes_max // _SPARE
         self._now_s = mailboxes.clock.monotonic_s
-        # while the disk or an account is full: the next GROUP row
+        # while memory or a quota is full: the next GROUP row
         self._walks: dict[StorageBackend, bytes] = {}
         self._next_round_s = 0.0  # of these walks
         for backend in (mailboxes.durable, mailboxes.memory):
@@ -147,6 +156,28 @@ class Retention:
 
         Raises UNAVAILABLE if a later call can succeed.
         """
+        if mailbox.backend.is_memory or self._is_over_quota(mailbox):
+            return self._replace(mailbox, size)
+        if self._has_less_history_than(mailbox, size):
+            return False  # The history would be lost, and the message refused anyway.
+        size_before = mailbox.size_bytes
+        try:
+            return self._replace(mailbox, size)
+        finally:
+            self._mailboxes.disk.deletions.add(mailbox, size_before - mailbox.size_bytes)
+
+    def _has_less_history_than(self, mailbox: Mailbox, size: int) -> bool:
+        """Whether one step shows that a mailbox cannot free so many bytes."""
+        if size > mailbox.size_bytes:
+            return True
+        is_usual_size = size * mailbox.messages <= mailbox.size_bytes
+        has_tasks = self._mailboxes.events.pressure.evictable_bytes(mailbox) is not None
+        if is_usual_size or has_tasks:
+            return False
+        page = self.count_removable(mailbox, 0)
+        return page.size_bytes < size and not page.next_after_id
+
+    def _replace(self, mailbox: Mailbox, size: int) -> bool:
         wanted = mailbox.size_bytes - max(size, 1)
         average = mailbox.size_bytes // max(mailbox.messages, 1)
         self._sweep_until(mailbox, lambda: mailbox.size_bytes <= wanted, size // max(average, 1))
@@ -285,7 +316,7 @@ class Retention:
                 )
             backend.crowded.pop(mailbox, None)
         started_s = self._now_s()
-        is_full = not backend.is_writable or bool(self._mailboxes.full_accounts)
+        is_full = self._is_memory_full(backend) or bool(self._mailboxes.full_accounts)
         if (
             is_full
             and started_s >= self._pace.next_s
@@ -302,7 +333,7 @@ class Retention:
         )
 
     def _relieve_all(self, backend: StorageBackend) -> Iterator[int]:
-        """The disk or an account is full: search the next mailboxes with groups for messages that can be removed."""
+        """Memory or a quota is full: search the next mailboxes with groups for messages that can be removed."""
         start, stop = shard_range(backend.shard)
         start = max(start, self._walks.get(backend, b"\0"))
         for _ in range(_MAILBOXES_PER_TURN):
@@ -324,11 +355,47 @@ class Retention:
             yield _MAILBOX_ROWS
 
     def _is_short(self, mailbox: Mailbox) -> bool:
-        """Whether the disk or the account of the mailbox has no room."""
-        return (
-            not mailbox.backend.is_writable
-            or mailbox.definition.account in self._mailboxes.full_accounts
-        )
+        """Whether the memory or the quota of the mailbox has no room."""
+        return self._is_memory_full(mailbox.backend) or self._is_over_quota(mailbox)
+
+    @staticmethod
+    def _is_memory_full(backend: StorageBackend) -> bool:
+        return backend.is_memory and not backend.is_writable
+
+    def _is_over_quota(self, mailbox: Mailbox) -> bool:
+        """An account without a quota can be full too, but then its limit is the disk."""
+        refusal = self._mailboxes.full_accounts.get(mailbox.definition.account)
+        return refusal not in (None, "STORAGE_FULL")
+
+    # --- For a disk -------------------------------------------------------------------------------
+
+    def remove_oldest(self, mailbox: Mailbox, size: int) -> int:
+        """Take one step to remove about so many bytes. Returns its work in rows; 0: none is left."""
+        if not self._may_sweep(mailbox):
+            return 0
+        average = mailbox.size_bytes // max(mailbox.messages, 1) + 1
+        limit = min(size // average + 1, _STEP)
+        work = limit
+        # Pass messages that must stay in growing steps, so that few others go with the last one.
+        while not self.sweep(mailbox, limit) and limit < _STEP and self._may_sweep(mailbox):
+            limit = min(2 * limit, _STEP)
+            work += limit
+        return work
+
+    def count_removable(self, mailbox: Mailbox, after_id: int) -> RemovablePage:
+        """Count what `sweep` would remove of the next messages after an id. It changes nothing."""
+        if not mailbox.groups_loaded:
+            self._groups.load(mailbox)
+        if mailbox.keeps_all or not mailbox.groups:
+            return RemovablePage()
+        groups = list(mailbox.groups.values())
+        rows_by_tier, next_after_id = self._next_rows(mailbox, groups, after_id, _STEP)
+        size_bytes = 0
+        for tier, rows in rows_by_tier.items():
+            for (key, row), _ in self._removable(mailbox, _acked_by_all(groups, tier, rows)):
+                link = self._mailboxes.large_objects.of_message(mailbox, int.from_bytes(key[-8:]))
+                size_bytes += len(row) + (link.counted_bytes if link else 0)
+        return RemovablePage(size_bytes, sum(map(len, rows_by_tier.values())), next_after_id)
 
     # --- Searching ------------------------------------------------------------------------------------------------
 
@@ -354,14 +421,13 @@ class Retention:
         rows_by_tier, sweep.after_id = self._next_rows(mailbox, groups, sweep.after_id, limit)
         removed = 0
         for tier, rows in rows_by_tier.items():
-            msg_ids = [int.from_bytes(key[-8:]) for key, _ in rows]
-            for group in groups:
-                msg_ids = _acked_of(group, tier, msg_ids)
-            if len(msg_ids) < len(rows):
-                kept = set(msg_ids)
-                rows_by_tier[tier] = [row for row in rows if int.from_bytes(row[0][-8:]) in kept]
+            rows_by_tier[tier] = _acked_by_all(groups, tier, rows)
             plain = self._remove_plain(mailbox, rows_by_tier[tier])
             rest = list(self._removable(mailbox, rows_by_tier[tier][plain:]))
+            for (key, _), head in rest:
+                if head.header.startswith(TASK_START):
+                    msg_id = int.from_bytes(key[-8:])
+                    remember_task(self._mailboxes, mailbox, msg_id, head.header, head.create_ms)
             removed += plain + self._deleter.stage_rows(mailbox, rest, has_expiry=True)
         if removed:
             last_id = max(
@@ -440,12 +506,22 @@ class Retention:
                 msg_id = int.from_bytes(row[0][-8:])
                 if self._mailboxes.events.is_needed(mailbox, task_in(head.header), msg_id):
                     continue
-                remember_task(self._mailboxes, mailbox, msg_id, head.header, head.create_ms)
             yield row, head
 
 
 def _acknowledged(group: Group) -> int:
     return sum(group.floors)
+
+
+def _acked_by_all(groups: Iterable[Group], tier: int, rows: list[Row]) -> list[Row]:
+    """Those of some messages of a tier, in the order of their ids, that no group needs."""
+    msg_ids = [int.from_bytes(key[-8:]) for key, _ in rows]
+    for group in groups:
+        msg_ids = _acked_of(group, tier, msg_ids)
+    if len(msg_ids) == len(rows):
+        return rows
+    kept = set(msg_ids)
+    return [row for row in rows if int.from_bytes(row[0][-8:]) in kept]
 
 
 def _acked_of(group: Group, tier: int, msg_ids: list[int]) -> list[int]:

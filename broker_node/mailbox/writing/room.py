@@ -10,7 +10,7 @@
 The answer is "yes" or "not without a decision". Only `MessageWriter.check_room` makes this decision: it asks the rules of an
 extension, removes old messages, or raises the error. So each other way stops at the first message without a "yes".
 
-The work of an accepted task asks `fits_overdraft` instead.
+The work of an accepted task asks `fits_overdraft` instead, and beyond that `is_above_floor`.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ class Room:
         self.bytes_max = host.settings.max_mailbox_bytes
         self._full_accounts = host.accounts.full
         self._accounts = host.accounts
+        self._disk = host.disk
 
     def fits(self, mailbox: Mailbox, size: int) -> bool:
         """Whether one more message of this size can be stored without a decision."""
@@ -103,10 +104,26 @@ class Room:
             return False
         if backend.is_writable:
             return True
+        fraction = 1 - FOLLOWER_RESERVE_FRACTION * share
+        has_reserve = backend.store.stat().reserve_bytes > 0
+        return (
+            has_reserve
+            and self.is_above_floor(backend, size, fraction)
+            and backend.commit.have_replicas_reserve()
+        )
+
+    def is_above_floor(self, backend: StorageBackend, size: int, fraction: float) -> bool:
+        """Whether each disk that must store so many bytes keeps this fraction of its reserve.
+
+        Changes that wait for their commit count too, so concurrent writes cannot pass together.
+        """
+        if backend.is_writable:
+            return True
+        commit = backend.commit
+        if self._disk.reserve_left(commit.in_sync_followers()) < fraction:
+            return False
         stat = backend.store.stat()
-        free_bytes = stat.disk_free_bytes + stat.file_bytes - stat.used_bytes - size
-        has_reserve = 0 < stat.reserve_bytes * (1 - FOLLOWER_RESERVE_FRACTION * share) <= free_bytes
-        return has_reserve and backend.commit.have_replicas_reserve()
+        return stat.writable or commit.staged_bytes + size <= stat.bytes_above(fraction)
 
 
 def _is_covered(fill: Fill, size: int, share: float) -> bool:

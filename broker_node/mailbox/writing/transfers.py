@@ -699,7 +699,7 @@ class Transfers:
         )
         # they can free space
         if not (has_space or all(each.hold_change or each.note for _, each in batch.transfers)):
-            raise error("STORAGE_FULL")
+            raise backend.refuse()
         if not batch.transfers:  # all rows were damaged
             done(None, b"")
             return

@@ -398,6 +398,19 @@ class MessageWriter:
         failure.text += ". The overdraft for accepted tasks is used up too"
         raise failure
 
+    def check_floor(self, mailbox: Mailbox, size: int, fraction: float) -> None:
+        """Raise STORAGE_FULL if so many bytes would leave a disk less than this part of its reserve.
+
+        This is the only limit for the allowance of a task, and for its outcome.
+        """
+        backend = mailbox.backend
+        if backend.is_memory or self.room.is_above_floor(backend, size, fraction):
+            return
+        if not self.retention.replace(mailbox, size):
+            failure = backend.refuse()
+            failure.text += ". The overdraft for accepted tasks is used up too"
+            raise failure
+
     def count_overdraft(self, mailbox: Mailbox, size: int) -> None:
         """An accepted task stores so many bytes."""
         if size > self.room.left(mailbox)[1] or not self.room.has_storage(mailbox, size):
@@ -411,6 +424,7 @@ class MessageWriter:
             if mailbox.backend.is_writable
             else "STORAGE_FULL"
         )
+        mailbox.backend.has_refused |= code == "STORAGE_FULL"
         failure = error(
             code,
             reason=f"bytes in all mailboxes of {account}; retry when messages are deleted or have expired",

@@ -65,11 +65,16 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has corrupt records: see its log, and run `mq9 verify`"
       - alert: Mq9DiskAlmostFull
-        expr: mq9_disk_free_bytes < 1.5 * mq9_disk_reserve_bytes
+        # Acknowledged messages and finished tasks count as available. The second line is for other
+        # programs on the same disk, and the third for brokers of release 0.7.
+        expr: >-
+          mq9_disk_available_bytes < 0.5 * mq9_disk_reserve_bytes
+          or mq9_disk_free_bytes < 0.25 * mq9_disk_reserve_bytes
+          or (mq9_disk_free_bytes < 1.5 * mq9_disk_reserve_bytes unless mq9_disk_available_bytes)
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of disk space left, and will soon reject messages"
+          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of disk space left, and cannot reclaim more"
       - alert: Mq9MailboxAlmostFull
         expr: mq9_mailboxes_almost_full > 0
         for: 1m

@@ -246,7 +246,7 @@ class Consumers:
             raise _no_room()
         if config.is_stored and not stream.mailbox.backend.is_writable:
             if config.durable_name or config.ack_policy != "none":
-                raise error("STORAGE_FULL")
+                raise stream.mailbox.backend.refuse()
             config.mem_storage = True  # clients can still read keys and objects
         head = Head(
             secrets.randbits(62),

@@ -132,7 +132,7 @@ def check_room(stream: Stream, message: StoredMessage, rollup: bytes) -> None:
         stream.partition.mailboxes.full_accounts,
     )
     if not backend.is_writable:
-        raise error("STORAGE_FULL")
+        raise backend.refuse()
     if (account in full or not backend.has_room(account, size)) and _replaced_bytes(
         stream, message.reply, rollup, size
     ) < size:

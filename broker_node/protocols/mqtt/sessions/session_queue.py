@@ -35,7 +35,7 @@ from broker_node.protocols.mqtt.sessions.session_host import SessionHost
 from broker_node.protocols.mqtt.sessions.session_rows import NO_RESULT, Copy, Head, Replied, Store
 from broker_node.protocols.mqtt.wire.messages import BARE_FLAGS, queue_options
 from mq9.access.principal import Author
-from mq9.errors import Forbidden, Mq9Error, StorageError, error
+from mq9.errors import Forbidden, Mq9Error, StorageError
 from mq9.limits import (
     DEDUP_WINDOW_S_MIN,
     HEADERS_BYTES_MAX,
@@ -126,7 +126,7 @@ class Queues:
         """Store all copies in one commit. Sessions that have ended get none. Raises an Mq9Error before any change."""
         partition = self._partition
         if not partition.durable.is_writable:
-            raise error("STORAGE_FULL")
+            raise partition.durable.refuse()
         ids, now_ms = partition.mailboxes.ids, partition.clock.wall_ms()
         addresses = {address for copy in request.copies for address, _ in copy.queues}
         queues = {

@@ -399,7 +399,7 @@ class SlotSessions:
             if wanted is None and pattern in session.filters
         )
         if more > 0 and not self._partition.durable.is_writable:
-            raise error("STORAGE_FULL")
+            raise self._partition.durable.refuse()
         if more > 0 and not shares.has_room(account, more):
             raise error(
                 "LIMIT_EXCEEDED",

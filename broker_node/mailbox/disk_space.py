@@ -1,0 +1,157 @@
+"""Decides how much history must go to keep room on the disks of this broker and its replicas.
+
+*History* is what a mailbox keeps only while there is room: acknowledged messages and finished
+tasks. partitions/history/ counts and deletes it. docs/design/storage.md#disk-space has the
+reasons for the rule:
+
+    History gives way to new data, and never to other programs.
+
+1. Below the watermark, the store keeps its size: as much history goes as new data has come.
+2. If the disk is about to refuse new data, history goes until there is a safe distance again.
+   That happens only while new data arrives, and only if there is enough history to get there.
+
+So an idle broker deletes nothing, whatever happens to its disk.
+
+Each broker decides for its own disk, but only the leader of a shard can delete in it. Brokers
+therefore exchange a `DiskReport`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+import msgspec
+
+from broker_node.mailbox.writing.deletion_log import DeletionLog
+from broker_node.storage.interface import StoreStat
+from mq9.limits import DISK_ALERT_FRACTION, DISK_HARD_FLOOR_FRACTION, DISK_STEP_BYTES
+
+# The name of this broker in all maps by broker. In a cluster, no broker has an empty name.
+HERE: Final = ""
+
+# A refused client counts as waiting for so long, because counting the history takes time.
+_DEMAND_S: Final = 10.0
+# A small store moves in smaller steps than DISK_STEP_BYTES: in this many parts of its capacity.
+_STEPS_MIN: Final = 64
+# Reports round `reserve_left` down to such parts, so that they seldom change.
+_RESERVE_PARTS: Final = 32
+
+
+class DiskReport(msgspec.Struct, frozen=True):
+    """What a broker tells the others. Sent as a msgpack map: fields may be added."""
+
+    # About its own disk, for the leaders of the shards that it stores.
+    delete_bytes: int = 0  # each of them should delete so much history
+    count_bytes: int = 0  # each of them should count its history, up to this amount
+    is_urgent: bool = False  # the disk is about to refuse new data
+    reserve_left: float = 1.0  # see `StoreStat.reserve_left`
+
+    # About the shards that it leads, for the brokers that store them.
+    history_bytes: dict[str, int] = {}  # by broker: the result of its `count_bytes`
+    has_refused: bool = False  # a client has recently got STORAGE_FULL
+
+
+class DiskSpace:
+    """The state of the rule for one broker. Its owner calls `update` a few times a second."""
+
+    def __init__(self) -> None:
+        self.report = DiskReport()
+        self.deletions = DeletionLog()
+        # The cluster sets these two: the name of this broker, and the reports of the others.
+        self.node = HERE
+        self.peers: Mapping[str, DiskReport] = {}
+        # By broker: the history on its disk in the shards that this broker leads.
+        self.history_bytes: dict[str, int] = {}
+        # The room for new data, if the history that was counted were deleted.
+        self.available_bytes = 0
+        # Below the watermark, the store should use no more than this.
+        self._used_bytes_max: int | None = None
+        self._demand_until_s = -math.inf
+        self._refused_until_s = -math.inf
+
+    def reports(self) -> dict[str, DiskReport]:
+        """The latest report of each broker."""
+        return {HERE: self.report, **self.peers}
+
+    def report_of(self, broker: str) -> DiskReport:
+        """The latest report of a broker. One that cannot be reached asks for nothing."""
+        return self.report if broker == HERE else self.peers.get(broker, _NO_REPORT)
+
+    def reserve_left(self, followers: Iterable[str]) -> float:
+        """The smallest part of its reserve that one of these brokers has left."""
+        return min((self.report_of(name).reserve_left for name in followers), default=1.0)
+
+    def is_almost_full(self, stat: StoreStat) -> bool:
+        """Whether an operator must act. The alert Mq9DiskAlmostFull has the same condition."""
+        will_refuse = self.available_bytes < DISK_ALERT_FRACTION * stat.reserve_bytes
+        # Free pages in the data file are of no use to a meta node on the same disk.
+        starves_others = stat.disk_free_bytes < DISK_HARD_FLOOR_FRACTION * stat.reserve_bytes
+        return will_refuse or starves_others
+
+    def on_refused(self, now_s: float) -> None:
+        """A shard of this broker has refused new data."""
+        self._refused_until_s = now_s + _DEMAND_S
+
+    def update(self, stat: StoreStat, now_s: float, above_share_bytes: int = 0) -> None:
+        """Make the next report.
+
+        `above_share_bytes`: an account is refused because it has so much more than its share of
+        the disk. For this account, the disk is full earlier than for the others.
+        """
+        step_bytes = min(DISK_STEP_BYTES, stat.capacity_bytes // _STEPS_MIN + 1)
+        has_refused = now_s < self._refused_until_s
+        histories = self._histories()
+        history_bytes = sum(histories)
+
+        # Rule 1. Without a shortage, the limit follows the size of the store.
+        missing_bytes = stat.watermark_bytes - stat.room_bytes
+        if self._used_bytes_max is None or missing_bytes <= 0:
+            self._used_bytes_max = stat.used_bytes
+        if stat.used_bytes - self._used_bytes_max >= step_bytes:
+            self._demand_until_s = now_s + _DEMAND_S
+
+        # Rule 2. Lowering the limit is enough, because rule 1 then does the work.
+        lacking_bytes = stat.safe_room_bytes - stat.room_bytes
+        if above_share_bytes:
+            lacking_bytes = max(lacking_bytes, above_share_bytes + step_bytes)
+        has_demand = (
+            has_refused
+            or now_s < self._demand_until_s
+            or any(peer.has_refused for peer in self.peers.values())
+        )
+        if has_demand and 0 < lacking_bytes <= history_bytes:
+            self._used_bytes_max = min(self._used_bytes_max, stat.used_bytes - lacking_bytes)
+
+        # A few pages come and go in any store. They are no reason to delete.
+        excess_bytes = min(missing_bytes, stat.used_bytes - self._used_bytes_max)
+        is_due = excess_bytes >= step_bytes or (
+            excess_bytes > 0 and lacking_bytes > 0 and has_demand
+        )
+        delete_bytes = max(excess_bytes, step_bytes) if is_due else 0
+
+        below_alert_bytes = int(DISK_ALERT_FRACTION * stat.reserve_bytes) - stat.room_bytes
+        self.available_bytes = stat.room_bytes + history_bytes
+        self.report = DiskReport(
+            delete_bytes=math.ceil(delete_bytes / max(len(histories), 1)),
+            count_bytes=_count_limit(max(delete_bytes, lacking_bytes, below_alert_bytes)),
+            is_urgent=lacking_bytes > 0,
+            reserve_left=math.floor(stat.reserve_left * _RESERVE_PARTS) / _RESERVE_PARTS,
+            history_bytes={name or self.node: size for name, size in self.history_bytes.items()},
+            has_refused=has_refused,
+        )
+
+    def _histories(self) -> list[int]:
+        """The history on the disk of this broker, for each leader that has some."""
+        sizes = [peer.history_bytes.get(self.node, 0) for peer in self.peers.values()]
+        sizes.append(self.history_bytes.get(HERE, 0))
+        return [size for size in sizes if size > 0]
+
+
+_NO_REPORT: Final = DiskReport()
+
+
+def _count_limit(needed_bytes: int) -> int:
+    """The next power of two: the need can grow during a count, and the report stays the same."""
+    return 1 << needed_bytes.bit_length() if needed_bytes > 0 else 0

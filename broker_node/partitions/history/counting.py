@@ -1,0 +1,130 @@
+"""Counts the history in the partitions of a broker, without a change.
+
+A disk asks for a count to learn whether deleting would give it enough room, and what to report to
+its operator. The count ends when it has found as much as the disk wants to know.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from broker_node.base.scans import Scan
+from broker_node.partitions.history.walk import (
+    COUNTING_OWNER,
+    MAILBOX_ROWS,
+    HistoryHost,
+    TimedSteps,
+    Totals,
+    brokers_of,
+    load,
+    stored_mailboxes,
+)
+from broker_node.partitions.partition import Partition
+from mq9.errors import Mq9Error, StorageError
+
+log = logging.getLogger("mq9.reclaim")
+
+_REST_S_MIN: Final = 1.0  # between two counts
+
+
+class _Found(NamedTuple):
+    """The result of one step."""
+
+    rows: int  # that it has read
+    history_bytes: int = 0
+    unread_bytes: int = 0
+    mailbox_bytes: int = 0
+
+
+class HistoryCount:
+    """Keeps `DiskSpace.history_bytes` up to date. The broker calls `tick`, and `close` once."""
+
+    def __init__(self, host: HistoryHost) -> None:
+        self._host = host
+        self._disk = host.disk
+        self._is_running = False
+        self._next_count_s = 0.0
+
+    def tick(self) -> None:
+        """Begin a count, if a disk wants one."""
+        reports = self._disk.reports()
+        limits = {name: each.count_bytes for name, each in reports.items() if each.count_bytes}
+        known = self._disk.history_bytes
+        self._disk.history_bytes = {name: known[name] for name in known if name in limits}
+        if limits and not self._is_running and self._host.clock.monotonic_s() >= self._next_count_s:
+            self._is_running = True
+            self._host.scans.run(COUNTING_OWNER, self._run(limits), self._on_failed)
+
+    def close(self) -> None:
+        """End a running count."""
+        self._host.scans.drop(COUNTING_OWNER)
+
+    def _run(self, limits: dict[str, int]) -> Scan:
+        steps = TimedSteps(self._count(limits), self._host.clock)
+        while (rows := steps.step()) is not None:
+            yield rows
+        self._end(steps.rest_s)
+
+    def _on_failed(self, failure: Mq9Error) -> None:
+        log.debug("the history cannot be counted, will retry: %s", failure.text)
+        self._end(0.0)
+
+    def _end(self, rest_s: float) -> None:
+        self._is_running = False
+        self._next_count_s = self._host.clock.monotonic_s() + max(rest_s, _REST_S_MIN)
+
+    def _count(self, limits: dict[str, int]) -> Iterator[int]:
+        """Count the history on the disks of these brokers, for each one up to its limit."""
+        counted: Counter[str] = Counter()
+        totals = {name: Totals() for name in limits}
+
+        def wants_more(broker: str) -> bool:
+            return counted[broker] < limits.get(broker, 0)
+
+        for partition in self._host.partitions():
+            brokers = list(filter(wants_more, brokers_of(partition)))
+            for found in _count_partition(partition) if brokers else ():
+                for name in brokers:
+                    counted[name] += found.history_bytes
+                    totals[name].size_bytes += found.mailbox_bytes
+                    totals[name].unread_bytes += found.unread_bytes
+                if not any(map(wants_more, brokers)):
+                    break
+                yield found.rows
+        # The totals are complete only for the brokers that have not reached their limit.
+        for name in filter(wants_more, limits):
+            counted[name] += totals[name].spare_unread_bytes
+        self._disk.history_bytes = dict(counted)
+
+
+def _count_partition(partition: Partition) -> Iterator[_Found]:
+    for stored in stored_mailboxes(partition):
+        yield _Found(rows=1, mailbox_bytes=stored.size_bytes)
+        if stored.may_have_history:
+            with suppress(StorageError):  # One damaged mailbox must not hide the others.
+                yield from _count_messages(partition, stored.id)
+                yield from _count_tasks(partition, stored.id)
+
+
+def _count_messages(partition: Partition, mailbox_id: int) -> Iterator[_Found]:
+    after_id = 0
+    while mailbox := load(partition, mailbox_id):
+        page = partition.retention.count_removable(mailbox, after_id)
+        yield _Found(MAILBOX_ROWS + page.rows, history_bytes=page.size_bytes)
+        if not page.next_after_id:
+            return
+        after_id = page.next_after_id
+
+
+def _count_tasks(partition: Partition, mailbox_id: int) -> Iterator[_Found]:
+    after_key = b""
+    while mailbox := load(partition, mailbox_id):
+        page = partition.pressure.count_finished(mailbox, after_key)
+        yield _Found(page.rows, history_bytes=page.history_bytes, unread_bytes=page.unread_bytes)
+        if not page.next_after_key:
+            return
+        after_key = page.next_after_key

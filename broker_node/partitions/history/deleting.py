@@ -1,0 +1,190 @@
+"""Deletes history in the partitions of a broker, for the disks that ask for it.
+
+A *walk* visits all mailboxes, and takes an eighth of each, oldest first. So a mailbox loses
+history in proportion to its size, and a quiet one does not pay for a busy one.
+
+A *round* takes steps of the walk until it has deleted what the disks asked for at its beginning.
+The next round continues the walk at the same place. The steps take turns with the scans of
+clients, and wait for a commit after RECLAIM_PER_TICK rows.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final
+
+from broker_node.base.callbacks import ignore_result
+from broker_node.base.scans import Scan
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.ledger import Rank, ledger_of
+from broker_node.partitions.history.walk import (
+    DELETING_OWNER,
+    MAILBOX_ROWS,
+    HistoryHost,
+    StoredMailbox,
+    TimedSteps,
+    Totals,
+    brokers_of,
+    load,
+    stored_mailboxes,
+)
+from broker_node.partitions.partition import Partition
+from broker_node.storage.commit import GroupCommit
+from mq9.errors import Mq9Error, StorageError
+from mq9.limits import RECLAIM_PER_TICK
+
+log = logging.getLogger("mq9.reclaim")
+
+_PARTS: Final = 8  # one walk takes one such part of each mailbox
+# Between two rounds. The next report must include the effect of a round, or it would be repeated.
+_REPORT_DELAY_S: Final = 0.5
+
+
+class HistoryDeletion:
+    """The broker calls `tick` a few times a second, and `close` once."""
+
+    def __init__(self, host: HistoryHost, commit: GroupCommit) -> None:
+        """`commit` is that of the broker. Unlike that of a shard, it never waits for a replica."""
+        self._host = host
+        self._disk = host.disk
+        self._commit = commit
+        self._now_s = host.clock.monotonic_s
+        self._is_closed = False
+
+        self._is_in_round = False
+        self._next_round_s = 0.0
+        self._owed_bytes: Counter[str] = Counter()  # by broker: what this round must still delete
+
+        self._walk: TimedSteps | None = None
+        self._totals = Totals()  # of this walk
+        self._freed_bytes = 0  # by this walk
+        self._takes_unread = False  # this walk may delete unread results
+        self._spare_unread_bytes = 0  # how many more of them
+
+    def tick(self) -> None:
+        """Begin a round, if a disk asks for one."""
+        if self._is_in_round or self._now_s() < self._next_round_s:
+            return
+        reports = self._disk.reports()
+        self._owed_bytes = Counter({name: each.delete_bytes for name, each in reports.items()})
+        if self._owed_to_any():
+            self._is_in_round = True
+            self._continue_round(None)
+
+    def close(self) -> None:
+        """Delete nothing any more."""
+        self._is_closed = True
+        self._host.scans.drop(DELETING_OWNER)
+
+    # --- Rounds -----------------------------------------------------------------------------------
+
+    def _continue_round(self, failure: Mq9Error | None) -> None:
+        if failure is not None:
+            self._on_failed(failure)
+        elif self._owed_to_any() and not self._is_closed:
+            self._host.scans.run(DELETING_OWNER, self._steps_of_one_commit(), self._on_failed)
+        else:
+            self._end_round()
+
+    def _steps_of_one_commit(self) -> Scan:
+        work = 0
+        while work < RECLAIM_PER_TICK and self._owed_to_any():
+            if self._walk is None:
+                self._totals, self._freed_bytes = Totals(), 0
+                self._walk = TimedSteps(self._visit_all(), self._host.clock)
+            rows = self._walk.step()
+            if rows is None:
+                self._end_walk(self._walk)
+                break
+            work += rows
+            yield rows
+        self._commit.then(self._continue_round)
+
+    def _on_failed(self, failure: Mq9Error) -> None:
+        log.debug("history cannot be deleted, will retry: %s", failure.text)
+        self._walk = None
+        self._end_round()
+
+    def _end_round(self) -> None:
+        self._is_in_round = False
+        self._next_round_s = max(self._next_round_s, self._now_s() + _REPORT_DELAY_S)
+
+    def _owed_to(self, brokers: list[str]) -> int:
+        """The most that this round owes to one of these brokers, of those that still want it."""
+        asking = (name for name in brokers if self._disk.report_of(name).delete_bytes)
+        return max([0, *(self._owed_bytes[name] for name in asking)])
+
+    def _owed_to_any(self) -> int:
+        return self._owed_to(list(self._owed_bytes))
+
+    # --- Walks ------------------------------------------------------------------------------------
+
+    def _end_walk(self, walk: TimedSteps) -> None:
+        """Decide what the next walk may take, and when it begins."""
+        self._walk = None
+        took_unread = self._takes_unread
+        # Unread results go last: if a disk is about to refuse, and other history is too little.
+        is_urgent = any(report.is_urgent for report in self._disk.reports().values())
+        is_too_little = took_unread or self._freed_bytes < self._owed_to_any()
+        self._spare_unread_bytes = self._totals.spare_unread_bytes
+        self._takes_unread = is_urgent and is_too_little and self._spare_unread_bytes > 0
+
+        may_find_more = self._freed_bytes > 0 or (self._takes_unread and not took_unread)
+        if not may_find_more:
+            self._owed_bytes.clear()
+            self._next_round_s = self._now_s() + walk.rest_s
+
+    def _visit_all(self) -> Iterator[int]:
+        for partition in self._host.partitions():
+            for stored in stored_mailboxes(partition):
+                if not self._owed_to(brokers_of(partition)):
+                    break  # The disks of this partition need nothing.
+                self._totals.size_bytes += stored.size_bytes
+                if stored.may_have_history:
+                    with suppress(StorageError):  # One damaged mailbox must not stop the walk.
+                        yield from self._visit(partition, stored)
+                yield 1
+
+    def _visit(self, partition: Partition, stored: StoredMailbox) -> Iterator[int]:
+        """Take its part of one mailbox."""
+        part_bytes = stored.size_bytes // _PARTS + 1
+        unread_bytes = 0
+        has_more = True
+        while has_more and part_bytes > 0 and (mailbox := load(partition, stored.id)):
+            brokers = brokers_of(partition)
+            wanted_bytes = min(part_bytes, self._owed_to(brokers))
+            if not wanted_bytes:
+                break
+            size_before = mailbox.size_bytes
+            rows, has_more = self._delete_in(partition, mailbox, wanted_bytes)
+            partition.durable.commit.then(ignore_result)
+
+            # A task that gets a ledger entry or a tombstone can make the mailbox larger.
+            freed_bytes = max(size_before - mailbox.size_bytes, 0)
+            part_bytes -= freed_bytes
+            self._freed_bytes += freed_bytes
+            self._owed_bytes.subtract(dict.fromkeys(brokers, freed_bytes))
+            self._disk.deletions.add(mailbox, freed_bytes)
+            if not mailbox.keeps_tasks:
+                unread_bytes = ledger_of(mailbox).sizes[Rank.UNREAD]
+            yield MAILBOX_ROWS + rows
+        self._totals.unread_bytes += unread_bytes
+
+    def _delete_in(self, partition: Partition, mailbox: Mailbox, size: int) -> tuple[int, bool]:
+        """Delete about so many bytes. Returns the work in rows, and whether there may be more."""
+        rows = partition.retention.remove_oldest(mailbox, size)
+        if rows:
+            return rows, True
+
+        size_before = mailbox.size_bytes
+        is_urgent = any(self._disk.report_of(name).is_urgent for name in brokers_of(partition))
+        takes_unread = self._takes_unread and is_urgent and self._spare_unread_bytes > 0
+        last_rank = Rank.UNREAD if takes_unread else Rank.READ
+        rows = partition.pressure.evict_for_disk(mailbox, size, last_rank)
+        freed_bytes = size_before - mailbox.size_bytes
+        if takes_unread:
+            self._spare_unread_bytes -= freed_bytes
+        return rows, rows >= RECLAIM_PER_TICK or freed_bytes >= size

@@ -1,0 +1,118 @@
+"""What counting and deleting share: the walk through the mailboxes of a partition.
+
+A walk pauses between its steps. Meanwhile, its partition can close, and a mailbox can leave the
+memory. So a step gets the id of a mailbox, and must `load` it again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from broker_node.base.scans import ScanQueue
+from broker_node.mailbox.disk_space import HERE, DiskSpace
+from broker_node.mailbox.model import Mailbox
+from broker_node.partitions.partition import Partition
+from broker_node.storage.interface import Table
+from broker_node.storage.layout import mailbox_range, shard_range, unpack_u64
+from broker_node.storage.records import unpack_state
+from mq9.clock import Clock
+from mq9.errors import StorageError
+from mq9.limits import DISK_UNREAD_FRACTION
+
+# The ids under which the two jobs take turns. Connections and partitions have higher ones.
+COUNTING_OWNER: Final = -(1 << 32)
+DELETING_OWNER: Final = COUNTING_OWNER - 1
+MAILBOX_ROWS: Final = 10  # loading a mailbox takes as long as reading this many rows
+
+_REST_FACTOR: Final = 19  # work that frees nothing takes a twentieth of the time
+_STATE_ROWS: Final = 100  # that are read together
+
+
+class HistoryHost(NamedTuple):
+    """What both jobs need of the broker."""
+
+    disk: DiskSpace
+    scans: ScanQueue
+    clock: Clock
+    partitions: Callable[[], Collection[Partition]]
+
+
+class StoredMailbox(NamedTuple):
+    """What the store says about a mailbox, which need not be in memory."""
+
+    id: int
+    size_bytes: int
+    may_have_history: bool
+
+
+@dataclass(slots=True)
+class Totals:
+    """The bytes of the mailboxes that a walk has passed."""
+
+    size_bytes: int = 0
+    unread_bytes: int = 0  # of results that nobody has read, and of failed tasks
+
+    @property
+    def spare_unread_bytes(self) -> int:
+        """Unread results count as history only as far as they fill the store themselves.
+
+        If a backlog fills it, deleting them would gain little, and callers need backpressure.
+        """
+        return max(self.unread_bytes - int(DISK_UNREAD_FRACTION * self.size_bytes), 0)
+
+
+class TimedSteps:
+    """The steps of a walk, and how long they have worked without their pauses."""
+
+    def __init__(self, steps: Iterator[int], clock: Clock) -> None:
+        self._steps = steps
+        self._now_s = clock.monotonic_s
+        self._worked_s = 0.0
+
+    def step(self) -> int | None:
+        """Take one step, and return how many rows it has read or changed. None: the end."""
+        started_s = self._now_s()
+        rows = next(self._steps, None)
+        self._worked_s += self._now_s() - started_s
+        return rows
+
+    @property
+    def rest_s(self) -> float:
+        """How long to wait before the next walk, if this one has freed nothing."""
+        return _REST_FACTOR * self._worked_s
+
+
+def brokers_of(partition: Partition) -> list[str]:
+    """The brokers whose disks store a partition."""
+    return [HERE, *partition.durable.commit.followers()]
+
+
+def stored_mailboxes(partition: Partition) -> Iterator[StoredMailbox]:
+    """All durable mailboxes of a partition, until it closes."""
+    store = partition.durable.store
+    start, stop = shard_range(partition.durable.shard)
+    while rows := store.scan(Table.STATE, start, stop, _STATE_ROWS):
+        start = rows[-1][0] + b"\0"
+        for key, row in rows:
+            if partition.reclaimer.is_closed:
+                return
+            try:
+                size_bytes = unpack_state(key, row).size
+            except StorageError:
+                continue  # The next request for this mailbox reports the damage.
+            mailbox_id = unpack_u64(key)
+            may_have_history = size_bytes > 0 and any(
+                store.keys(table, *mailbox_range(mailbox_id), 1)
+                for table in (Table.GROUP, Table.TASK_ORDER)
+            )
+            yield StoredMailbox(mailbox_id, size_bytes, may_have_history)
+
+
+def load(partition: Partition, mailbox_id: int) -> Mailbox | None:
+    """The mailbox for one step. None if it is gone, or its partition has closed."""
+    if partition.reclaimer.is_closed:
+        return None
+    mailbox = partition.mailboxes.by_mailbox_id(partition.durable, mailbox_id)
+    return None if mailbox is None or mailbox.is_removed else mailbox
