@@ -70,6 +70,19 @@ def test_full_disk_is_an_error_at_the_start(tmp_path: Path) -> None:
         assert (done.returncode, "No space left on device" in done.stderr) == (1, True), done
 
 
+def test_ballast_lets_a_node_start_and_commit_on_a_full_disk(tmp_path: Path) -> None:
+    with mounted_disk(tmp_path / "disk", "4m") as place:
+        Disk(place / "node", ballast_bytes=1 << 20).close()
+        with suppress(OSError), (place / "filler").open("wb", buffering=0) as filler:
+            while True:
+                filler.write(bytes(4096))
+        disk = Disk(place / "node", ballast_bytes=1 << 20)
+        for number in range(100):
+            disk.put(JOURNAL, INDEX.pack(number), bytes(1000))
+            disk.commit()
+        disk.close()
+
+
 def test_a_file_that_is_not_lmdb_is_damage(tmp_path: Path) -> None:
     (tmp_path / "data.mdb").write_bytes(b"x" * 65536)
     with pytest.raises(Mq9Error, match="is not a meta page") as caught:

@@ -214,3 +214,58 @@ def test_large_change_is_complete_or_has_no_effect(full_store: LmdbStore) -> Non
     full_store.commit_together(changes(size=1))
     assert not full_store.scan(Table.KEY, b"", workload.END, 1)
     assert len(full_store.scan(Table.DEDUP, b"", workload.END, rows + 1)) == rows
+
+
+# --- The hard floor -------------------------------------------------------------------------------
+
+RESERVE = DISK_BYTES // 2
+
+
+@pytest.fixture
+def reserved_store(disk: Path) -> Iterator[LmdbStore]:
+    store = LmdbStore(disk / "data", reserve_bytes=RESERVE, ballast_bytes=BALLAST)
+    yield store
+    store.close()
+
+
+@pytest.mark.slow
+def test_file_stops_at_the_hard_floor_and_deletes_still_work(
+    reserved_store: LmdbStore, disk: Path
+) -> None:
+    accepted = send_until_full(reserved_store)
+    assert RESERVE // 4 <= shutil.disk_usage(disk).free < RESERVE // 2
+    for number in range(accepted):
+        delete(reserved_store, number)
+    assert reserved_store.stat().writable
+    assert send_until_full(reserved_store) > accepted // 2
+    assert shutil.disk_usage(disk).free >= RESERVE // 4 - BALLAST // 2
+
+
+@pytest.mark.slow
+def test_scattered_free_pages_do_not_let_the_file_take_the_reserve(
+    reserved_store: LmdbStore, disk: Path
+) -> None:
+    """A large value needs adjacent pages."""
+    keys = [b"%06d" % number for number in range(1300)]
+    for key in keys:
+        reserved_store.commit(batch_of((Table.MESSAGE, key, bytes(8000))))
+    reserved_store.commit(batch_of(*((Table.MESSAGE, key, None) for key in keys[::2])))
+    reserved_store.flush()
+    assert reserved_store.stat().reusable_bytes > 4 * BALLAST
+    number = 0
+    while reserved_store.stat().writable:
+        reserved_store.commit(batch_of((Table.MESSAGE, b"large%d" % number, bytes(200_000))))
+        number += 1
+    assert shutil.disk_usage(disk).free >= RESERVE // 4
+
+    rest = reserved_store.keys(Table.MESSAGE, b"", workload.END, 1 << 30)
+    reserved_store.commit(batch_of(*((Table.MESSAGE, key, None) for key in rest)))
+    stat = reserved_store.stat()
+    assert (stat.writable, stat.unusable_bytes) == (True, 0)
+
+
+@pytest.mark.slow
+def test_journal_keeps_to_its_share_of_a_small_disk(full_store: LmdbStore, disk: Path) -> None:
+    for number in range(200):
+        send(full_store, number)
+    assert (disk / "data" / "journal").stat().st_size < DISK_BYTES // 60

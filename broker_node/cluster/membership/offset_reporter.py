@@ -56,6 +56,7 @@ class OffsetReporter:
         self._groups: dict[bytes, bytes | None] = {}  # the newest rows
         self._removed: set[bytes] = set()  # ids of mailboxes, and keys of groups
         self._is_urgent = asyncio.Event()
+        self._last_failure = ""
         self._task: asyncio.Task[None] | None = None
 
     def on_floors_changed(self, changes: Changes) -> None:
@@ -107,9 +108,12 @@ class OffsetReporter:
             try:
                 reply = await self._client.commit_offsets(self._request(some))
             except Mq9Error as failure:
-                log.warning("the meta service did not accept consumer offsets: %s", failure.text)
+                if failure.text != self._last_failure:  # a full disk can last for days
+                    self._last_failure = failure.text
+                    log.warning("the meta service did not accept consumer offsets: %s", failure.text)
                 self._put_back(changes[first:])
                 return
+            self._last_failure = ""
             if stale := set(reply.stale_slots):  # the view here was older
                 self._put_back((key, row) for key, row in some if int.from_bytes(key[:2]) in stale)
 
