@@ -19,12 +19,13 @@ therefore exchange a `DiskReport`.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
 
 from broker_node.mailbox.writing.deletion_log import DeletionLog
+from broker_node.storage.commit import Commit
 from broker_node.storage.interface import StoreStat
 from mq9.limits import DISK_ALERT_FRACTION, DISK_HARD_FLOOR_FRACTION, DISK_STEP_BYTES
 
@@ -79,9 +80,15 @@ class DiskSpace:
         """The latest report of a broker. One that cannot be reached asks for nothing."""
         return self.report if broker == HERE else self.peers.get(broker, _NO_REPORT)
 
-    def reserve_left(self, followers: Iterable[str]) -> float:
-        """The smallest part of its reserve that one of these brokers has left."""
-        return min((self.report_of(name).reserve_left for name in followers), default=1.0)
+    def is_above_floor(self, stat: StoreStat, commit: Commit, size: int, fraction: float) -> bool:
+        """Whether each disk that must store so many bytes keeps this fraction of its reserve.
+
+        Changes that wait for their commit count too, so concurrent writes cannot pass together.
+        """
+        followers = commit.in_sync_followers()
+        if any(self.report_of(name).reserve_left < fraction for name in followers):
+            return False
+        return stat.writable or commit.staged_bytes + size <= stat.bytes_above(fraction)
 
     def is_almost_full(self, stat: StoreStat) -> bool:
         """Whether an operator must act. The alert Mq9DiskAlmostFull has the same condition."""

@@ -3,6 +3,10 @@
 Beside the checks of simulation.py: when the other faults have ended, clients must be able to delete on the full disks. Then all
 replicas must get in sync, and all slots must accept messages, although no disk has grown.
 
+In `SharedWorld`, each machine also has a meta node and another program on its disk, and the brokers
+apply the rule for disk space. There, the other programs keep their files. A shard must serve again
+within SERVE_S if a majority of its replicas and of the meta nodes have a healthy disk.
+
     python -m tests.cluster.full_disks --runs 10000 [--seed 1] [--steps 200]
 """
 
@@ -12,13 +16,17 @@ import sys
 from dataclasses import replace
 from typing import cast
 
+from broker_node.mailbox.disk_space import HERE, DiskSpace
 from broker_node.storage.interface import Batch, Store, StoreStat, Table
+from broker_node.storage.layout import slot_range
 from broker_node.storage.memory_store import MemoryStore
 from mq9.errors import error
+from mq9.limits import DISK_ALLOWANCE_FRACTION, DISK_HARD_FLOOR_FRACTION
 from mq9.v1 import peer_pb2 as peer
 from tests.cluster import simulation
 from tests.cluster.simulated_broker import Broker, InvariantError, Link
 from tests.cluster.simulation import ALL, NODES, World
+from tests.support.shared_disk import SharedDisk
 
 STEPS = 200
 SIZES = (30_000, 30_000, 45_000, 1_000_000)  # for messages; each counts as MESSAGE_BYTES
@@ -26,6 +34,16 @@ MESSAGE_BYTES = 400
 RESERVE_BYTES = 16_000
 FILL_CHANCE = 0.01  # of a step: another program takes all free space
 DELETE_S = 90  # after the last fault, clients have deleted all messages in this time
+
+SHARED_SIZES = (40_000, 40_000, 60_000, 1_000_000)
+SLACK_BYTES = 4000
+META_MACHINES = NODES[:3]
+META_BYTES = 1000  # a meta node stops with less free space
+HEALTHY_BYTES = RESERVE_BYTES + 3 * SLACK_BYTES  # other programs leave so much of a healthy disk
+OTHER_PROGRAM_CHANCE = 0.03  # of a step: it writes or deletes a file
+TASK_CHANCE = 0.3  # of a write: it is a step of an accepted task, and may use the overdraft
+ROUND_S = 0.5  # between two reports of a broker
+SERVE_S = 90
 
 
 class Disk(MemoryStore):
@@ -146,11 +164,204 @@ class FullWorld(World):
                 raise InvariantError(f"{broker.name} refuses messages at the end")
 
 
+class MachineDisk(SharedDisk):
+    """As in `Disk`, only messages need room."""
+
+    hard_floor_bytes = DISK_HARD_FLOOR_FRACTION * RESERVE_BYTES
+    was_filled = False  # another program has taken space from the reserve, and still has it
+
+    def leave_free(self, free_bytes: int) -> None:
+        super().leave_free(free_bytes)
+        self.was_filled = free_bytes < RESERVE_BYTES
+
+    @property
+    def used_bytes(self) -> int:
+        return MESSAGE_BYTES * len(self._tables[Table.MESSAGE])
+
+    @property
+    def is_healthy(self) -> bool:
+        """What the broker itself has stored is no excuse."""
+        return self.size_bytes - self.other_bytes >= HEALTHY_BYTES and not self.was_filled
+
+    def commit(self, batch: Batch) -> None:
+        changes = batch.tables.get(Table.MESSAGE, {})
+        added = sum(
+            (value is not None) - (self.get(Table.MESSAGE, key) is not None)
+            for key, value in changes.items()
+        )
+        growth_bytes = self.used_bytes + added * MESSAGE_BYTES - self.file_bytes
+        if growth_bytes > max(self.free_bytes - self.hard_floor_bytes, 0):
+            raise error("STORAGE_FULL")
+        super().commit(batch)
+
+
+class SharedWorld(FullWorld):
+    """Real are `DiskSpace` and the sizes of `StoreStat`. A message is history once it is acknowledged."""
+
+    def __post_init__(self) -> None:
+        self.spaces: dict[Broker, DiskSpace] = {}
+        self.open_tasks: set[bytes] = set()  # messages that must stay
+        super().__post_init__()
+        self._keep_room()
+
+    def new_store(self, name: str) -> Store:
+        size_bytes = self.sizes[name] if self.sizes else self.random.choice(SHARED_SIZES)
+        return MachineDisk(size_bytes, RESERVE_BYTES, SLACK_BYTES)
+
+    def machine(self, name: str) -> MachineDisk:
+        return cast("MachineDisk", self.stores[name])
+
+    def reaches_meta(self, name: str) -> bool:
+        running = sum(self.machine(each).free_bytes >= META_BYTES for each in META_MACHINES)
+        return running > len(META_MACHINES) / 2 and super().reaches_meta(name)
+
+    def space_of(self, broker: Broker) -> DiskSpace:
+        if broker not in self.spaces:
+            self.spaces[broker] = DiskSpace()
+            self.spaces[broker].node = broker.name
+        return self.spaces[broker]
+
+    # --- The brokers ------------------------------------------------------------------------------
+
+    def _keep_room(self) -> None:
+        """As `Housekeeping` and `PeerStatuses` do."""
+        for broker in self.brokers.values():
+            space = self.space_of(broker)
+            space.peers = {
+                name: self.space_of(other).report
+                for name, other in self.brokers.items()
+                if (broker.name, name) in self.links
+            }
+            space.update(broker.store.stat(), self.now_s)
+            if broker.session.lease_holds() and self.now_s >= broker.busy_until_s:
+                self._count_and_delete(broker, space)
+                self._hand_over_if_full(broker)
+        self.at(self.now_s + ROUND_S, self._keep_room)
+
+    def _count_and_delete(self, broker: Broker, space: DiskSpace) -> None:
+        """As partitions/history/ does."""
+        for name, report in space.reports().items():
+            history = self._history_on(broker, name) if report.count_bytes else []
+            space.history_bytes[name] = MESSAGE_BYTES * len(history)
+            for key in history[: -(-report.delete_bytes // MESSAGE_BYTES)]:
+                self.count("reclaimed")
+                self.removing.discard(key)
+                broker.partitions[self.slot_of[key]].remove(key)
+
+    def _history_on(self, leader: Broker, name: str) -> list[bytes]:
+        """What a leader could delete from the disk of a broker."""
+        return [
+            key
+            for slot, partition in leader.partitions.items()
+            if name in (HERE, *partition.commit.followers())
+            for key in leader.store.keys(Table.MESSAGE, *slot_range(slot), ALL)
+            if key not in self.open_tasks
+            # a deletion whose outcome was unknown is repeated
+            if key not in self.removing or not self.unanswered[partition]
+        ]
+
+    def _hand_over_if_full(self, broker: Broker) -> None:
+        """As the balancer does."""
+        if broker.store.stat().writable:
+            return
+        for slot in list(broker.replicator.leaders):
+            known = self.view.slots[slot]
+            with_room = [name for name in known.isr if self.stores[name].stat().writable]
+            if known.primary == broker.name and len(with_room) >= self.min_in_sync:
+                self.transfer(slot, with_room[0])
+
+    # --- Clients and other programs ---------------------------------------------------------------
+
+    def accepts_messages(self, broker: Broker, slot: int) -> bool:
+        is_accepted = super().accepts_messages(broker, slot)
+        if not is_accepted:
+            self.space_of(broker).on_refused(self.now_s)
+        return is_accepted
+
+    def store_step(self, slot: int) -> None:
+        """An accepted task stores a step, if it is above the floor."""
+        for broker in self._serving(slot):
+            partition, space = broker.partitions[slot], self.space_of(broker)
+            stat = broker.store.stat()
+            if space.is_above_floor(stat, partition.commit, MESSAGE_BYTES, DISK_ALLOWANCE_FRACTION):
+                partition.write()
+                self.open_tasks.add(next(reversed(self.slot_of)))
+            else:
+                self.count("at the floor")
+
+    def _serving(self, slot: int) -> list[Broker]:
+        return [
+            broker
+            for broker in self.brokers.values()
+            if slot in broker.partitions
+            and broker.session.lease_holds()
+            and self.now_s >= broker.busy_until_s
+        ]
+
+    def step(self) -> None:
+        if self.random.random() < OTHER_PROGRAM_CHANCE:
+            self.count("shared")
+            free_bytes = self.random.choice(
+                (0, RESERVE_BYTES // 2, RESERVE_BYTES, 1 << 30, 1 << 30)
+            )
+            self.machine(self.random.choice(NODES)).leave_free(free_bytes)
+        if self.random.random() < TASK_CHANCE:
+            self.store_step(self.random.choice(self.slots))
+        World.step(self)
+
+    # --- The invariant ----------------------------------------------------------------------------
+
+    def check_healthy_shards_serve(self) -> None:
+        """The tasks end. Each shard with healthy majorities must store a new message in time."""
+        self.open_tasks.clear()
+        until_s, probes = self.now_s + SERVE_S, {}
+        while waiting := [
+            slot
+            for slot in self.slots
+            if self._is_healthy(slot) and not self.written.intersection(probes.get(slot, ()))
+        ]:
+            if self.now_s > until_s:
+                raise InvariantError(f"slots {waiting} do not serve, although they are healthy")
+            for slot in waiting:
+                for broker in self._serving(slot):
+                    partition = broker.partitions[slot]
+                    if not self.unanswered[partition] and self.accepts_messages(broker, slot):
+                        partition.write()
+                        probes.setdefault(slot, []).append(next(reversed(self.slot_of)))
+            self.run(self.now_s + ROUND_S)
+        self.count("served" if probes else "no healthy majority")
+
+    def _is_healthy(self, slot: int) -> bool:
+        groups = (META_MACHINES, self.view.slots[slot].replicas)
+        return all(
+            sum(self.machine(name).is_healthy for name in group) > len(group) / 2
+            for group in groups
+        )
+
+    def settle(self) -> None:
+        self.end_faults()
+        self.check_healthy_shards_serve()
+        for name in NODES:
+            self.machine(name).other_bytes = 0
+        super().settle()
+
+
 def run(seed: int, steps: int = STEPS) -> World:
     """Run one schedule. Raises InvariantError."""
     with simulation.small_limits(seed):
         return simulation.play(FullWorld(seed, width=simulation.width_for(seed)), steps)
 
 
+def run_shared(seed: int, steps: int = STEPS) -> World:
+    """The same with shared disks."""
+    with simulation.small_limits(seed):
+        return simulation.play(SharedWorld(seed, width=simulation.width_for(seed)), steps)
+
+
+def run_both(seed: int, steps: int = STEPS) -> World:
+    run(seed, steps)
+    return run_shared(seed, steps)
+
+
 if __name__ == "__main__":
-    sys.exit(simulation.main(run, STEPS))
+    sys.exit(simulation.main(run_both, STEPS))

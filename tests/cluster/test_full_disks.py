@@ -13,10 +13,17 @@ import pytest
 from broker_node.cluster.replication.leader import Leader
 from broker_node.cluster.replication.room import room_in
 from broker_node.cluster.replication.snapshot import Kind, SnapshotTransfer
+from broker_node.mailbox.disk_space import DiskSpace
 from broker_node.storage.interface import StoreStat
 from mq9.v1 import peer_pb2 as peer
 from tests.cluster import full_disks
-from tests.cluster.full_disks import MESSAGE_BYTES, RESERVE_BYTES, FullWorld
+from tests.cluster.full_disks import (
+    MESSAGE_BYTES,
+    RESERVE_BYTES,
+    FullWorld,
+    MachineDisk,
+    SharedWorld,
+)
 from tests.cluster.simulated_broker import InvariantError
 from tests.cluster.simulation import NODES, SESSION_S, small_limits
 from tests.cluster.test_simulation import Mutant
@@ -35,6 +42,15 @@ def test_no_full_disk_loses_changes_or_blocks_deletions(part: int) -> None:
     for seed in range(part * PART_SCHEDULES, (part + 1) * PART_SCHEDULES):
         counts.update(full_disks.run(seed).counts)
     assert all(counts[kind] for kind in ("filled", "refused", "IN_RESERVE", "NO_ROOM")), counts
+
+
+@pytest.mark.parametrize("part", seeds(1, slow=PARTS_IN_CI, long=PARTS))
+@pytest.mark.slow
+def test_healthy_shards_serve_on_disks_that_other_programs_share(part: int) -> None:
+    counts: Counter[str] = Counter()
+    for seed in range(part * PART_SCHEDULES, (part + 1) * PART_SCHEDULES):
+        counts.update(full_disks.run_shared(seed).counts)
+    assert all(counts[kind] for kind in ("shared", "reclaimed", "at the floor", "served")), counts
 
 
 @pytest.mark.parametrize(
@@ -186,6 +202,28 @@ def test_equal_disks_become_full_together_and_stay_in_sync() -> None:
     )
 
 
+def fill_shared_disks_with_tasks() -> None:
+    """No other program writes, so all disks are healthy."""
+
+    class World(SharedWorld):
+        sizes = dict.fromkeys(NODES, 40_000)
+
+    world = World(1)
+    world.reply_s = (0.01,)
+    world.run(3)
+    for _ in range(120):
+        world.store_step(0)
+        world.run(world.now_s + 0.1)
+    world.run(world.now_s + 2 * SESSION_S)
+    world.check_healthy_shards_serve()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("small_parts")
+def test_shards_serve_after_tasks_have_filled_the_disks_of_the_meta_nodes() -> None:
+    fill_shared_disks_with_tasks()
+
+
 # --- Removed repairs --------------------------------------------------------------------------------------------------
 
 
@@ -210,6 +248,15 @@ def send_no_deletions(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SnapshotTransfer, "next_part", without_span)
 
 
+def remove_the_floors(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(DiskSpace, "is_above_floor", lambda *_: True)
+    patch.setattr(MachineDisk, "hard_floor_bytes", 0)
+
+
+def reclaim_nothing(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(StoreStat, "watermark_bytes", 0)
+
+
 def keep_the_entry(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Leader, "waits_for_room", lambda _: False)
 
@@ -222,6 +269,8 @@ def keep_the_entry(patch: pytest.MonkeyPatch) -> None:
         (send_to_a_full_follower, fill_one_follower),
         (send_no_deletions, fill_one_follower),
         (keep_the_entry, fill_both_at_once),
+        (remove_the_floors, fill_shared_disks_with_tasks),
+        (reclaim_nothing, fill_shared_disks_with_tasks),
     ],
 )
 @pytest.mark.usefixtures("small_parts")

@@ -18,6 +18,8 @@ from tests.cluster.processes import Cluster
 from tests.meta.cluster import until
 from tests.support.small_disk import mounted_disk
 
+pytestmark = pytest.mark.anyio
+
 MIB = 1 << 20
 PAYLOAD = b"x" * 100_000
 PATIENCE_S = 120
@@ -39,6 +41,10 @@ def cluster_on(disks, directory, reserve_bytes, **meta_settings):
         (disk / "meta").mkdir()
         cluster.metas.data(f"n{number}").symlink_to(disk / "meta")
     return cluster
+
+
+def enlarge(disk):
+    subprocess.run(["mount", "-o", "remount,size=400m", disk], check=True)
 
 
 def metrics_of(broker):
@@ -146,7 +152,7 @@ async def test_accepted_tasks_stop_at_the_floor_and_continue_later(mount, tmp_pa
                 assert all(is_alerting(metrics_of(broker)) for broker in cluster.running)
 
                 for disk in disks:
-                    subprocess.run(["mount", "-o", "remount,size=400m", disk], check=True)
+                    enlarge(disk)
                 for task in tasks:
                     await until("room for a signal", partial(approve, task), PATIENCE_S)
                 results = [await task.result(timeout_s=PATIENCE_S) for task in tasks]
@@ -185,7 +191,7 @@ async def test_cluster_takes_twenty_times_the_size_of_its_disks(mount, tmp_path)
 
     least_free = min(each["mq9_disk_free_bytes"] for each in samples)
     least_available = min(each["mq9_disk_available_bytes"] for each in samples)
-    print(
+    print(  # noqa: T201  # the figures, for `pytest -s`
         f"{rounds * queues} messages and {rounds * callers} tasks; in {len(samples)} samples, at "
         f"least {least_free / MIB:.1f} MiB free and {least_available / MIB:.1f} MiB available"
     )

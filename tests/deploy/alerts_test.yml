@@ -132,3 +132,20 @@ tests:
       - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
         eval_time: 30m
         exp_samples: [{ labels: '{alertname="Mq9TargetsVanished", job="single"}', value: 1 }]
+  - interval: 1m
+    input_series:
+      - { series: 'mq9_disk_reserve_bytes{instance="history"}', values: "100x20" }
+      - { series: 'mq9_disk_free_bytes{instance="history"}', values: "99x20" }
+      - { series: 'mq9_disk_available_bytes{instance="history"}', values: "80x20" }
+      - { series: 'mq9_disk_reserve_bytes{instance="backlog"}', values: "100x20" }
+      - { series: 'mq9_disk_free_bytes{instance="backlog"}', values: "130x20" }
+      - { series: 'mq9_disk_available_bytes{instance="backlog"}', values: "40x20" }
+      - { series: 'mq9_disk_reserve_bytes{instance="shared"}', values: "100x20" }
+      - { series: 'mq9_disk_free_bytes{instance="shared"}', values: "20x20" }
+      - { series: 'mq9_disk_available_bytes{instance="shared"}', values: "80x20" }
+    promql_expr_test:
+      - expr: 'count by (instance) (ALERTS{alertstate="firing", alertname="Mq9DiskAlmostFull"})'
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{instance="backlog"}', value: 1 }
+          - { labels: '{instance="shared"}', value: 1 }

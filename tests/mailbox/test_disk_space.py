@@ -40,7 +40,8 @@ class Machine:
 
     def ask(self, command, body=None):
         reply = self.client.command(command, body)
-        assert reply and not reply.get("error"), reply
+        assert reply
+        assert not reply.get("error"), reply
         return reply
 
     def create(self, box, **options):

@@ -110,7 +110,9 @@ class OffsetReporter:
             except Mq9Error as failure:
                 if failure.text != self._last_failure:  # a full disk can last for days
                     self._last_failure = failure.text
-                    log.warning("the meta service did not accept consumer offsets: %s", failure.text)
+                    log.warning(
+                        "the meta service did not accept consumer offsets: %s", failure.text
+                    )
                 self._put_back(changes[first:])
                 return
             self._last_failure = ""

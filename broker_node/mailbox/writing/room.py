@@ -113,17 +113,10 @@ class Room:
         )
 
     def is_above_floor(self, backend: StorageBackend, size: int, fraction: float) -> bool:
-        """Whether each disk that must store so many bytes keeps this fraction of its reserve.
-
-        Changes that wait for their commit count too, so concurrent writes cannot pass together.
-        """
+        """Whether the disks of a backend keep this fraction of their reserve with so many bytes."""
         if backend.is_writable:
             return True
-        commit = backend.commit
-        if self._disk.reserve_left(commit.in_sync_followers()) < fraction:
-            return False
-        stat = backend.store.stat()
-        return stat.writable or commit.staged_bytes + size <= stat.bytes_above(fraction)
+        return self._disk.is_above_floor(backend.store.stat(), backend.commit, size, fraction)
 
 
 def _is_covered(fill: Fill, size: int, share: float) -> bool:
