@@ -112,10 +112,11 @@ class DiskSpace:
         histories = self._histories()
         history_bytes = sum(histories)
 
-        # Rule 1. Without a shortage, the limit follows the size of the store.
+        # Rule 1. Below the watermark, the limit can only fall.
         missing_bytes = stat.watermark_bytes - stat.room_bytes
         if self._used_bytes_max is None or missing_bytes <= 0:
             self._used_bytes_max = stat.used_bytes
+        self._used_bytes_max = min(self._used_bytes_max, stat.used_bytes)
         if stat.used_bytes - self._used_bytes_max >= step_bytes:
             self._demand_until_s = now_s + _DEMAND_S
 

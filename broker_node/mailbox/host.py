@@ -63,7 +63,7 @@ class PartitionOwner(Protocol):
 
 @dataclass(slots=True)
 class ArchivePace:
-    """Limits the share of the time in which all partitions archive messages, or search for room in a full quota."""
+    """Limits the time in which all partitions archive messages, or search a full quota for room."""
 
     next_s: float = 0.0  # no such work begins before this time
 

@@ -196,7 +196,7 @@ class MachineDisk(SharedDisk):
 
 
 class SharedWorld(FullWorld):
-    """Real are `DiskSpace` and the sizes of `StoreStat`. A message is history once it is acknowledged."""
+    """Real are `DiskSpace` and the sizes of `StoreStat`. All but open tasks is history."""
 
     def __post_init__(self) -> None:
         self.spaces: dict[Broker, DiskSpace] = {}

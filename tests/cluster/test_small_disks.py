@@ -13,6 +13,7 @@ from functools import partial
 import pytest
 
 import mq9
+from tests.cli.conftest import Cli
 from tests.cluster.load import pause
 from tests.cluster.processes import Cluster
 from tests.meta.cluster import until
@@ -108,6 +109,24 @@ async def test_queues_without_a_backlog_get_no_storage_full(mount, start_server)
     assert not is_alerting(metrics_of(server))
     assert "the disk is full" not in server.log
     assert "a disk needs room: deleted" in server.log
+
+
+@pytest.mark.slow
+async def test_check_warns_of_a_disk_that_is_almost_full(mount, start_server):
+    disk = mount("disk", 60)
+    server = start_server(data_dir=str(disk / "data"), disk_reserve=20 * MIB, monitor_port=0)
+    check = partial(
+        asyncio.to_thread, Cli(None), "check", "server", "--monitor", server.monitor_url
+    )
+    assert (await check()).code == 0
+    (disk / "filler").write_bytes(bytes(shutil.disk_usage(disk).free - 24 * MIB))
+
+    async def has_noticed():
+        return is_alerting(metrics_of(server))
+
+    await until("the broker to see the filler", has_noticed, PATIENCE_S)
+    found = await check()
+    assert (found.code, "the disk is almost full" in found.out) == (1, True)
 
 
 @pytest.mark.slow

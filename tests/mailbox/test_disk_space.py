@@ -265,6 +265,16 @@ def test_history_gives_way_for_the_disk_of_a_follower_only(machine):
     assert machine.messages("box") in (15, 16)
 
 
+@pytest.mark.parametrize(("in_sync", "left"), [(["follower"], {0}), ([], {15, 16})])
+def test_request_of_a_follower_that_gets_no_deletions_counts_once(machine, in_sync, left):
+    machine.process("box", 20)
+    commit = machine.host.broker.commit
+    commit.followers, commit.in_sync_followers = lambda: ["follower"], lambda: in_sync
+    machine.host.broker.disk.peers = {"follower": DiskReport(delete_bytes=4 * SIZE)}
+    machine.wait(10)
+    assert machine.messages("box") in left
+
+
 # --- The floor ------------------------------------------------------------------------------------
 
 

@@ -101,7 +101,7 @@ class PeerStatuses:
         link.send("standings", status)
 
     def set_room(self, room: Room, disk: DiskReport) -> None:
-        """Send how much room the disk of this broker has, and what it needs, if that has changed."""
+        """Send the room on the disk of this broker and its report, if one of them has changed."""
         if (room, disk) != (self._room, self._disk):
             self._room, self._disk = room, disk
             self.broadcast()

@@ -33,7 +33,7 @@ def check_task_room(writer: MessageWriter, mailbox: Mailbox, task: Task, size: i
 def check_outcome_room(writer: MessageWriter, mailbox: Mailbox, size: int) -> None:
     """Raise STORAGE_FULL if the update that ends a task would take a disk below its floor.
 
-    No mailbox or quota refuses it, because the work is done. The worker keeps the result and retries.
+    No mailbox or quota refuses it, because the work is done. The worker retries later.
     """
     if size > DISK_SMALL_WRITE_BYTES:
         writer.check_floor(mailbox, size, DISK_FLOOR_FRACTION)

@@ -49,7 +49,8 @@ class DeletionLog:
         largest_first = [f"{name} ({size} bytes)" for name, size in deleted.most_common()]
         named, others = largest_first[:NAMED_MAILBOXES_MAX], largest_first[NAMED_MAILBOXES_MAX:]
         log.info(
-            "a disk needs room: deleted %d bytes of acknowledged messages and finished tasks in %s%s",
+            "a disk needs room: deleted %d bytes of acknowledged messages and finished tasks"
+            " in %s%s",
             deleted.total(),
             ", ".join(named),
             f", and {len(others)} more mailboxes" if others else "",

@@ -333,7 +333,7 @@ class Retention:
         )
 
     def _relieve_all(self, backend: StorageBackend) -> Iterator[int]:
-        """Memory or a quota is full: search the next mailboxes with groups for messages that can be removed."""
+        """Memory or a quota is full: search the next mailboxes with groups for old messages."""
         start, stop = shard_range(backend.shard)
         start = max(start, self._walks.get(backend, b"\0"))
         for _ in range(_MAILBOXES_PER_TURN):
@@ -370,7 +370,7 @@ class Retention:
     # --- For a disk -------------------------------------------------------------------------------
 
     def remove_oldest(self, mailbox: Mailbox, size: int) -> int:
-        """Take one step to remove about so many bytes. Returns its work in rows; 0: none is left."""
+        """Take one step to remove about so many bytes. Returns its work; 0: none is left."""
         if not self._may_sweep(mailbox):
             return 0
         average = mailbox.size_bytes // max(mailbox.messages, 1) + 1

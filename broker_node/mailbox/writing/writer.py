@@ -399,7 +399,7 @@ class MessageWriter:
         raise failure
 
     def check_floor(self, mailbox: Mailbox, size: int, fraction: float) -> None:
-        """Raise STORAGE_FULL if so many bytes would leave a disk less than this part of its reserve.
+        """Raise STORAGE_FULL unless each disk keeps this part of its reserve with so many bytes.
 
         This is the only limit for the allowance of a task, and for its outcome.
         """

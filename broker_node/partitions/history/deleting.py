@@ -41,6 +41,9 @@ log = logging.getLogger("mq9.reclaim")
 _PARTS: Final = 8  # one walk takes one such part of each mailbox
 # Between two rounds. The next report must include the effect of a round, or it would be repeated.
 _REPORT_DELAY_S: Final = 0.5
+# A follower that is not in sync gets deletions much later, and meanwhile repeats its request. So
+# what was deleted for it counts against its requests for this long.
+_LAGGING_DELAY_S: Final = 60.0
 
 
 class HistoryDeletion:
@@ -57,6 +60,8 @@ class HistoryDeletion:
         self._is_in_round = False
         self._next_round_s = 0.0
         self._owed_bytes: Counter[str] = Counter()  # by broker: what this round must still delete
+        self._undelivered_bytes: Counter[str] = Counter()  # by broker; see _LAGGING_DELAY_S
+        self._delivered_by_s = 0.0
 
         self._walk: TimedSteps | None = None
         self._totals = Totals()  # of this walk
@@ -70,6 +75,9 @@ class HistoryDeletion:
             return
         reports = self._disk.reports()
         self._owed_bytes = Counter({name: each.delete_bytes for name, each in reports.items()})
+        if self._now_s() >= self._delivered_by_s or not self._owed_bytes.total():
+            self._undelivered_bytes.clear()
+        self._owed_bytes.subtract(self._undelivered_bytes)
         if self._owed_to_any():
             self._is_in_round = True
             self._continue_round(None)
@@ -154,8 +162,7 @@ class HistoryDeletion:
         unread_bytes = 0
         has_more = True
         while has_more and part_bytes > 0 and (mailbox := load(partition, stored.id)):
-            brokers = brokers_of(partition)
-            wanted_bytes = min(part_bytes, self._owed_to(brokers))
+            wanted_bytes = min(part_bytes, self._owed_to(brokers_of(partition)))
             if not wanted_bytes:
                 break
             size_before = mailbox.size_bytes
@@ -165,13 +172,23 @@ class HistoryDeletion:
             # A task that gets a ledger entry or a tombstone can make the mailbox larger.
             freed_bytes = max(size_before - mailbox.size_bytes, 0)
             part_bytes -= freed_bytes
-            self._freed_bytes += freed_bytes
-            self._owed_bytes.subtract(dict.fromkeys(brokers, freed_bytes))
-            self._disk.deletions.add(mailbox, freed_bytes)
+            self._on_freed(partition, mailbox, freed_bytes)
             if not mailbox.keeps_tasks:
                 unread_bytes = ledger_of(mailbox).sizes[Rank.UNREAD]
             yield MAILBOX_ROWS + rows
         self._totals.unread_bytes += unread_bytes
+
+    def _on_freed(self, partition: Partition, mailbox: Mailbox, size: int) -> None:
+        """A deletion gives room to all disks of its partition."""
+        self._freed_bytes += size
+        self._disk.deletions.add(mailbox, size)
+        commit = partition.durable.commit
+        for name in set(commit.followers()).difference(commit.in_sync_followers()):
+            if self._owed_bytes[name] > 0:
+                if not self._undelivered_bytes:
+                    self._delivered_by_s = self._now_s() + _LAGGING_DELAY_S
+                self._undelivered_bytes[name] += size
+        self._owed_bytes.subtract(dict.fromkeys(brokers_of(partition), size))
 
     def _delete_in(self, partition: Partition, mailbox: Mailbox, size: int) -> tuple[int, bool]:
         """Delete about so many bytes. Returns the work in rows, and whether there may be more."""
