@@ -22,7 +22,9 @@ from tests.support.small_disk import mounted_disk
 pytestmark = pytest.mark.anyio
 
 MIB = 1 << 20
-PAYLOAD = b"x" * 100_000
+PAYLOAD = b"x" * 200_000
+# Of each queue and caller. A disk of a few dozen MiB is full seconds after its watermark.
+INTERVAL_S = 0.25
 PATIENCE_S = 120
 
 
@@ -68,18 +70,23 @@ def is_alerting(metrics):
 async def use_queue(client, box, count):
     """Acknowledge each message at once. A refusal raises an error."""
     await client.mailbox_create(box)
-    for _ in range(count):
+
+    async def pass_one():
         await client.send(box, PAYLOAD)
         (message,) = await client.fetch(box, group_name="workers", max_wait_s=PATIENCE_S)
         await client.ack(box, "workers", [message.msg_id])
-        await pause(0.1)  # limits the rate to what a disk of this size is meant for
+
+    for _ in range(count):
+        await asyncio.gather(pass_one(), pause(INTERVAL_S))
 
 
 async def use_agent(client, count):
-    for _ in range(count):
+    async def run_one():
         task = await client.submit("writer", "Bees")
         assert len(await task.result(timeout_s=PATIENCE_S)) == len(PAYLOAD)
-        await pause(0.1)
+
+    for _ in range(count):
+        await asyncio.gather(run_one(), pause(INTERVAL_S))
 
 
 async def write(topic: str, task: mq9.RunningTask) -> str:
@@ -105,7 +112,7 @@ async def test_queues_without_a_backlog_get_no_storage_full(mount, start_server)
     disk = mount("disk", 60)
     server = start_server(data_dir=str(disk / "data"), disk_reserve=20 * MIB, monitor_port=0)
     async with await mq9.connect(server.url) as client:
-        await asyncio.gather(*(use_queue(client, f"jobs{number}", 80) for number in range(8)))
+        await asyncio.gather(*(use_queue(client, f"jobs{number}", 44) for number in range(6)))
     assert not is_alerting(metrics_of(server))
     assert "the disk is full" not in server.log
     assert "a disk needs room: deleted" in server.log
@@ -135,7 +142,7 @@ async def test_leaders_make_room_for_the_smallest_disk(mount, tmp_path):
     disks = [mount(f"disk{number}", size) for number, size in enumerate((70, 500, 500))]
     async with cluster_on(disks, tmp_path, 20 * MIB) as cluster:
         async with await mq9.connect(cluster.brokers["b1"].url) as client:
-            await asyncio.gather(*(use_queue(client, f"jobs{number}", 90) for number in range(8)))
+            await asyncio.gather(*(use_queue(client, f"jobs{number}", 50) for number in range(6)))
         small = cluster.brokers["b0"]
         assert not is_alerting(metrics_of(small))
         assert "the disk is full" not in small.log

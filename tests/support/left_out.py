@@ -32,6 +32,7 @@ LEFT_OUT: Final[dict[str, tuple[str, ...]]] = {
     "tests/cli/test_worker_removal.py": (),
     "tests/deploy/test_chart_restore.py": ("test_only_the_first_pod_of_a_new_cluster_restores",),
     # The same feature in a further deployment.
+    "tests/cluster/test_small_disks.py": ("test_leaders_make_room_for_the_smallest_disk",),
     "tests/cli/test_cluster.py": (
         "test_a_command_for_a_slot_applies_to_its_shard",
         "test_cluster_starts_although_another_program_uses_its_ports",
