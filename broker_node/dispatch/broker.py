@@ -63,7 +63,7 @@ from broker_node.registry.liveness import Rights
 from broker_node.registry.registry import Registry, RegistryHost
 from broker_node.storage.archive import ArchiveReader, Contents
 from broker_node.storage.commit import GroupCommit
-from broker_node.storage.interface import Batch, Store
+from broker_node.storage.interface import Store
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.memory_store import MemoryBudget, MemoryStore
 from broker_node.storage.s3_archive import S3Objects
@@ -180,10 +180,10 @@ class Broker:
         self.registry = self._open_registry()
         self.flows = Flows(self.counters)
         self.lag_reporter = LagReporter(self.store, clock, self._partitions)
+        self.commit.on_committed = self.lag_reporter.changed.add
         self.disk = DiskSpace()
         history_host = HistoryHost(self.disk, self.scans, clock, self._partitions)
         self._housekeeping = Housekeeping(self.store, self.commit, self.accounts, history_host)
-        self.commit.on_committed = self._on_committed
 
         # Each extension gets this broker, and can find the parts of the earlier ones.
         self.parts = Parts()
@@ -269,10 +269,6 @@ class Broker:
     def is_writable(self) -> bool:
         """False while the disk reserve is in use."""
         return self._housekeeping.is_writable
-
-    def _on_committed(self, batch: Batch) -> None:
-        self.lag_reporter.changed.add(batch)
-        self._housekeeping.on_committed(batch)
 
     def _partitions(self) -> list[Partition]:
         """For the parts that are built before the cluster."""

@@ -12,15 +12,12 @@ from broker_node.partitions.history.deleting import HistoryDeletion
 from broker_node.partitions.history.walk import HistoryHost
 from broker_node.partitions.partition import Partition
 from broker_node.storage.commit import GroupCommit
-from broker_node.storage.interface import Batch, Store, StoreStat
+from broker_node.storage.interface import Store, StoreStat
 
 log = logging.getLogger("mq9.broker")
 
 # for partitions that may have expired data. With hundreds of them, each has its turn less often
 VISIT_S_PER_TICK: Final = 0.005
-# A fast disk can take much of a small reserve between two ticks. So the free space is also checked
-# after so many bytes.
-_UNCHECKED_BYTES_MAX: Final = 4 * 1024 * 1024
 
 
 class Housekeeping:
@@ -39,7 +36,8 @@ class Housekeeping:
         self._history_count = HistoryCount(host)
         self._history_deletion = HistoryDeletion(host, commit)
         self._to_visit: list[Partition] = []  # in this round
-        self._unchecked_bytes = 0  # committed since the last check of the free space
+        # A fast disk can take much of a small reserve between two ticks.
+        commit.on_many_bytes = self._check_space
 
     def tick(self) -> None:
         """Do a limited amount of work."""
@@ -50,12 +48,6 @@ class Housekeeping:
         self._keep_room(stat)
         self._visit_partitions()
 
-    def on_committed(self, batch: Batch) -> None:
-        """The store has a further batch."""
-        self._unchecked_bytes += batch.bytes_staged
-        if self._unchecked_bytes > _UNCHECKED_BYTES_MAX:
-            self._check_space()
-
     def close(self) -> None:
         """End the work on the history."""
         self._history_count.close()
@@ -64,7 +56,6 @@ class Housekeeping:
 
     def _check_space(self) -> StoreStat:
         """Tell each partition whether it has room for new messages."""
-        self._unchecked_bytes = 0
         stat = self._store.stat()
         was_writable = self.is_writable
         # a failed store reports its own error, not a full disk

@@ -90,6 +90,7 @@ class Commit(Protocol):
 # completions per transaction; one change has about four rows
 _WAITING_MAX: Final = limits.COMMIT_OPS_MAX // 4
 _IDLE: Final = -1
+_MANY_BYTES: Final = 4 * 1024 * 1024
 _EWMA_WEIGHT: Final = 0.05
 # so that one stall of the disk does not outweigh twenty fast syncs
 _SAMPLE_S_MAX: Final = 10 * limits.INLINE_COMMIT_S_MAX
@@ -205,6 +206,9 @@ class GroupCommit:
         self.flush_output: Callable[[], None] = ignore_result
         # gets each durable batch, after its completions
         self.on_committed: Callable[[Batch], None] = ignore_result
+        # runs each time that a further _MANY_BYTES are durable
+        self.on_many_bytes: Callable[[], object] = ignore_result
+        self._many_bytes_at = _MANY_BYTES  # of `stats.bytes`
         self._before_seal: BeforeSeal = ignore_result
         self._on_failure: OnFailure = ignore_result
         self._is_replicated = is_replicated
@@ -370,6 +374,9 @@ class GroupCommit:
         if group.batch.bytes_staged:
             self.stats.on_committed(group.batch, len(group.waiting), sync_s)
             self.on_committed(group.batch)
+            if self.stats.bytes >= self._many_bytes_at and not self._closed:
+                self._many_bytes_at = self.stats.bytes + _MANY_BYTES
+                self.on_many_bytes()
             self._choose_thread(commit_s)
         else:
             self.stats.completions += len(group.waiting)

@@ -322,3 +322,12 @@ def test_floor_of_a_follower_stops_the_allowance(machine):
     assert machine.update(run, steps=step()) is None
     disk.peers = {"follower": DiskReport(reserve_left=0.6)}
     assert machine.update(run, steps=step(2 * SIZE)) == "STORAGE_FULL"
+
+
+@pytest.mark.slow
+def test_sends_between_two_ticks_cannot_use_up_the_reserve(machine):
+    machine.disk.size_bytes, machine.disk.reserve_bytes = 24 << 20, 16 << 20
+    machine.create("box")
+    codes = [machine.client.send("box", bytes(512 * KIB)).get("code") for _ in range(40)]
+    assert codes[-1] == "STORAGE_FULL"
+    assert machine.disk.free_bytes > 11 << 20
