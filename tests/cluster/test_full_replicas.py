@@ -3,10 +3,18 @@
 from __future__ import annotations
 
 from contextlib import closing
+from typing import NamedTuple
 
+from broker_node.cluster.membership.peer_status import PeerStatuses
 from mq9.limits import RECLAIM_TICK_S
+from mq9.testing.clock import ManualClock
+from mq9.v1 import peer_pb2 as peer
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.cluster.test_hand_over import fetch
+
+
+class NamedLink(NamedTuple):
+    node: str
 
 
 def test_only_the_shard_without_room_refuses_messages() -> None:
@@ -27,3 +35,10 @@ def test_only_the_shard_without_room_refuses_messages() -> None:
         del commit.have_replicas_room
         cluster.advance(RECLAIM_TICK_S)
         assert client.send(boxes[0], b"new")["msg_id"] == 2
+
+
+def test_broker_of_an_earlier_release_gets_room_while_it_says_that_it_is_full() -> None:
+    statuses, link = PeerStatuses(lambda: True, ManualClock()), NamedLink("old")
+    for room, wants_room in ((peer.NO_ROOM, True), (peer.ENOUGH_ROOM, False)):
+        statuses.received[link] = peer.Standing(room=room)
+        assert bool(statuses.disk_reports()["old"].delete_bytes) is wants_room
