@@ -44,7 +44,7 @@ def test_no_full_disk_loses_changes_or_blocks_deletions(part: int) -> None:
     assert all(counts[kind] for kind in ("filled", "refused", "IN_RESERVE", "NO_ROOM")), counts
 
 
-@pytest.mark.parametrize("part", seeds(1, slow=PARTS_IN_CI, long=PARTS))
+@pytest.mark.parametrize("part", seeds(1, slow=1, long=PARTS))
 @pytest.mark.slow
 def test_healthy_shards_serve_on_disks_that_other_programs_share(part: int) -> None:
     counts: Counter[str] = Counter()
@@ -220,7 +220,7 @@ def fill_shared_disks_with_tasks() -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("small_parts")
-def test_shards_serve_after_tasks_have_filled_the_disks_of_the_meta_nodes() -> None:
+def test_shards_serve_after_tasks_have_filled_shared_disks() -> None:
     fill_shared_disks_with_tasks()
 
 

@@ -37,7 +37,7 @@ def test_only_the_shard_without_room_refuses_messages() -> None:
         assert client.send(boxes[0], b"new")["msg_id"] == 2
 
 
-def test_broker_of_an_earlier_release_gets_room_while_it_says_that_it_is_full() -> None:
+def test_full_broker_of_an_earlier_release_gets_room() -> None:
     statuses, link = PeerStatuses(lambda: True, ManualClock()), NamedLink("old")
     for room, wants_room in ((peer.NO_ROOM, True), (peer.ENOUGH_ROOM, False)):
         statuses.received[link] = peer.Standing(room=room)

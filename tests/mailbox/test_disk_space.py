@@ -129,6 +129,7 @@ def test_nothing_is_deleted_above_the_watermark(machine):
     assert machine.messages("box") == 60
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("history", ["messages", "tasks"])
 def test_mailbox_that_is_not_in_memory_gives_way_to_a_backlog(machine, history):
     (machine.process if history == "messages" else machine.run_tasks)("idle", 60)
@@ -150,6 +151,7 @@ def test_mailboxes_lose_history_in_proportion_and_oldest_first(machine):
     assert [each["msg_id"] for each in left] == list(range(49 - len(left), 49))
 
 
+@pytest.mark.slow
 def test_what_retention_protects_stays_on_a_full_disk(machine):
     machine.create("forever", retention="forever")
     machine.process("forever", 5)
@@ -175,7 +177,7 @@ def test_what_retention_protects_stays_on_a_full_disk(machine):
 
 
 @pytest.mark.slow
-def test_unread_results_give_way_when_they_fill_the_disk_themselves(machine):
+def test_unread_results_give_way_if_they_fill_the_disk(machine):
     machine.run_tasks("first", 60, is_read=False)
     machine.run_tasks("second", 120, is_read=False)
     machine.wait()
@@ -266,7 +268,7 @@ def test_history_gives_way_for_the_disk_of_a_follower_only(machine):
 
 
 @pytest.mark.parametrize(("in_sync", "left"), [(["follower"], {0}), ([], {15, 16})])
-def test_request_of_a_follower_that_gets_no_deletions_counts_once(machine, in_sync, left):
+def test_request_of_a_lagging_follower_counts_once(machine, in_sync, left):
     machine.process("box", 20)
     commit = machine.host.broker.commit
     commit.followers, commit.in_sync_followers = lambda: ["follower"], lambda: in_sync
@@ -301,7 +303,7 @@ def test_steps_of_many_tasks_stop_above_the_floor(machine, are_concurrent):
     assert machine.update(runs[-1], steps=step(2 * SIZE)) is None
 
 
-def test_large_results_wait_at_the_floor_and_small_ones_are_stored(machine):
+def test_only_large_results_wait_at_the_floor(machine):
     runs = tasks_on_a_full_disk(machine, 40)
     machine.ask("MAILBOX.UPDATE.box", {"task_keep": 3600})
     codes = [machine.update(run, state="completed", result="r" * SIZE) for run in runs]

@@ -242,7 +242,7 @@ def test_file_stops_at_the_hard_floor_and_deletes_still_work(
 
 
 @pytest.mark.slow
-def test_scattered_free_pages_do_not_let_the_file_take_the_reserve(
+def test_scattered_free_pages_do_not_cost_the_reserve(
     reserved_store: LmdbStore, disk: Path
 ) -> None:
     """A large value needs adjacent pages."""
