@@ -231,7 +231,8 @@ class _TokenCheck(grpc.aio.ServerInterceptor):  # type: ignore[misc]  # grpc is 
 
 
 async def _reject(_: Any, context: grpc.aio.ServicerContext) -> Any:
-    await context.abort(grpc.StatusCode.UNAUTHENTICATED, "the token is missing or wrong")
+    reason = "the token is missing or wrong: set MQ9_CLUSTER_TOKEN to that of the meta nodes"
+    await context.abort(grpc.StatusCode.UNAUTHENTICATED, reason)
     yield
 
 

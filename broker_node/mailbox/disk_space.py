@@ -46,7 +46,9 @@ class DiskReport(msgspec.Struct, frozen=True):
     # About its own disk, for the leaders of the shards that it stores.
     delete_bytes: int = 0  # each of them should delete so much history
     count_bytes: int = 0  # each of them should count its history, up to this amount
-    is_urgent: bool = False  # the disk is about to refuse new data
+    # The disk is about to refuse new data, and deleting can prevent that. Only then may unread
+    # results go.
+    is_urgent: bool = False
     reserve_left: float = 1.0  # see `StoreStat.reserve_left`
 
     # About the shards that it leads, for the brokers that store them.
@@ -129,7 +131,8 @@ class DiskSpace:
             or now_s < self._demand_until_s
             or any(peer.has_refused for peer in self.peers.values())
         )
-        if has_demand and 0 < lacking_bytes <= history_bytes:
+        is_urgent = 0 < lacking_bytes <= history_bytes
+        if has_demand and is_urgent:
             self._used_bytes_max = min(self._used_bytes_max, stat.used_bytes - lacking_bytes)
 
         # A few pages come and go in any store. They are no reason to delete.
@@ -144,7 +147,7 @@ class DiskSpace:
         self.report = DiskReport(
             delete_bytes=math.ceil(delete_bytes / max(len(histories), 1)),
             count_bytes=_count_limit(max(delete_bytes, lacking_bytes, below_alert_bytes)),
-            is_urgent=lacking_bytes > 0,
+            is_urgent=is_urgent,
             reserve_left=math.floor(stat.reserve_left * _RESERVE_PARTS) / _RESERVE_PARTS,
             history_bytes={name or self.node: size for name, size in self.history_bytes.items()},
             has_refused=has_refused,

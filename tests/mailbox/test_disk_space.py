@@ -228,6 +228,45 @@ def test_history_stays_if_it_is_too_little_to_open_the_disk(machine):
     assert machine.is_alerting
 
 
+@pytest.mark.parametrize("size", [10, 4 * SIZE])
+def test_refused_submits_evict_no_unread_results(machine, size):
+    machine.run_tasks("box", 8, is_read=False)
+    machine.wait(61)
+    stored_bytes = machine.stored_bytes("box")
+    machine.disk.leave_free(0)
+    machine.wait(1)
+    for _ in range(5):
+        machine.send("box", size, task="new")
+    refusal = machine.client.send("box", bytes(SIZE), task="new")
+    machine.wait(5)
+    assert machine.stored_bytes("box") > stored_bytes - KIB
+    assert refusal["code"] == "STORAGE_FULL"
+    assert "This mailbox" not in refusal["error"], "the other program is the cause"
+
+
+def test_submit_displaces_read_results_only_if_they_are_enough(machine):
+    machine.run_tasks("box", 8, is_read=False)
+    machine.run_tasks("box", 2)
+    machine.wait(61)
+    stored_bytes = machine.stored_bytes("box")
+    machine.disk.leave_free(RESERVE // 2)
+    machine.wait(1)
+    assert machine.send("box", 4 * SIZE, task="new") == "STORAGE_FULL"
+    assert machine.stored_bytes("box") == stored_bytes
+    assert machine.send("box", SIZE // 2, task="new") is None
+
+
+def test_overdraft_evicts_no_unread_results_for_nothing(machine):
+    """Accepted tasks make the store grow, but all its results could not open the disk."""
+    machine.run_tasks("results", 10, is_read=False)
+    runs = tasks_on_a_full_disk(machine, 3)
+    machine.wait(61)
+    stored_bytes = machine.stored_bytes("results")
+    assert [machine.update(run, steps=step()) for run in runs] == [None] * 3
+    machine.wait(15)
+    assert machine.stored_bytes("results") == stored_bytes
+
+
 @pytest.mark.parametrize("is_restarted", [False, True])
 def test_refused_client_gets_room_if_there_is_enough_history(machine, is_restarted):
     machine.process("box", 60)

@@ -134,11 +134,32 @@ class Pressure:
 
     # --- For a disk -------------------------------------------------------------------------------
 
+    def history_bytes(self, mailbox: Mailbox) -> int | None:
+        """Return what `evict_history` could free, or None if one step cannot count it."""
+        if mailbox.keeps_tasks or not self._has_tasks(mailbox):
+            return 0
+        ledger = find_ledger(mailbox)
+        if ledger is not None and ledger.position is None:
+            # All of a task with steps counts, because its result may have been read too.
+            return ledger.sizes[Rank.STEPS] + ledger.sizes[Rank.READ]
+        page = self._eviction.count(mailbox, b"")
+        return None if page.next_after_key else page.history_bytes
+
+    def evict_history(self, mailbox: Mailbox, size: int) -> bool:
+        """`make_room` for a request on a full disk. It takes no unread result.
+
+        Only a walk through all mailboxes can know that no other history is left.
+        """
+        if not self._has_tasks(mailbox):
+            return False
+        work = self._free(mailbox, _goal_for_disk(mailbox, size, Rank.READ))
+        return work >= RECLAIM_PER_TICK and not mailbox.keeps_tasks
+
     def evict_for_disk(self, mailbox: Mailbox, size: int, last: Rank) -> int:
         """Free about so many bytes, up to the rank `last`. Returns the work in rows."""
         if not self._gives_way_to_disk(mailbox):
             return 0
-        return self._free(mailbox, Goal(size, max(mailbox.size_bytes, _DISK_LIMIT_BYTES_MIN), last))
+        return self._free(mailbox, _goal_for_disk(mailbox, size, last))
 
     def count_finished(self, mailbox: Mailbox, after_key: bytes) -> FinishedPage:
         """Count what `evict_for_disk` could free of the next tasks. It changes nothing."""
@@ -259,3 +280,7 @@ class Pressure:
             0 if self._has_more else _ROUND_S
         )
         self._position, self._has_more = b"", False
+
+
+def _goal_for_disk(mailbox: Mailbox, size: int, last: Rank) -> Goal:
+    return Goal(size, max(mailbox.size_bytes, _DISK_LIMIT_BYTES_MIN), last)

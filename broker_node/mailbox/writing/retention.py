@@ -56,6 +56,10 @@ _PURGE: Final = "the owner removes them with MAILBOX.PURGE or `mq9 mailbox purge
 _OPEN_TASKS: Final = "Open tasks use the space, with their inputs and steps: run their agent, answer them, or cancel some"
 _MAILBOX_ROWS: Final = 10  # a mailbox that is not in memory takes as long as this many messages
 
+# Evicts finished tasks of a mailbox for a request. It gets the size of the request, and the bytes
+# that acknowledged messages have not freed. Returns whether a later call can free more.
+_Evict = Callable[[Mailbox, int, int], bool]
+
 
 class RemovablePage(NamedTuple):
     """What one step of `Retention.count_removable` has found."""
@@ -156,13 +160,16 @@ class Retention:
 
         Raises UNAVAILABLE if a later call can succeed.
         """
-        if mailbox.backend.is_memory or self._is_over_quota(mailbox):
-            return self._replace(mailbox, size)
+        is_at_own_limit = self._room.fullest(mailbox, 1).above(1) + size > 0
+        if mailbox.backend.is_memory or is_at_own_limit or self._is_over_quota(mailbox):
+            return self._replace(mailbox, size, self._evict_for_limit)
+
+        # The disk is the limit. Another program may have filled it, so only history gives way.
         if self._has_less_history_than(mailbox, size):
             return False  # The history would be lost, and the message refused anyway.
         size_before = mailbox.size_bytes
         try:
-            return self._replace(mailbox, size)
+            return self._replace(mailbox, size, self._evict_history)
         finally:
             self._mailboxes.disk.deletions.add(mailbox, size_before - mailbox.size_bytes)
 
@@ -170,24 +177,38 @@ class Retention:
         """Whether one step shows that a mailbox cannot free so many bytes."""
         if size > mailbox.size_bytes:
             return True
-        is_usual_size = size * mailbox.messages <= mailbox.size_bytes
-        has_tasks = self._mailboxes.events.pressure.evictable_bytes(mailbox) is not None
-        if is_usual_size or has_tasks:
+        of_tasks = self._mailboxes.events.pressure.history_bytes(mailbox)
+        if of_tasks is None or of_tasks >= size:
+            return False
+        # One old message is then enough, so a failed attempt deletes next to nothing.
+        is_usual_size = mailbox.messages > 0 and size * mailbox.messages <= mailbox.size_bytes
+        if is_usual_size and not of_tasks:
             return False
         page = self.count_removable(mailbox, 0)
-        return page.size_bytes < size and not page.next_after_id
+        return of_tasks + page.size_bytes < size and not page.next_after_id
 
-    def _replace(self, mailbox: Mailbox, size: int) -> bool:
+    def _evict_history(self, mailbox: Mailbox, size: int, missing: int) -> bool:
+        """An `_Evict` for a full disk."""
+        if missing <= 0 and not mailbox.keeps_tasks:
+            return False
+        return self._mailboxes.events.pressure.evict_history(mailbox, max(missing, 1))
+
+    def _evict_for_limit(self, mailbox: Mailbox, size: int, missing: int) -> bool:
+        """An `_Evict` for a full mailbox, quota or memory. Unread results give way too."""
+        fill = self._room.fullest(mailbox, 1)
+        above_limit = fill.above(1) + size
+        missing = max(missing, above_limit)
+        if missing <= 0 and not mailbox.keeps_tasks:
+            return False
+        if above_limit <= 0:  # The limit is the memory, or one that other mailboxes have reached.
+            fill = Fill(mailbox.size_bytes, mailbox.size_bytes)
+        return self._mailboxes.events.pressure.make_room(mailbox, max(missing, 1), fill)
+
+    def _replace(self, mailbox: Mailbox, size: int, evict: _Evict) -> bool:
         wanted = mailbox.size_bytes - max(size, 1)
         average = mailbox.size_bytes // max(mailbox.messages, 1)
         self._sweep_until(mailbox, lambda: mailbox.size_bytes <= wanted, size // max(average, 1))
-        fill = self._room.fullest(mailbox, 1)
-        missing = max(mailbox.size_bytes - wanted, fill.above(1) + size)
-        if fill.above(1) + size <= 0:  # the disk is the limit
-            fill = Fill(mailbox.size_bytes, mailbox.size_bytes)
-        has_more = (
-            missing > 0 or mailbox.keeps_tasks
-        ) and self._mailboxes.events.pressure.make_room(mailbox, max(missing, 1), fill)
+        has_more = evict(mailbox, size, mailbox.size_bytes - wanted)
         if has_more and mailbox.size_bytes > wanted:
             raise self._being_removed(mailbox)
         # each new task would stay too

@@ -436,6 +436,8 @@ class MessageWriter:
             and mailbox.size_bytes < quota.used_bytes // 2
         ):
             failure.text += f". This mailbox has {mailbox.size_bytes} of {quota.used_bytes} bytes. {_OTHER_MAILBOXES}"
+        elif code == "STORAGE_FULL" and not _fills_its_disk(mailbox):
+            return failure  # Its tasks are not the cause, so advice about them would mislead.
         elif tasks := self.retention.explain_tasks(mailbox):
             failure.text += f". This mailbox has {mailbox.size_bytes} bytes. {tasks}"
         return failure
@@ -520,3 +522,9 @@ class MessageWriter:
             return None
         ref = MessageRef(tier, msg_id, len(record), message.expires_ms)
         return KeyedMessage(ref, message.header, message.payload, staged=False)
+
+
+def _fills_its_disk(mailbox: Mailbox) -> bool:
+    """Whether a mailbox has at least a quarter of what all programs store on its disk."""
+    stat = mailbox.backend.store.stat()
+    return 4 * mailbox.size_bytes >= stat.disk_total_bytes - stat.disk_free_bytes
