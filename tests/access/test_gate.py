@@ -204,6 +204,7 @@ PLACES: Final = {
     "broker_node/mailbox/writing/mixed_sends.py": "the gate has decided about these subjects, see `ClientAccess.routes`",
     "broker_node/mailbox/writing/reclaimer.py": "deletes what has expired",
     "broker_node/mailbox/writing/retention.py": "deletes what no group needs",
+    "broker_node/partitions/history/walk.py": "counts and deletes history, for a full disk",
     "broker_node/mailbox/tasks/pressure.py": "only removes finished tasks",
     "broker_node/features/schedules/schedules.py": "`admit` at each run",
     "broker_node/mailbox/reports/search.py": "MAILBOX.LS checks the grant for each mailbox",

@@ -90,10 +90,13 @@ def test_any_history_matches_a_dictionary(
     """The result depends only on the order of the commands, not on the timing of the threads."""
     broker = RegistryBroker(memory_opener(), WordModel(dimensions=8))
     expected: dict[str, tuple[int, int]] = {}  # name -> body and expiry time
+    running: set[str] = set()  # A restart gives these agents their whole `ttl` again.
     for verb, number, body in steps:
         name = f"agent{number}"
         known = name in expected and expected[name][1] > broker.clock.wall_ms()
         if verb == "register":
+            is_heartbeat = known and expected[name][0] == body
+            running = running | {name} if is_heartbeat else running - {name}
             broker.send("register", {"name": name, "description": f"body{body} x", "ttl": 20})
             expected[name] = (body, broker.clock.wall_ms() + 20_000)
         elif verb in ("report", "unregister") and known:
@@ -101,7 +104,9 @@ def test_any_history_matches_a_dictionary(
             broker.call(verb, {"name": name})
             if verb == "report":
                 expected[name] = (expected[name][0], broker.clock.wall_ms() + 20_000)
+                running.add(name)
             else:
+                running.discard(name)
                 del expected[name]
         elif verb == "expire":
             settle(broker)
@@ -109,6 +114,8 @@ def test_any_history_matches_a_dictionary(
         elif verb == "restart":
             settle(broker)
             broker.restart()
+            for each in running:
+                expected[each] = (expected[each][0], broker.clock.wall_ms() + 20_000)
         if draw.random() < 0.3:
             settle(broker)
     settle(broker)
