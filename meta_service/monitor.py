@@ -47,10 +47,10 @@ _SLOTS: Final = {
 class MetaMonitor(MonitorServer):
     """The HTTP server of one meta node."""
 
-    def __init__(self, engine: Engine, cache: WatchCache, sessions: Sessions) -> None:
+    def __init__(self, engine: Engine, cache: WatchCache, sessions: Sessions, zone: str) -> None:
         self._engine = engine
         self._registry = CollectorRegistry(auto_describe=False)
-        self._registry.register(_Numbers(engine, cache, sessions))
+        self._registry.register(_Numbers(engine, cache, sessions, zone))
         ProcessCollector(registry=self._registry)
         pages = {
             "/": self._index,
@@ -110,10 +110,11 @@ def raftz(status: meta.StatusReply) -> dict[str, Any]:
 class _Numbers(Collector):
     """All metrics of this node."""
 
-    def __init__(self, engine: Engine, cache: WatchCache, sessions: Sessions) -> None:
+    def __init__(self, engine: Engine, cache: WatchCache, sessions: Sessions, zone: str) -> None:
         self._engine = engine
         self._cache = cache
         self._sessions = sessions
+        self._zone = zone
 
     def describe(self) -> Iterable[Metric]:
         """Nothing, so that the registration does not read a node that has not started yet."""
@@ -125,6 +126,7 @@ class _Numbers(Collector):
             "This build.",
             {"version": __version__, "python": platform.python_version()},
         )
+        yield InfoMetricFamily("mq9_meta_zone", "The --zone of this node.", {"zone": self._zone})
         status = self._engine.status()
         for name, doc in _GAUGES.items():
             yield GaugeMetricFamily(f"mq9_meta_{name}", doc, getattr(status, name))

@@ -126,8 +126,8 @@ class Server:
         if self.settings.monitor_port >= 0:
             from meta_service.monitor import MetaMonitor  # noqa: PLC0415  # importing the HTTP server takes longer than all the rest
 
-            self._monitor = MetaMonitor(self.engine, self._cache, self._sessions)
             settings = self.settings
+            self._monitor = MetaMonitor(self.engine, self._cache, self._sessions, settings.zone)
             with naming_port_user(settings.monitor_host, settings.monitor_port, "--monitor-port"):
                 self.monitor_port = await self._monitor.start(
                     settings.monitor_host,

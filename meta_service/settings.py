@@ -29,6 +29,7 @@ class MetaSettings:
         "All nodes, the same on each: name=host[:raft port[:API port]], comma-separated; 1, 3 or 5. Empty: this node alone.",
     )
     cluster: str = setting("mq9", "Name of the cluster; nodes with another name are rejected.")
+    zone: str = setting("", "Failure domain of this node. An alert fires if one has most nodes.")
     host: str = setting(
         "127.0.0.1", "Address of the API (gRPC). Except on localhost, it needs --token or TLS."
     )

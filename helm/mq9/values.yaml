@@ -85,7 +85,8 @@ broker:
   extraVolumes: []
   extraVolumeMounts: []
   # Read the zone from the pod label topology.kubernetes.io/zone, which Kubernetes sets in version 1.35 and
-  # later. The replicas of a slot are in different zones. If false, settings.zone is the zone.
+  # later. The replicas of a slot are in different zones. If false, settings.zone is the zone. The meta nodes
+  # read their label too, for an alert.
   zoneFromPodLabel: false
   # Pause before SIGTERM. In this time Kubernetes removes the pod from the Services, and the broker still
   # serves clients. Then the two periods of the lame duck mode follow (settings.lame_duck_grace_s and

@@ -149,3 +149,21 @@ tests:
         exp_samples:
           - { labels: '{instance="backlog"}', value: 1 }
           - { labels: '{instance="shared"}', value: 1 }
+  # Three meta nodes in two zones, in three zones, and without zones.
+  - interval: 1m
+    input_series:
+      - { series: 'mq9_meta_zone_info{job="two", instance="1", zone="a"}', values: "1x20" }
+      - { series: 'mq9_meta_zone_info{job="two", instance="2", zone="a"}', values: "1x20" }
+      - { series: 'mq9_meta_zone_info{job="two", instance="3", zone="b"}', values: "1x20" }
+      - { series: 'mq9_meta_zone_info{job="three", instance="1", zone="a"}', values: "1x20" }
+      - { series: 'mq9_meta_zone_info{job="three", instance="2", zone="b"}', values: "1x20" }
+      - { series: 'mq9_meta_zone_info{job="three", instance="3", zone="c"}', values: "1x20" }
+      - { series: 'mq9_meta_zone_info{job="none", instance="1"}', values: "1x20" }
+      - { series: 'mq9_meta_zone_info{job="none", instance="2"}', values: "1x20" }
+      - { series: 'mq9_meta_peers{job="two", instance="1"}', values: "2x20" }
+      - { series: 'mq9_meta_peers{job="three", instance="1"}', values: "2x20" }
+      - { series: 'mq9_meta_peers{job="none", instance="1"}', values: "2x20" }
+    promql_expr_test:
+      - expr: 'count by (alertname, job, zone) (ALERTS{alertstate="firing"})'
+        eval_time: 16m
+        exp_samples: [{ labels: '{alertname="Mq9ZoneLossStopsMeta", job="two", zone="a"}', value: 1 }]

@@ -113,7 +113,7 @@ async def test_metrics_show_lost_redundancy(pages: tuple[MetaCluster, Pages]) ->
 
 async def test_a_node_without_a_leader_is_unhealthy(tmp_path: Path) -> None:
     """Only one of three nodes runs."""
-    cluster = MetaCluster(tmp_path, monitor_port=0)
+    cluster = MetaCluster(tmp_path, monitor_port=0, zone="east")
     process = cluster.spawn("n0")
     match = re.search(r" monitor=(\S+) ", process.read_line())
     assert match
@@ -126,6 +126,7 @@ async def test_a_node_without_a_leader_is_unhealthy(tmp_path: Path) -> None:
         await until("an answer", answered)
         process.drain_output()
         assert (shown.metric("mq9_meta_peers"), shown.metric("mq9_meta_peers_connected")) == (2, 0)
+        assert shown.metric('mq9_meta_zone_info{zone="east"}') == 1
 
 
 def test_every_field_of_the_status_is_shown() -> None:

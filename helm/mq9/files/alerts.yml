@@ -28,13 +28,22 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "a meta node does not reach {{ $value }} of the others, so the next failure can cost the majority: see `mq9 cluster status`"
+          summary: "a meta node does not reach {{ $value }} of the others, so the majority is at risk or lost: see `mq9 cluster status`"
       - alert: Mq9ZoneLossStopsWrites
         expr: max by (namespace, job, zone) (mq9_meta_slots_needing_zone) > 0
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} slots would accept no messages without the zone {{ $labels.zone }}: add brokers in another zone"
+      - alert: Mq9ZoneLossStopsMeta
+        # The other nodes are no majority.
+        expr: >-
+          count by (namespace, job, zone) (mq9_meta_zone_info{zone!=""})
+          > on (namespace, job) group_left max by (namespace, job) (mq9_meta_peers) / 2
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "the zone {{ $labels.zone }} has {{ $value }} meta nodes, so no leader could be replaced after its loss: spread them"
       - alert: Mq9NotWritable
         expr: mq9_store_writable == 0
         for: 1m

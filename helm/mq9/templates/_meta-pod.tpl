@@ -88,6 +88,12 @@ spec:
   valueFrom:
     fieldRef:
       fieldPath: metadata.name
+{{- if .Values.broker.zoneFromPodLabel }}
+- name: MQ9_META_ZONE
+  valueFrom:
+    fieldRef:
+      fieldPath: metadata.labels['topology.kubernetes.io/zone']
+{{- end }}
 - name: MQ9_META_MEMBERS
   value: {{ include "mq9.metaMembers" . | quote }}
 - name: MQ9_META_CLUSTER
