@@ -27,4 +27,6 @@ def test_no_page_installs_another_version() -> None:
 
 
 def test_changelog_begins_with_this_release() -> None:
-    assert re.findall(r"(?m)^## (\S+)", (ROOT / "CHANGELOG.md").read_text())[0] == __version__
+    headings = re.findall(r"(?m)^## (\S+)", (ROOT / "CHANGELOG.md").read_text())
+    releases = headings[1:] if headings[0] == "Unreleased" else headings
+    assert releases[0] == __version__
