@@ -8,7 +8,8 @@ reasons for the rule:
 
 1. Below the watermark, the store keeps its size: as much history goes as new data has come.
 2. If the disk is about to refuse new data, history goes until there is a safe distance again.
-   That happens only while new data arrives, and only if there is enough history to get there.
+   That happens only while new data arrives, and only if there is enough history to get there,
+   or at least to open a full disk again.
 
 So an idle broker deletes nothing, whatever happens to its disk.
 
@@ -131,9 +132,11 @@ class DiskSpace:
             or now_s < self._demand_until_s
             or any(peer.has_refused for peer in self.peers.values())
         )
-        is_urgent = 0 < lacking_bytes <= history_bytes
-        if has_demand and is_urgent:
-            self._used_bytes_max = min(self._used_bytes_max, stat.used_bytes - lacking_bytes)
+        useful_bytes = _useful_deletion(stat, lacking_bytes, history_bytes)
+        if has_demand and useful_bytes:
+            self._used_bytes_max = min(self._used_bytes_max, stat.used_bytes - useful_bytes)
+        # While the store is writable, each deleted byte helps to keep it so.
+        is_urgent = lacking_bytes > 0 and (stat.writable or useful_bytes > 0)
 
         # A few pages come and go in any store. They are no reason to delete.
         excess_bytes = min(missing_bytes, stat.used_bytes - self._used_bytes_max)
@@ -161,6 +164,17 @@ class DiskSpace:
 
 
 _NO_REPORT: Final = DiskReport()
+
+
+def _useful_deletion(stat: StoreStat, lacking_bytes: int, history_bytes: int) -> int:
+    """Return how much history rule 2 deletes; 0 if that is needless, or would achieve nothing."""
+    if 0 < lacking_bytes <= history_bytes:
+        return lacking_bytes
+    # A small store cannot reach the safe distance, but perhaps it can accept new data again.
+    opening_bytes = stat.slack_bytes + stat.slack_bytes // _STEPS_MIN - stat.reusable_bytes
+    if not stat.writable and 0 < opening_bytes <= history_bytes:
+        return opening_bytes
+    return 0
 
 
 def _count_limit(needed_bytes: int) -> int:

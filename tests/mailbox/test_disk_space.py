@@ -256,6 +256,33 @@ def test_submit_displaces_read_results_only_if_they_are_enough(machine):
     assert machine.send("box", SIZE // 2, task="new") is None
 
 
+@pytest.mark.slow
+def test_refused_submit_evicts_none_of_many_read_results(machine):
+    machine.run_tasks("box", 40)
+    machine.disk.leave_free(0)
+    machine.wait(1)
+    stored_bytes = machine.stored_bytes("box")
+    assert machine.client.send("box", bytes(39 * SIZE), task="new")["code"] == "STORAGE_FULL"
+    assert machine.stored_bytes("box") == stored_bytes
+
+
+@pytest.mark.slow
+def test_unread_results_give_way_beside_another_program(machine):
+    """The program leaves less room than the safe distance."""
+    machine.disk.leave_free(RESERVE + SLACK * 11 // 8)
+    machine.run_tasks("box", 60, is_read=False)
+
+
+def test_unread_results_open_a_disk_that_they_have_filled(machine):
+    machine.run_tasks("box", 17, is_read=False)
+    machine.wait(61)
+    machine.disk.leave_free(RESERVE - 1)
+    machine.wait(1)
+    assert machine.send("box", task="new") == "STORAGE_FULL"
+    machine.wait(5)
+    assert machine.send("box", task="new") is None
+
+
 def test_overdraft_evicts_no_unread_results_for_nothing(machine):
     """Accepted tasks make the store grow, but all its results could not open the disk."""
     machine.run_tasks("results", 10, is_read=False)

@@ -134,16 +134,18 @@ class Pressure:
 
     # --- For a disk -------------------------------------------------------------------------------
 
-    def history_bytes(self, mailbox: Mailbox) -> int | None:
-        """Return what `evict_history` could free, or None if one step cannot count it."""
+    def history_bytes(self, mailbox: Mailbox) -> int:
+        """Return a cautious estimate of what `evict_history` could free.
+
+        Only half of the history counts, because recent results and tombstones stay. Without a
+        ledger, only one page of tasks does: the walk through all mailboxes finds the others.
+        """
         if mailbox.keeps_tasks or not self._has_tasks(mailbox):
             return 0
         ledger = find_ledger(mailbox)
-        if ledger is not None and ledger.position is None:
-            # All of a task with steps counts, because its result may have been read too.
-            return ledger.sizes[Rank.STEPS] + ledger.sizes[Rank.READ]
-        page = self._eviction.count(mailbox, b"")
-        return None if page.next_after_key else page.history_bytes
+        if ledger is None or ledger.position is not None:
+            return self._eviction.count(mailbox, b"").history_bytes // 2
+        return (ledger.sizes[Rank.STEPS] + ledger.sizes[Rank.READ]) // 2
 
     def evict_history(self, mailbox: Mailbox, size: int) -> bool:
         """`make_room` for a request on a full disk. It takes no unread result.

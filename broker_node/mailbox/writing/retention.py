@@ -178,7 +178,7 @@ class Retention:
         if size > mailbox.size_bytes:
             return True
         of_tasks = self._mailboxes.events.pressure.history_bytes(mailbox)
-        if of_tasks is None or of_tasks >= size:
+        if of_tasks >= size:
             return False
         # One old message is then enough, so a failed attempt deletes next to nothing.
         is_usual_size = mailbox.messages > 0 and size * mailbox.messages <= mailbox.size_bytes

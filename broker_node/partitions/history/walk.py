@@ -60,7 +60,10 @@ class Totals:
 
         If a backlog fills it, deleting them would gain little, and callers need backpressure.
         """
-        return max(self.unread_bytes - int(DISK_UNREAD_FRACTION * self.size_bytes), 0)
+        other_bytes = self.size_bytes - self.unread_bytes
+        # With so many bytes, they are DISK_UNREAD_FRACTION of all that remains.
+        kept_bytes = int(other_bytes * DISK_UNREAD_FRACTION / (1 - DISK_UNREAD_FRACTION))
+        return max(self.unread_bytes - kept_bytes, 0)
 
 
 class TimedSteps:
