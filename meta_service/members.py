@@ -108,6 +108,14 @@ class Members:
 
     def on_hello(self, peer: str, configured: Names) -> None:
         """A peer has announced its configured list. That of an older release is empty."""
+        is_news = configured not in (self.configured, self._announced.get(peer))
+        if configured and is_news:
+            log.warning(
+                "--members has %s on %s, but %s here; a new cluster needs the same list everywhere",
+                describe(configured),
+                peer,
+                describe(self.configured),
+            )
         if configured:
             self._announced[peer] = configured
         else:

@@ -242,3 +242,5 @@ async def cluster(session: ClusterSession) -> None:
         result.measure("unlinked", len(status.unlinked), "")
         for problem in status.link_problems():
             result.worsen(WARNING, problem)
+        if strays := status.stray_meta_nodes():
+            result.worsen(WARNING, strays)

@@ -51,6 +51,8 @@ class ClusterStatus:
     jobs: list[meta.Job] = field(default_factory=list)
     # the feature level of each meta node; 0: old, or unknown
     meta_levels: dict[str, int] = field(default_factory=dict)
+    # the meta nodes with which their leader is connected
+    meta_followers: frozenset[str] = frozenset()
 
     @classmethod
     async def read(cls, session: ClusterSession) -> ClusterStatus:
@@ -71,6 +73,7 @@ class ClusterStatus:
             wrong_clocks=clocks,
             jobs=list(known.jobs),
             meta_levels=levels,
+            meta_followers=frozenset(known.connected),
         )
 
     @property
@@ -125,6 +128,18 @@ class ClusterStatus:
             if node in running
         }
 
+    def stray_meta_nodes(self) -> str:
+        """Name the meta nodes that answer, but are not connected with their leader, if any."""
+        leader = meta_leader(self.meta_nodes)
+        answering = {node["node"] for node in self.meta_nodes if node["role"] != UNREACHABLE}
+        strays = sorted(answering - self.meta_followers - {leader})
+        if not leader or not strays:
+            return ""
+        return (
+            f"meta nodes are not connected with their leader {leader}: {', '.join(strays)}. "
+            "Check the network, their --node and their --members"
+        )
+
     def link_problems(self) -> list[str]:
         """The missing links between brokers, with the next step."""
         problems = []
@@ -175,6 +190,7 @@ class ClusterStatus:
         awaited = sorted(holders.intersection(fenced))
         too_few = shortage(self.view.config, self.view.brokers, self.view.slots)
         waiting = stalled_text(self.jobs)
+        strays = self.stray_meta_nodes()
         texts: dict[str, object] = {
             "the meta service is being rebuilt: start the brokers with their data": self.view.config.is_rebuilding,
             f"{len(slots.not_writable)} slots accept no messages": slots.not_writable,
@@ -185,6 +201,7 @@ class ClusterStatus:
             f"no heartbeat from {', '.join(fenced)}: start the broker again, or remove it with `mq9 cluster forget`": fenced,
             **dict.fromkeys(self.link_problems(), True),
             f"meta nodes do not answer: {', '.join(unreachable)}": unreachable,
+            strays: strays,
             f"{len(slots.under_replicated)} slots have a replica that is not in sync": slots.under_replicated,
             waiting: waiting,
             f"{', '.join(archives)} cannot use the archive: see the log of the broker": archives,
@@ -403,6 +420,7 @@ async def _meta_node(client: MetaClient, address: str, known: meta.StatusReply) 
         return {"node": "", "address": address, "role": UNREACHABLE}
     if status.role != "leader":  # only what the leader knows decides
         status.ClearField("peer_levels")
+        status.ClearField("connected")
     known.MergeFrom(status)
     known.peer_levels.setdefault(status.node, status.feature_level)
     numbers = {

@@ -707,6 +707,17 @@ def test_status_names_brokers_without_data_that_lack_links() -> None:
     assert (status.cuts, status.unlinked) == ([], ["new (to b0)"])
 
 
+@pytest.mark.parametrize("followers", [{"m2"}, {"m2", "m3"}])
+def test_status_names_meta_nodes_that_their_leader_lacks(followers: set[str]) -> None:
+    roles = {"m1": "leader", "m2": "follower", "m3": "follower"}
+    nodes = [{"node": name, "role": role, "term": 1} for name, role in roles.items()]
+    nothing = summary(meta.ClusterConfig(), [], [])
+    status = ClusterStatus(meta.Delta(), nothing, nodes, {}, meta_followers=frozenset(followers))
+    causes = [problem.split(".")[0] for problem in status.problems()]
+    expected = ["meta nodes are not connected with their leader m1: m3"]
+    assert causes == ([] if "m3" in followers else expected)
+
+
 def test_status_names_brokers_with_a_full_disk() -> None:
     brokers = [meta.Broker(id="b0", state=meta.ALIVE), meta.Broker(id="b1", state=meta.ALIVE)]
     heartbeats = {"b0": meta.HeartbeatRequest(), "b1": meta.HeartbeatRequest(disk_full=True)}
