@@ -344,9 +344,12 @@ class Api:
         if request.configure.HasField("access"):
             await self._await_data_broker(context)
         if op == "transfer" and request.transfer.slot in self._cache.view.slots:
-            self._sessions.balancer.on_transfer(
-                self._cache.view.slots[request.transfer.slot], self._clock.monotonic_s()
-            )
+            view, balancer = self._cache.view, self._sessions.balancer
+            now_s, present = self._clock.monotonic_s(), view.slots[request.transfer.slot]
+            balancer.on_transfer(present, now_s)
+            if request.prefers_hand_over and balancer.plan_transfer(view, request.transfer, now_s):
+                planned = meta.SlotResult(outcome=meta.OK, slot=present)
+                return meta.AdminReply(rev=self._cache.rev, result=planned)
         if op == "balance":
             self._sessions.balancer.balance_now(self._clock.monotonic_s())
             return meta.AdminReply(rev=self._cache.rev, result=meta.SlotResult(outcome=meta.OK))

@@ -123,6 +123,18 @@ class Balancer:
         if (first := shard_of(slot).start) not in self._planned:
             self._chosen_until_s[first, slot.epoch + 1] = now_s + CHOSEN_S
 
+    def plan_transfer(self, view: View, transfer: meta.TransferPrimary, now_s: float) -> bool:
+        """Plan the transfer of an operator as a hand-over.
+
+        False: the caller proposes the change, which is then imposed, or rejected with its reason.
+        """
+        slot = view.slots[transfer.slot]
+        is_current = (slot.epoch, slot.ver) == (transfer.epoch, transfer.ver)
+        is_follower = transfer.to in slot.isr and transfer.to != slot.primary
+        if not (is_current and is_follower and view.is_serving(transfer.to)):
+            return False
+        return self.hand_over(view.slots[shard_of(slot).start], transfer.to, now_s)
+
     def may_be_kept(self, view: View) -> set[int]:
         """The slots that must stay at their leader, and all slots of the leaders that have not asked yet."""
         asked = {each.incarnation for each in self._members.values() if each.kept is not None}

@@ -885,6 +885,9 @@ META_BROKERS_MAX: Final = 1_000
 META_WITNESS_WAIT_S: Final = 1.5
 #: the complete slot table is in memory and in every snapshot
 META_SLOTS_MAX: Final = 4_096
+# `mq9 cluster transfer` waits this long for a hand-over, and then imposes the change. The leader
+# learns of it within a second, and the meta service gives it five more.
+TRANSFER_HAND_OVER_S: Final = 6.0
 # name of a broker, zone or address
 META_NAME_BYTES_MAX: Final = 256
 # heartbeat and watch streams of one meta node

@@ -384,10 +384,12 @@ async def rebuild(session: ClusterSession) -> None:
 @command(app, "transfer")
 async def transfer(session: ClusterSession, slot: SlotNumber, node: Node) -> None:
     """Make another in-sync replica the leader of a slot and its shard."""
+    from mq9.cli.cluster_transfer import transfer_shard  # noqa: PLC0415  # needs gRPC
+
     async with session.client() as client:
         found = await _read_slot(client, slot)
         if not (_has_neighbours(found) and found.primary == node):
-            found = (await change_cluster(client, transfer={**_version(found), "to": node})).slot
+            found = await transfer_shard(client, found, node)
     _print_slot(session, f"{node} leads slot {slot} in epoch {found.epoch}", slot, found)
 
 

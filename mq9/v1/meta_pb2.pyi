@@ -574,8 +574,9 @@ class GetOffsetsReply(_message.Message):
     def __init__(self, rev: _Optional[int] = ..., floors: _Optional[_Iterable[_Union[Floor, _Mapping]]] = ...) -> None: ...
 
 class AdminRequest(_message.Message):
-    __slots__ = ("request", "drain", "forget", "transfer", "start_move", "finish_move", "cancel_move", "unclean_elect", "configure", "balance", "reshape", "learn", "rebuild")
+    __slots__ = ("request", "prefers_hand_over", "drain", "forget", "transfer", "start_move", "finish_move", "cancel_move", "unclean_elect", "configure", "balance", "reshape", "learn", "rebuild")
     REQUEST_FIELD_NUMBER: _ClassVar[int]
+    PREFERS_HAND_OVER_FIELD_NUMBER: _ClassVar[int]
     DRAIN_FIELD_NUMBER: _ClassVar[int]
     FORGET_FIELD_NUMBER: _ClassVar[int]
     TRANSFER_FIELD_NUMBER: _ClassVar[int]
@@ -589,6 +590,7 @@ class AdminRequest(_message.Message):
     LEARN_FIELD_NUMBER: _ClassVar[int]
     REBUILD_FIELD_NUMBER: _ClassVar[int]
     request: RequestId
+    prefers_hand_over: bool
     drain: Drain
     forget: ForgetBroker
     transfer: TransferPrimary
@@ -601,7 +603,7 @@ class AdminRequest(_message.Message):
     reshape: Reshape
     learn: KnownView
     rebuild: Rebuild
-    def __init__(self, request: _Optional[_Union[RequestId, _Mapping]] = ..., drain: _Optional[_Union[Drain, _Mapping]] = ..., forget: _Optional[_Union[ForgetBroker, _Mapping]] = ..., transfer: _Optional[_Union[TransferPrimary, _Mapping]] = ..., start_move: _Optional[_Union[StartMove, _Mapping]] = ..., finish_move: _Optional[_Union[FinishMove, _Mapping]] = ..., cancel_move: _Optional[_Union[CancelMove, _Mapping]] = ..., unclean_elect: _Optional[_Union[UncleanElect, _Mapping]] = ..., configure: _Optional[_Union[Configure, _Mapping]] = ..., balance: _Optional[_Union[Balance, _Mapping]] = ..., reshape: _Optional[_Union[Reshape, _Mapping]] = ..., learn: _Optional[_Union[KnownView, _Mapping]] = ..., rebuild: _Optional[_Union[Rebuild, _Mapping]] = ...) -> None: ...
+    def __init__(self, request: _Optional[_Union[RequestId, _Mapping]] = ..., prefers_hand_over: _Optional[bool] = ..., drain: _Optional[_Union[Drain, _Mapping]] = ..., forget: _Optional[_Union[ForgetBroker, _Mapping]] = ..., transfer: _Optional[_Union[TransferPrimary, _Mapping]] = ..., start_move: _Optional[_Union[StartMove, _Mapping]] = ..., finish_move: _Optional[_Union[FinishMove, _Mapping]] = ..., cancel_move: _Optional[_Union[CancelMove, _Mapping]] = ..., unclean_elect: _Optional[_Union[UncleanElect, _Mapping]] = ..., configure: _Optional[_Union[Configure, _Mapping]] = ..., balance: _Optional[_Union[Balance, _Mapping]] = ..., reshape: _Optional[_Union[Reshape, _Mapping]] = ..., learn: _Optional[_Union[KnownView, _Mapping]] = ..., rebuild: _Optional[_Union[Rebuild, _Mapping]] = ...) -> None: ...
 
 class Drain(_message.Message):
     __slots__ = ("node", "cancel")

@@ -134,11 +134,17 @@ async def test_reports_survive_a_transfer(tmp_path: Path) -> None:
         async def transfer() -> None:
             cli = Cli(cluster.brokers[leader].url)
             cli.env |= {"MQ9_META": cluster.metas.addresses[0], "MQ9_CLUSTER_TOKEN": cluster.token}
+            # An imposed change would end this lease, and deliver its message again at once.
+            await succeed(worker, f"MSG.SEND.{TARGET}", b"job")
+            assert await fetch(worker, TARGET, hold=True)
             await asyncio.to_thread(cli.ok, "cluster", "transfer", "0", follower)
 
             async def has_moved() -> bool:
                 return await cluster.owner(TARGET) == follower
 
             await until("the transfer", has_moved)
+            assert await fetch(worker, TARGET, hold=True) == []
 
-        await check_reports(cluster.brokers[leader].url, transfer)
+        url = cluster.brokers[leader].url
+        async with await nats.connect(url, allow_reconnect=False) as worker:
+            await check_reports(url, transfer)

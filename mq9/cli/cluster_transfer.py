@@ -1,0 +1,41 @@
+"""Changes the leader of a shard for `mq9 cluster transfer`.
+
+The present leader is asked to hand the shard over, so that leases continue and no request fails.
+If it cannot, the meta service imposes the change (docs/design/cluster.md#hand-over).
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import anyio
+
+from mq9.cli.cluster_session import change_cluster
+from mq9.limits import TRANSFER_HAND_OVER_S
+from mq9.meta.client import MetaClient
+from mq9.v1 import meta_pb2 as meta
+
+_POLL_S: Final = 0.1
+
+
+async def transfer_shard(client: MetaClient, slot: meta.Slot, node: str) -> meta.Slot:
+    """Make `node` the leader of the shard of this slot, and return the changed slot.
+
+    Raises INVALID_REQUEST or UNAVAILABLE if the meta service rejects the change.
+    """
+    result = await change_cluster(client, transfer=_transfer(slot, node), prefers_hand_over=True)
+    if result.slot.primary == node:
+        return result.slot
+
+    latest = slot
+    deadline_s = anyio.current_time() + TRANSFER_HAND_OVER_S
+    while latest.epoch == slot.epoch and anyio.current_time() < deadline_s:
+        await anyio.sleep(_POLL_S)
+        latest = next(each for each in (await client.view()).slots if each.slot == slot.slot)
+    if latest.primary == node:
+        return latest
+    return (await change_cluster(client, transfer=_transfer(latest, node))).slot
+
+
+def _transfer(slot: meta.Slot, node: str) -> meta.TransferPrimary:
+    return meta.TransferPrimary(slot=slot.slot, epoch=slot.epoch, ver=slot.ver, to=node)
