@@ -72,6 +72,8 @@ class DiskSpace:
         self.available_bytes = 0
         # Below the watermark, the store should use no more than this.
         self._used_bytes_max: int | None = None
+        # The smallest size of the store since it last grew by a step.
+        self._used_bytes_before: int | None = None
         self._demand_until_s = -math.inf
         self._refused_until_s = -math.inf
 
@@ -120,8 +122,7 @@ class DiskSpace:
         if self._used_bytes_max is None or missing_bytes <= 0:
             self._used_bytes_max = stat.used_bytes
         self._used_bytes_max = min(self._used_bytes_max, stat.used_bytes)
-        if stat.used_bytes - self._used_bytes_max >= step_bytes:
-            self._demand_until_s = now_s + _DEMAND_S
+        self._notice_growth(stat.used_bytes, step_bytes, now_s)
 
         # Rule 2. Lowering the limit is enough, because rule 1 then does the work.
         lacking_bytes = stat.safe_room_bytes - stat.room_bytes
@@ -136,7 +137,7 @@ class DiskSpace:
         if has_demand and useful_bytes:
             self._used_bytes_max = min(self._used_bytes_max, stat.used_bytes - useful_bytes)
         # While the store is writable, each deleted byte helps to keep it so.
-        is_urgent = lacking_bytes > 0 and (stat.writable or useful_bytes > 0)
+        is_urgent = has_demand and lacking_bytes > 0 and (stat.writable or useful_bytes > 0)
 
         # A few pages come and go in any store. They are no reason to delete.
         excess_bytes = min(missing_bytes, stat.used_bytes - self._used_bytes_max)
@@ -155,6 +156,14 @@ class DiskSpace:
             history_bytes={name or self.node: size for name, size in self.history_bytes.items()},
             has_refused=has_refused,
         )
+
+    def _notice_growth(self, used_bytes: int, step_bytes: int, now_s: float) -> None:
+        """Each step of growth shows for a while that new data arrives."""
+        if self._used_bytes_before is None or used_bytes < self._used_bytes_before:
+            self._used_bytes_before = used_bytes
+        elif used_bytes - self._used_bytes_before >= step_bytes:
+            self._used_bytes_before = used_bytes
+            self._demand_until_s = now_s + _DEMAND_S
 
     def _histories(self) -> list[int]:
         """The history on the disk of this broker, for each leader that has some."""

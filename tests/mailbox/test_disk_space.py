@@ -215,6 +215,17 @@ def test_idle_broker_deletes_nothing_for_another_program(machine, free_bytes):
     assert machine.disk.used_bytes >= used_bytes
 
 
+@pytest.mark.slow
+def test_idle_broker_keeps_unread_results_that_passed_the_mark(machine):
+    machine.run_tasks("box", 78, is_read=False)
+    machine.wait(61)
+    stat = machine.disk.stat()
+    assert stat.safe_room_bytes < stat.room_bytes < stat.watermark_bytes - 2 * SIZE
+    machine.disk.leave_free(RESERVE // 2)
+    machine.wait(15)
+    assert machine.disk.used_bytes >= stat.used_bytes
+
+
 def test_history_stays_if_it_is_too_little_to_open_the_disk(machine):
     machine.process("box", 5)
     machine.run_tasks("tasks", 3)

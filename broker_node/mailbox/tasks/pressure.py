@@ -134,18 +134,27 @@ class Pressure:
 
     # --- For a disk -------------------------------------------------------------------------------
 
-    def history_bytes(self, mailbox: Mailbox) -> int:
+    def history_bytes(self, mailbox: Mailbox, wanted_bytes: int) -> int:
         """Return a cautious estimate of what `evict_history` could free.
 
         Only half of the history counts, because recent results and tombstones stay. Without a
-        ledger, only one page of tasks does: the walk through all mailboxes finds the others.
+        ledger, the count ends at `wanted_bytes`, or after the work of one turn.
         """
         if mailbox.keeps_tasks or not self._has_tasks(mailbox):
             return 0
         ledger = find_ledger(mailbox)
-        if ledger is None or ledger.position is not None:
-            return self._eviction.count(mailbox, b"").history_bytes // 2
-        return (ledger.sizes[Rank.STEPS] + ledger.sizes[Rank.READ]) // 2
+        if ledger is not None and ledger.position is None:
+            return (ledger.sizes[Rank.STEPS] + ledger.sizes[Rank.READ]) // 2
+
+        found_bytes, rows, after_key = 0, 0, b""
+        while found_bytes // 2 < wanted_bytes and rows < RECLAIM_PER_TICK:
+            page = self._eviction.count(mailbox, after_key)
+            found_bytes += page.history_bytes
+            rows += page.rows
+            after_key = page.next_after_key
+            if not after_key:
+                break
+        return found_bytes // 2
 
     def evict_history(self, mailbox: Mailbox, size: int) -> bool:
         """`make_room` for a request on a full disk. It takes no unread result.

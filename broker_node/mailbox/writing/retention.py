@@ -177,7 +177,7 @@ class Retention:
         """Whether one step shows that a mailbox cannot free so many bytes."""
         if size > mailbox.size_bytes:
             return True
-        of_tasks = self._mailboxes.events.pressure.history_bytes(mailbox)
+        of_tasks = self._mailboxes.events.pressure.history_bytes(mailbox, size)
         if of_tasks >= size:
             return False
         # One old message is then enough, so a failed attempt deletes next to nothing.
