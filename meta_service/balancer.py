@@ -69,6 +69,8 @@ class _HandOver:
     to: str
     is_required: bool  # not only for balance
     since_s: float | None = None  # when the leader learned of it
+    # An operator has asked for it. The leader then tries also a shard that it would rather keep.
+    is_by_operator: bool = False
 
 
 @dataclass(slots=True)
@@ -103,7 +105,8 @@ class Balancer:
         mine = [
             each
             for each in self._planned.values()
-            if each.shard.primary == request.node and not self._kept_of(each.shard)
+            if each.shard.primary == request.node
+            and (each.is_by_operator or not self._kept_of(each.shard))
         ]
         reply = meta.HandOverReply(
             reshapes=self._reshapes.get(request.node, ()), stalled=stalled_text(self.jobs.current)
@@ -133,7 +136,14 @@ class Balancer:
         is_follower = transfer.to in slot.isr and transfer.to != slot.primary
         if not (is_current and is_follower and view.is_serving(transfer.to)):
             return False
-        return self.hand_over(view.slots[shard_of(slot).start], transfer.to, now_s)
+        if not self._is_asking(slot.primary, now_s):
+            return False
+        shard = view.slots[shard_of(slot).start]
+        self._planned[shard.slot] = _HandOver(
+            shard, transfer.to, is_required=True, is_by_operator=True
+        )
+        self._chosen_until_s[shard.slot, shard.epoch + 1] = now_s + CHOSEN_S
+        return True
 
     def may_be_kept(self, view: View) -> set[int]:
         """The slots that must stay at their leader, and all slots of the leaders that have not asked yet."""
@@ -217,15 +227,21 @@ class Balancer:
             elif planned.since_s is not None and now_s - planned.since_s > HAND_OVER_S:
                 del self._planned[number]
                 self._failed_until_s[number] = now_s + KEPT_S
-            elif not self._can_hand_over(slot, now_s):
+            elif not self._is_possible(planned, slot, now_s):
                 del self._planned[number]
 
+    def _is_possible(self, planned: _HandOver, shard: meta.Slot, now_s: float) -> bool:
+        if planned.is_by_operator:
+            return self._is_asking(shard.primary, now_s)
+        return self._can_hand_over(shard, now_s)
+
     def _can_hand_over(self, shard: meta.Slot, now_s: float) -> bool:
-        member = self._members.get(shard.primary)
-        is_asking = (
-            member is not None and now_s - member.asked_s < SILENT_S and not self._kept_of(shard)
-        )
-        return is_asking and now_s >= self._failed_until_s.get(shard.slot, now_s)
+        has_failed = now_s < self._failed_until_s.get(shard.slot, now_s)
+        return self._is_asking(shard.primary, now_s) and not (has_failed or self._kept_of(shard))
+
+    def _is_asking(self, name: str, now_s: float) -> bool:
+        member = self._members.get(name)
+        return member is not None and now_s - member.asked_s < SILENT_S
 
     def _update_members(self, view: View, now_s: float) -> None:
         lagging = {name for slot in view.shards() for name in slot.replicas if name not in slot.isr}

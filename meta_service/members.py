@@ -109,7 +109,7 @@ class Members:
     def on_hello(self, peer: str, configured: Names) -> None:
         """A peer has announced its configured list. That of an older release is empty."""
         is_news = configured not in (self.configured, self._announced.get(peer))
-        if configured and is_news:
+        if configured and is_news and not self.stored:
             log.warning(
                 "--members has %s on %s, but %s here; a new cluster needs the same list everywhere",
                 describe(configured),

@@ -11,6 +11,7 @@ from typing import Final
 import anyio
 
 from mq9.cli.cluster_session import change_cluster
+from mq9.errors import UnavailableError
 from mq9.limits import TRANSFER_HAND_OVER_S
 from mq9.meta.client import MetaClient
 from mq9.v1 import meta_pb2 as meta
@@ -23,18 +24,38 @@ async def transfer_shard(client: MetaClient, slot: meta.Slot, node: str) -> meta
 
     Raises INVALID_REQUEST or UNAVAILABLE if the meta service rejects the change.
     """
-    result = await change_cluster(client, transfer=_transfer(slot, node), prefers_hand_over=True)
-    if result.slot.primary == node:
-        return result.slot
-
-    latest = slot
     deadline_s = anyio.current_time() + TRANSFER_HAND_OVER_S
+    while True:
+        is_in_time = anyio.current_time() < deadline_s
+        try:
+            result = await change_cluster(
+                client, transfer=_transfer(slot, node), prefers_hand_over=is_in_time
+            )
+        except UnavailableError:
+            # The hand-over may have ended just before this request.
+            slot = await _read_again(client, slot)
+            if slot.primary == node:
+                return slot
+            raise
+        if result.slot.primary == node:
+            return result.slot
+        # The next epoch can also come from a split, or from an earlier plan for another leader.
+        slot = await _await_next_epoch(client, slot, deadline_s)
+        if slot.primary == node:
+            return slot
+
+
+async def _await_next_epoch(client: MetaClient, slot: meta.Slot, deadline_s: float) -> meta.Slot:
+    """Return the slot when its epoch has changed, or as it is at the deadline."""
+    latest = slot
     while latest.epoch == slot.epoch and anyio.current_time() < deadline_s:
         await anyio.sleep(_POLL_S)
-        latest = next(each for each in (await client.view()).slots if each.slot == slot.slot)
-    if latest.primary == node:
-        return latest
-    return (await change_cluster(client, transfer=_transfer(latest, node))).slot
+        latest = await _read_again(client, slot)
+    return latest
+
+
+async def _read_again(client: MetaClient, slot: meta.Slot) -> meta.Slot:
+    return next(each for each in (await client.view()).slots if each.slot == slot.slot)
 
 
 def _transfer(slot: meta.Slot, node: str) -> meta.TransferPrimary:

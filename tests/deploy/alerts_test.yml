@@ -160,6 +160,8 @@ tests:
       - { series: 'mq9_meta_zone_info{job="three", instance="3", zone="c"}', values: "1x20" }
       - { series: 'mq9_meta_zone_info{job="none", instance="1"}', values: "1x20" }
       - { series: 'mq9_meta_zone_info{job="none", instance="2"}', values: "1x20" }
+      - { series: 'mq9_meta_zone_info{job="sole", instance="1", zone="a"}', values: "1x20" }
+      - { series: 'mq9_meta_peers{job="sole", instance="1"}', values: "0x20" }
       - { series: 'mq9_meta_peers{job="two", instance="1"}', values: "2x20" }
       - { series: 'mq9_meta_peers{job="three", instance="1"}', values: "2x20" }
       - { series: 'mq9_meta_peers{job="none", instance="1"}', values: "2x20" }

@@ -169,3 +169,22 @@ def test_required_changes_happen_without_help() -> None:
     assert not cluster.balancer.hand_over(
         cluster.view.slots[2], "b", cluster.now_s + SILENT_S + 1
     ), "it has stopped"
+
+
+def test_operator_gets_a_hand_over_of_a_busy_shard() -> None:
+    cluster = Cluster()
+    cluster.run(QUIET_S + 30)
+    slot = next(each for each in cluster.view.slots.values() if each.primary == "b")
+    cluster.kept["b"] = [slot.slot]
+    cluster.run(1)
+
+    def plan(to: str) -> bool:
+        transfer = meta.TransferPrimary(slot=slot.slot, epoch=slot.epoch, ver=slot.ver, to=to)
+        return cluster.balancer.plan_transfer(cluster.view, transfer, cluster.now_s)
+
+    assert (plan("b"), plan("unknown"), plan("a")) == (False, False, True)
+    cluster.run(1)
+    cluster.kept.clear()
+    cluster.run(30)
+    assert cluster.view.slots[slot.slot].primary == "a"
+    assert not cluster.proposed

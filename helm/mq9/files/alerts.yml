@@ -36,10 +36,10 @@ groups:
         annotations:
           summary: "{{ $value }} slots would accept no messages without the zone {{ $labels.zone }}: add brokers in another zone"
       - alert: Mq9ZoneLossStopsMeta
-        # The other nodes are no majority.
+        # The other nodes are no majority. A sole node is not meant to survive anything.
         expr: >-
           count by (namespace, job, zone) (mq9_meta_zone_info{zone!=""})
-          > on (namespace, job) group_left max by (namespace, job) (mq9_meta_peers) / 2
+          > on (namespace, job) group_left max by (namespace, job) (mq9_meta_peers > 0) / 2
         for: 15m
         labels: { severity: warning }
         annotations:

@@ -26,6 +26,9 @@ spec:
             name: {{ include "mq9.fullname" . }}-replication
       env:
         {{- $settings := mergeOverwrite (dict "raise_replication" true) (default dict .Values.meta.settings) }}
+        {{- if .Values.broker.zoneFromPodLabel }}
+        {{- $settings = omit $settings "zone" }}
+        {{- end }}
         {{- $own := print (include "mq9.metaEnv" .) (include "mq9.settings" (dict "prefix" "MQ9_META_" "settings" $settings)) }}
         {{- include "mq9.env" (dict "own" $own "extra" .Values.meta.extraEnv) | nindent 8 }}
       ports:
