@@ -122,7 +122,7 @@ class DiskSpace:
         if self._used_bytes_max is None or missing_bytes <= 0:
             self._used_bytes_max = stat.used_bytes
         self._used_bytes_max = min(self._used_bytes_max, stat.used_bytes)
-        self._notice_growth(stat.used_bytes, step_bytes, now_s)
+        self._notice_growth(stat, step_bytes, now_s)
 
         # Rule 2. Lowering the limit is enough, because rule 1 then does the work.
         lacking_bytes = stat.safe_room_bytes - stat.room_bytes
@@ -157,9 +157,11 @@ class DiskSpace:
             has_refused=has_refused,
         )
 
-    def _notice_growth(self, used_bytes: int, step_bytes: int, now_s: float) -> None:
-        """Each step of growth shows for a while that new data arrives."""
-        if self._used_bytes_before is None or used_bytes < self._used_bytes_before:
+    def _notice_growth(self, stat: StoreStat, step_bytes: int, now_s: float) -> None:
+        """Each step of growth below the watermark shows for a while that new data needs room."""
+        used_bytes = stat.used_bytes
+        has_room = stat.room_bytes >= stat.watermark_bytes
+        if has_room or self._used_bytes_before is None or used_bytes < self._used_bytes_before:
             self._used_bytes_before = used_bytes
         elif used_bytes - self._used_bytes_before >= step_bytes:
             self._used_bytes_before = used_bytes

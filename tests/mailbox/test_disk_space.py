@@ -217,7 +217,7 @@ def test_idle_broker_deletes_nothing_for_another_program(machine, free_bytes):
 
 @pytest.mark.slow
 def test_idle_broker_keeps_unread_results_that_passed_the_mark(machine):
-    machine.run_tasks("box", 78, is_read=False)
+    machine.run_tasks("box", 90, is_read=False)
     machine.wait(61)
     stat = machine.disk.stat()
     assert stat.safe_room_bytes < stat.room_bytes < stat.watermark_bytes - 2 * SIZE
