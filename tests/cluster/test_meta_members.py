@@ -20,6 +20,7 @@ from mq9.v1 import meta_pb2 as meta
 from tests.cluster.namespaces import Network, unavailable
 from tests.meta.cluster import MetaCluster, Place, until
 from tests.support.certificates import Authority
+from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.anyio
 
@@ -70,7 +71,10 @@ async def wait_for_renewal(session):
 async def test_broker_ignores_another_cluster_at_its_only_address(tmp_path, foreign_token):
     async with MetaCluster(tmp_path / "ours", token="ours", **ONE_BROKER) as ours:
         await ours.leader()
-        address, places = ours.address("n0"), {"n0": ours.places["n0"]}
+        address = ours.address("n0")
+        # Only the API has the old address. At the old Raft port, the node would refuse to start.
+        (raft_port,) = free_ports(1)
+        places = {"n0": Place("127.0.0.1", raft_port, ours.places["n0"].api_port)}
         foreign = MetaCluster(tmp_path / "theirs", places=places, token=foreign_token, **ONE_BROKER)
         async with started_session(tmp_path, address, "ours") as session:
             cluster_id = session.cluster_id
