@@ -108,6 +108,7 @@ class Balancer:
             if each.shard.primary == request.node
             and (each.is_by_operator or not self._kept_of(each.shard))
         ]
+        mine.sort(key=lambda each: not each.is_by_operator)  # An operator waits only for seconds.
         reply = meta.HandOverReply(
             reshapes=self._reshapes.get(request.node, ()), stalled=stalled_text(self.jobs.current)
         )
@@ -226,7 +227,9 @@ class Balancer:
                 del self._planned[number]
             elif planned.since_s is not None and now_s - planned.since_s > HAND_OVER_S:
                 del self._planned[number]
-                self._failed_until_s[number] = now_s + KEPT_S
+                # The transfer of an operator is imposed next, and the new leader has not failed.
+                if not planned.is_by_operator:
+                    self._failed_until_s[number] = now_s + KEPT_S
             elif not self._is_possible(planned, slot, now_s):
                 del self._planned[number]
 

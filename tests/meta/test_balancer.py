@@ -188,3 +188,16 @@ def test_operator_gets_a_hand_over_of_a_busy_shard() -> None:
     cluster.run(30)
     assert cluster.view.slots[slot.slot].primary == "a"
     assert not cluster.proposed
+
+
+def test_declined_transfer_comes_first_and_leaves_no_mark() -> None:
+    cluster = Cluster()
+    cluster.run(QUIET_S + 1, helps=False)
+    last = cluster.view.slots[SLOTS - 1]
+    transfer = meta.TransferPrimary(slot=last.slot, epoch=last.epoch, ver=last.ver, to="b")
+    assert cluster.balancer.plan_transfer(cluster.view, transfer, cluster.now_s)
+    assert cluster.ask("a")[0].slot == last.slot
+
+    cluster.run(HAND_OVER_S + 1, helps=False)
+    cluster.lead(last.slot, "b")
+    assert cluster.balancer.hand_over(cluster.view.slots[last.slot], "c", cluster.now_s)
