@@ -69,7 +69,10 @@ class Api:
         cluster_time: ClusterTime,
         own: Member,
     ) -> None:
-        """`own`: where this node listens, for a node that has neither --members nor a roster."""
+        """Create the API.
+
+        `own` is where this node listens, for a node that has neither --members nor a roster.
+        """
         self._engine = engine
         self._cache = cache
         self._sessions = sessions

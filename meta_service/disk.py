@@ -64,7 +64,10 @@ class Disk:
     """A data directory. Raises DATA_DAMAGED or STORAGE_FAILED; after that, the node must stop."""
 
     def __init__(self, directory: Path, *, sync: bool = True, ballast_bytes: int = 0) -> None:
-        """`ballast_bytes` stay allocated in the file, so that the node survives a full disk."""
+        """Open the directory.
+
+        `ballast_bytes` stay allocated in the file, so that the node survives a full disk.
+        """
         self._ballast_bytes = ballast_bytes
         self.directory = directory
         self._path = directory / DATA_FILE

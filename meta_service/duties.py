@@ -146,7 +146,7 @@ class LeaderDuties:
         heartbeats: Mapping[str, meta.HeartbeatRequest],
         clock: Clock,
     ) -> None:
-        """The API keeps the latest heartbeat of each broker in `heartbeats`."""
+        """Create the duties. The API keeps the latest heartbeat of each broker in `heartbeats`."""
         self._heartbeats = heartbeats
         self._engine = engine
         self._cache = cache

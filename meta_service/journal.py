@@ -94,6 +94,22 @@ class LmdbJournal(Journal):  # type: ignore[misc]  # PySyncObj is published with
             index -= 1
         return index
 
+    def replace(self, entries: list[Entry]) -> None:
+        """Replace the whole log with the last entries of a snapshot.
+
+        The list changes in one step, because the thread of the API reads its ends at any time.
+        """
+        self._entries = list(entries)
+        self.bytes = 0
+        self._disk.clear(JOURNAL)
+        for entry in entries:
+            self._write(*entry)
+
+    def _write(self, command: bytes, index: int, term: int) -> None:
+        self.bytes += len(command)
+        self._disk.put(JOURNAL, INDEX.pack(index), _TERM.pack(term) + command)
+        self.is_dirty = True
+
     # --- PySyncObj's interface, which deletes and reads by position -------------------------------
 
     def add(self, command: bytes, idx: int, term: int) -> None:
@@ -101,15 +117,7 @@ class LmdbJournal(Journal):  # type: ignore[misc]  # PySyncObj is published with
             f"entry {idx} after {self.last_index}"
         )
         self._entries.append((command, idx, term))
-        self.bytes += len(command)
-        self._disk.put(JOURNAL, INDEX.pack(idx), _TERM.pack(term) + command)
-        self.is_dirty = True
-
-    def clear(self) -> None:
-        self._entries = []
-        self.bytes = 0
-        self._disk.clear(JOURNAL)
-        self.is_dirty = True
+        self._write(command, idx, term)
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:  # noqa: N802, N803  # PySyncObj's name
         if entryFrom < len(self._entries):

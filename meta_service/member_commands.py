@@ -63,7 +63,10 @@ def plan_roster(
 
 
 def _check_names_are_known(command: MemberCommand, roster: Roster, members: Members) -> None:
-    """A name that was removed earlier is a repeated command. Any other name is a mistake."""
+    """Refuse the removal of an unknown name.
+
+    A name that was removed earlier is accepted, because it indicates a repeated command.
+    """
     known = roster.wanted.union(*members.lists, (name for name, _ in roster.former))
     if unknown := command.remove - known:
         raise _refusal(
@@ -74,7 +77,10 @@ def _check_names_are_known(command: MemberCommand, roster: Roster, members: Memb
 def _check_move(
     name: str, address: Member, command: MemberCommand, present: Names, running: Names
 ) -> None:
-    """Two processes must never act as one member, so only a stopped member can move."""
+    """Refuse a new address for a member, unless the member is stopped and being replaced.
+
+    Two processes must never act as one member.
+    """
     if name not in command.remove:
         if present == {name}:
             return  # the sole node learns at which address the new ones reach it
@@ -89,7 +95,10 @@ def _check_move(
 
 
 def _check_majority(wanted: Names, present: Names, running: Names) -> None:
-    """New nodes count as running here, because the change waits until they have caught up."""
+    """Refuse wanted members that are too few or too many, or would have no running majority.
+
+    New nodes count as running here, because the change waits until they have caught up.
+    """
     if not wanted:
         raise _refusal("the last meta node cannot be removed")
     if len(wanted) > limits.META_MEMBERS_MAX:
@@ -103,7 +112,7 @@ def _check_majority(wanted: Names, present: Names, running: Names) -> None:
 
 
 def _check_addresses(wanted: Names, present: Names, known: Mapping[str, Member]) -> None:
-    """Every node must be able to dial every other one."""
+    """Refuse the change unless every node can dial every other one."""
     for name in sorted(wanted | (present if len(present) == 1 else frozenset())):
         if name not in known or not known[name].can_be_dialled:
             raise _refusal(

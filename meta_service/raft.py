@@ -228,7 +228,9 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
 
     @property
     def connected(self) -> list[str]:
-        return sorted(node.id for node in self._SyncObj__connectedNodes)
+        # The thread of the API reads this too, and a peer can connect during the iteration.
+        nodes = self._SyncObj__connectedNodes.copy()
+        return sorted(node.id for node in nodes)
 
     def running_nodes(self, index: int = 1) -> Names:
         """Return this leader and the peers that reply, count, and have acknowledged `index`."""
@@ -646,7 +648,10 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
         self._replies.append((node, {**message, "success": success and self._counts}))
 
     def _takes_part_in_rounds(self) -> bool:
-        """False makes an idle leader log barriers, without which this node could not catch up."""
+        """Whether this node answers heartbeat rounds.
+
+        If it does not, an idle leader logs barriers, without which this node could not catch up.
+        """
         return self._counts and not self.admission.needs_entry(self._SyncObj__raftCommitIndex)
 
     # --- Receiving --------------------------------------------------------------------------------
@@ -758,9 +763,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
             )
             self.journal.flush(force=True)  # the snapshot must be a transaction of its own
             self._machine.install(snapshot)
-            self.journal.clear()
-            for entry in snapshot.entries:
-                self.journal.add(*entry)
+            self.journal.replace(snapshot.entries)
             self._SyncObj__raftLastApplied = index
             self._SyncObj__raftCommitIndex = index
             self.journal.setRaftCommitIndex(index)
@@ -813,7 +816,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
 
     @property
     def may_lead(self) -> bool:
-        """False for a node without a vote, and for one that would wrongly lead alone.
+        """Whether this node may lead: not without a vote, nor if it would wrongly lead alone.
 
         A node that has joined may know its peers only from the roster. It loses them with its
         file, or by following a leader that has lost its own.

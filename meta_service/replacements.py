@@ -96,7 +96,10 @@ class Replacements:
         return self._choose(shard, lost).obstacle or self._obstacle_of_running_move(shard, missing)
 
     def _obstacle_of_running_move(self, shard: meta.Slot, missing: str) -> str:
-        """A rebuild follows the shard's running move, which ends only with enough replicas."""
+        """Return why the shard's running move prevents a rebuild; empty if it does not.
+
+        A rebuild follows the shard's running move, which ends only with enough replicas.
+        """
         if not (shard.adding or shard.removing):
             return ""
         remaining = len(shard.replicas) + len(shard.adding) - len(shard.removing)

@@ -237,7 +237,10 @@ class Member:
 
     @property
     def can_be_dialled(self) -> bool:
-        """False for what only a listener can use: all interfaces, or any free port."""
+        """Whether another node can dial this address.
+
+        Only a listener can use all interfaces, or any free port.
+        """
         return self.host not in WILDCARDS and self.raft_port > 0 and self.api_port > 0
 
     def __str__(self) -> str:

@@ -19,11 +19,12 @@ from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from broker_node.access.operator_logins import OperatorLogins, has_operator_key
 from broker_node.access.trust import TrustedKeys
 from broker_node.base.loop_hooks import LoopHooks
 from mq9.access.grants import Decision, Grant, ms_until_next_rate
 from mq9.access.passwords import IsWaiting, OnVerified, PasswordCheck, PasswordVerifier
-from mq9.access.policy import ANONYMOUS, LOCAL_OPERATOR, OPERATOR, Policy
+from mq9.access.policy import ANONYMOUS, OPERATOR, Policy
 from mq9.access.principal import NO_ACCOUNT, Author, Credentials, Identity, Principal
 from mq9.access.quotas import NO_QUOTA, Quota, Terms
 from mq9.access.tenants import ACCOUNT_PREFIX, GROUP_PREFIX, NO_TENANT, Names, first_word
@@ -264,7 +265,10 @@ class AccessControl:
     """The access document that is in force, and the clients that it admits."""
 
     def __init__(self, settings: Settings, clock: Clock, hooks: LoopHooks) -> None:
-        """Raises an Mq9Error if the document of the settings cannot be read, or if a setting of OAuth is not valid."""
+        """Load the access document that the settings name.
+
+        Raises an Mq9Error if it cannot be read, or if a setting of OAuth is not valid.
+        """
         # None: no address is in another cluster
         self.names = ClusterNames.of(settings.cluster_name, settings.peers)
         self.tokens: TokenVerifier | None = None
@@ -276,6 +280,7 @@ class AccessControl:
         self.policy = Policy("", self.tokens) if self.tokens is not None else None
         # the content policy; None: the document has no `check` line
         self.checks: Checks | None = None
+        self.operator_logins = OperatorLogins(Path(settings.data_dir))
         self.trust = TrustedKeys(hooks)
         self.signer_of, self.signer_of_item = self.trust.signer_of, self.trust.signer_of_item
         # how often it has found each kind, and what it did
@@ -354,6 +359,15 @@ class AccessControl:
     def _on_new_policy(self) -> None:
         self._authors.clear()
         self.on_new_quotas()
+        self._check_clients()
+
+    def check_operator_key(self) -> None:
+        """Disconnect the clients whose operator key was deleted or replaced. Call it regularly."""
+        if self.operator_logins.revoke_old_keys():
+            log.info("the operator key was deleted or replaced")
+            self._check_clients()
+
+    def _check_clients(self) -> None:
         self.on_changed()
         for watcher in list(self.watchers):
             watcher()
@@ -382,7 +396,7 @@ class AccessControl:
 
     def access_of(self, identity: Identity, address: str) -> ClientAccess | None:
         """What a client may do; None if there is no document. Only the local operator has grants also then."""
-        policy = Policy("") if self.policy is None and identity == LOCAL_OPERATOR else self.policy
+        policy = Policy("") if self.policy is None and has_operator_key(identity) else self.policy
         return (
             ClientAccess(policy, self._clock, identity, address, self.names)
             if policy is not None
@@ -420,7 +434,10 @@ class AccessControl:
     def check_upload(
         self, author: Author | None, where: bytes, size_bytes: int, *, is_new: bool, is_owner: bool
     ) -> None:
-        """`check_later` for a file that has this size so far. It counts as one message, with any priority."""
+        """Check an upload that has this size so far, as `check_later` does.
+
+        The file counts as one message, with any priority.
+        """
         if author is None or self.policy is None:
             return
         access = self._access_of_author(self.policy, author)
@@ -439,7 +456,7 @@ class AccessControl:
     def check_publication(
         self, author: Author | None, subject: bytes, size_bytes: int, *, is_counted: bool
     ) -> None:
-        """`check_later` for a message that a schedule stores in a stream."""
+        """Check a message that a schedule stores in a stream, as `check_later` does."""
         if author is None or self.policy is None:
             return
         access = self._access_of_author(self.policy, author)
@@ -515,7 +532,10 @@ class AccessControl:
     def screen_again(
         self, author: Author | None, where: bytes, header: bytes, payload: bytes
     ) -> list[Finding]:
-        """`screen_later` for a run of a schedule, because the policy may have changed. The model has read the message before."""
+        """Apply the content policy to a run of a schedule, because the policy may have changed.
+
+        The model is not asked, because it has read the message before.
+        """
         if self.checks is None or self.policy is None:
             return []
         grantees = (
@@ -610,6 +630,8 @@ class AccessControl:
 
     def is_current(self, identity: Identity) -> bool:
         """Whether a client that is connected could still connect with the same credentials."""
+        if has_operator_key(identity):
+            return self.operator_logins.is_current(identity)
         if self.policy is None or identity.principal == OPERATOR.principal:
             return True
         return (

@@ -67,7 +67,11 @@ class TokenVerifier:
     """The access tokens of one issuer. Call `refresh` before the first client connects, then keep `run` running."""
 
     def __init__(self, settings: Settings, clock: Clock, on_withdrawn: Callable[[], None]) -> None:
-        """`on_withdrawn` is called when a key is not valid any more. Raises INVALID_REQUEST for a URL that is not safe."""
+        """Create the verifier.
+
+        Raises INVALID_REQUEST for a URL that is not safe. `on_withdrawn` is called when a key is
+        not valid any more.
+        """
         url = urlsplit(settings.oauth_keys)
         if "@" in url.netloc or (url.scheme == "http" and not is_local(url.hostname or "")):
             raise error(

@@ -95,7 +95,10 @@ class StoppedActivities:
         needs: Sequence[Need],
         resume: Callable[[], object] | None = None,
     ) -> bool:
-        """Whether it may act now. If not, `resume` is called once when it may, unless a later call replaces or ends the stop."""
+        """Return whether an activity may act now.
+
+        If not, `resume` is called once when it may, unless a later call replaces or ends the stop.
+        """
         if author is None or (refusal := self._access.refusal(author, needs)) is None:
             if self._stops:
                 self.forget(activity, address, name)
@@ -123,7 +126,7 @@ class StoppedActivities:
         return False
 
     def reason(self, activity: Activity, address: bytes, name: str) -> str:
-        """Why it has stopped; empty if it has not."""
+        """Return why an activity has stopped; empty if it has not."""
         stop = self._stops.get(address, {}).get((activity, name))
         return "" if stop is None else stop.reason
 
@@ -134,7 +137,10 @@ class StoppedActivities:
         ]
 
     def forget(self, activity: Activity, address: bytes, name: str) -> None:
-        """It was removed or replaced. This is not needed when its mailbox is removed, or its partition closes."""
+        """Forget the stop of an activity that was removed or replaced.
+
+        This is not needed when its mailbox is removed, or its partition closes.
+        """
         stops = self._stops.get(address)
         if stops is not None and stops.pop((activity, name), None) is not None and not stops:
             self.forget_mailbox(address)

@@ -20,8 +20,9 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter, deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from enum import StrEnum
+from itertools import takewhile
 from typing import Final, NamedTuple
 
 from broker_node.base.counters import Durations
@@ -35,7 +36,7 @@ _NEXT_POLL_S: Final = 0.001  # a timer with this delay runs after the loop has r
 
 
 class Cause(StrEnum):
-    """Where time has gone. The values are labels of metrics."""
+    """What a request has waited for. The values are labels of metrics."""
 
     GC = "gc"
     DISK = "disk"
@@ -53,7 +54,7 @@ _CONCURRENT: Final = (Cause.DISK, Cause.REPLICA)
 
 
 class Period(NamedTuple):
-    """In monotonic time. `peer` is the broker that was awaited, if any."""
+    """An interval of monotonic time. `peer` is the broker that was awaited, if any."""
 
     start_s: float
     end_s: float
@@ -65,14 +66,14 @@ class Period(NamedTuple):
 
 
 class Explanation(NamedTuple):
-    """The parts of a period in seconds, and the largest of them."""
+    """The seconds that each cause has taken of a period. `cause` has taken the most."""
 
     cause: Cause
     parts: dict[Cause, float]
     peer: str
 
     def describe(self) -> str:
-        """The text for the log: `cause=replica peer=b2 gc=0.00 disk=0.01 ...`."""
+        """Return the text for the log: `cause=replica peer=b2 gc=0.00 disk=0.01 ...`."""
         peer = [f"peer={self.peer}"] if self.peer else []
         parts = [f"{cause}={seconds:.2f}" for cause, seconds in self.parts.items()]
         return " ".join([f"cause={self.cause}", *peer, *parts])
@@ -112,9 +113,10 @@ class Latency:
     def start(
         self, hooks: LoopHooks, slow_s: float, collections: deque[tuple[float, float]]
     ) -> None:
-        """Watch the event loop. `slow_s` is the time from which a request is slow; 0: none is.
+        """Begin to watch the event loop.
 
-        `collections` gets the start and the end of each garbage collection.
+        A request that takes `slow_s` or longer is slow; with 0, no request is. `collections` gets
+        the start and the end of each garbage collection.
         """
         self._slow_s = max(slow_s, 2 * limits.LOOP_TICK_S) if slow_s else math.inf
         self._collections = collections
@@ -132,12 +134,16 @@ class Latency:
     def add(
         self, cause: Cause, start_s: float, end_s: float, peer: str = "", *, blocks: bool = False
     ) -> None:
-        """A wait has ended. `blocks`: the event loop could not run meanwhile."""
+        """Record a wait that has ended. `blocks` says that it has stopped the event loop."""
         length_s = end_s - start_s
         self.waits[cause].add(length_s)
-        self._longest_s[cause] = max(self._longest_s[cause], length_s)
-        # the replies of this wait can precede a tick that is late
-        self.slow_before_s = max(self.slow_before_s, end_s - self._slow_s)
+        # This runs several times for each commit, and comparisons cost less than calls of `max`.
+        if length_s > self._longest_s[cause]:  # noqa: PLR1730
+            self._longest_s[cause] = length_s
+        # The replies that follow this wait can precede a late tick, so move the threshold now.
+        slow_before_s = end_s - self._slow_s
+        if slow_before_s > self.slow_before_s:  # noqa: PLR1730
+            self.slow_before_s = slow_before_s
         if length_s < limits.LONG_WAIT_S_MIN:
             return
         wait = Period(start_s, end_s, peer)
@@ -146,16 +152,18 @@ class Latency:
             self._on_stall(cause, wait)
 
     def _on_stall(self, cause: Cause, wait: Period) -> None:
+        """Keep a stall for the next tick, which reports the longest one of each cause."""
         self._explanations.clear()
         self._new_stalls[cause] = _longest([wait, self._new_stalls.get(cause, wait)])
         if cause is not Cause.FORWARD:
             self._last_stall = wait
 
     def longest_s(self, cause: Cause) -> float:
-        """The longest wait that has ended in the last one or two windows."""
+        """Return the longest wait that has ended in the last one or two windows."""
         return max(self._longest_s[cause], self._longest_before_s[cause])
 
     def _add_collections(self) -> None:
+        """Record the garbage collections since the last call as waits."""
         while self._collections:
             self.add(Cause.GC, *self._collections.popleft(), blocks=True)
 
@@ -168,6 +176,7 @@ class Latency:
         if now_s - due_s < limits.LOOP_TICK_S:
             self.arrival_s = now_s
         else:
+            # After a stall, old requests wait in the sockets. They must keep the old `arrival_s`.
             hooks.call_later(_NEXT_POLL_S, lambda: self._on_sockets_read(now_s))
         self.slow_before_s = now_s - self._slow_s
         if now_s >= self._window_end_s:
@@ -180,6 +189,7 @@ class Latency:
             self._report_stalls()
 
     def _on_sockets_read(self, since_s: float) -> None:
+        """Advance `arrival_s` after a stall, now that the waiting requests have been read."""
         self.arrival_s = max(self.arrival_s, since_s)
 
     def _report_stalls(self) -> None:
@@ -198,7 +208,7 @@ class Latency:
     def on_slow(
         self, command: str, slot: int, arrival_s: float, *, is_forwarded: bool, count: int = 1
     ) -> None:
-        """`count` requests that have arrived before `slow_before_s` get their replies."""
+        """Explain and report `count` requests that have arrived before `slow_before_s`."""
         period = Period(arrival_s, self._now_s())
         key = (arrival_s, is_forwarded)
         if key not in self._explanations:
@@ -210,7 +220,7 @@ class Latency:
         self._log("slow request", details, period.length_s, explanation, count)
 
     def on_old_long_poll(self, command: str, slot: int, arrival_s: float) -> None:
-        """As `on_slow`, for a request that may have waited as its client has asked.
+        """Report a long poll if it is slow. It may merely have waited as its client has asked.
 
         It is slow only if its reply directly follows a stall, and only by the time of that stall.
         """
@@ -219,22 +229,25 @@ class Latency:
             self.on_slow(command, slot, max(arrival_s, stall.start_s), is_forwarded=False)
 
     def _explain(self, period: Period, *, is_forwarded: bool) -> Explanation:
-        # a stall of the loop that the next tick will measure
+        """Divide a period among the causes, so that each moment counts for one of them."""
+        # If the tick is overdue, the loop is in a stall that no history contains yet.
         late = Period(self._tick_due_s, self._now_s())
-        histories = [(cause, [*self._blocking[cause]]) for cause in _BLOCKING]
+        histories: list[tuple[Cause, Sequence[Period]]] = [
+            (cause, self._blocking[cause]) for cause in _BLOCKING
+        ]
         histories.append((Cause.LOOP, [late]))
         if not is_forwarded:
-            histories += [(cause, [*self._concurrent[cause]]) for cause in _CONCURRENT]
+            histories += [(cause, self._concurrent[cause]) for cause in _CONCURRENT]
         parts = dict.fromkeys(Cause, 0.0)
         counted: list[Period] = []
         counted_s = 0.0
+        # Each cause gets the time that its waits cover beyond those of the earlier causes.
         for cause, waits in histories:
             counted += _within(period, waits)
             before_s, counted_s = counted_s, _covered_s(counted)
             parts[cause] += max(0.0, counted_s - before_s)
-        parts[Cause.FORWARD if is_forwarded else Cause.OTHER] = max(
-            0.0, period.length_s - counted_s
-        )
+        remaining_cause = Cause.FORWARD if is_forwarded else Cause.OTHER
+        parts[remaining_cause] = max(0.0, period.length_s - counted_s)
         largest = max(parts, key=parts.__getitem__)
         with_peers = _within(period, self._concurrent.get(largest, ()))
         return Explanation(largest, parts, _longest(with_peers).peer if with_peers else "")
@@ -262,7 +275,7 @@ def _longest(waits: list[Period]) -> Period:
 
 
 def _append_merged(history: deque[Period], wait: Period) -> None:
-    """Merge overlapping waits, so that many shards that wait together need one place."""
+    """Append a wait, merged with those that it overlaps: many shards can wait together."""
     while history and history[-1].end_s >= wait.start_s:
         last = history.pop()
         peer = _longest([wait, last]).peer
@@ -270,17 +283,22 @@ def _append_merged(history: deque[Period], wait: Period) -> None:
     history.append(wait)
 
 
-def _within(period: Period, waits: Iterable[Period]) -> list[Period]:
-    """The pieces of the waits that lie in the period."""
+def _within(period: Period, history: Sequence[Period]) -> list[Period]:
+    """Return the pieces of the waits that lie in the period, the newest one first.
+
+    A history is in order, so the search ends at the first wait that precedes the period. Under
+    overload most requests are slow, and explaining them must not add much to the load.
+    """
+    recent = takewhile(lambda wait: wait.end_s > period.start_s, reversed(history))
     return [
         Period(max(wait.start_s, period.start_s), min(wait.end_s, period.end_s), wait.peer)
-        for wait in waits
-        if wait.start_s < period.end_s and wait.end_s > period.start_s
+        for wait in recent
+        if wait.start_s < period.end_s
     ]
 
 
 def _covered_s(waits: list[Period]) -> float:
-    """The time that at least one of the waits covers."""
+    """Return the time that at least one of the waits covers."""
     covered_s, end_s = 0.0, -math.inf
     for wait in sorted(waits):
         covered_s += max(0.0, wait.end_s - max(wait.start_s, end_s))

@@ -24,7 +24,7 @@ LOG_S: Final = 15.0  # between two lines of the log
 
 
 class Postponed(Exception):
-    """It is not this broker's turn to start yet.
+    """Another broker must start before this one.
 
     The broker has no data that others rely on, so it counts as in sync meanwhile.
     """

@@ -15,14 +15,12 @@ import hmac
 import logging
 import secrets
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from broker_node.access.control import AccessControl
 from broker_node.clients.connect import ConnectOptions
-from mq9.access import operator_key
 from mq9.access.passwords import PasswordCheck
-from mq9.access.policy import ANONYMOUS, LOCAL_OPERATOR, OPERATOR
+from mq9.access.policy import ANONYMOUS, OPERATOR
 from mq9.access.principal import Credentials, Identity
 from mq9.limits import AUTH_ERROR_INTERVAL_S, AUTH_ERROR_NETWORKS_MAX
 from mq9.rotation import has_alternate
@@ -61,7 +59,6 @@ class Authenticator:
 
     def __init__(self, settings: Settings, access: AccessControl) -> None:
         self._access = access
-        self._data_dir = Path(settings.data_dir)
         self._key = secrets.token_bytes(32)
         has_user = bool(settings.user or settings.password)
         self._has_credentials = has_user or bool(settings.token)
@@ -94,8 +91,8 @@ class Authenticator:
         if self._has_credentials and self._matches(options, self._alternates):
             self._report_alternate()
             return _OPERATOR_WITH_ALTERNATE
-        if operator_key.is_valid(options.auth_token or "", self._data_dir):
-            return LOCAL_OPERATOR
+        if (operator := self._access.operator_logins.admit(options.auth_token or "")) is not None:
+            return operator
         if self._access.policy is None:
             return None if self._has_credentials else ANONYMOUS
         return self._access.verify(

@@ -46,6 +46,8 @@ class Flusher:
 
     def flush(self) -> None:
         """Write the queued frames now."""
+        if not self._dirty:
+            return
         dirty, self._dirty = self._dirty, []
         for connection in dirty:
             connection.flush()

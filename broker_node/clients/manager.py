@@ -378,6 +378,7 @@ class ConnectionManager:
         for closing in list(self.closing):
             closing.check_closed(now)
         self.timers.run_due(now)
+        self.broker.access.check_operator_key()
         self._show_life(now)
         if now >= self._next_ping_round_s and not self._to_examine:
             # With eight rounds per ping interval, a ping is at most an eighth late, and the rounds

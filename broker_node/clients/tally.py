@@ -67,7 +67,9 @@ class RequestTally:
             self._host.on_leaving(session, self)
             return False
         now_s = self._host.now_s()
-        self.open.update({each.reply: now_s for each in burst if each.reply})
+        for each in burst:
+            if each.reply:
+                self.open[each.reply] = now_s
         self._count(session, subject)
         return True
 

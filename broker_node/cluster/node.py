@@ -125,7 +125,10 @@ class ClusterNode:
     """The cluster parts of one broker. `router` is the `Cluster` of the broker."""
 
     def __init__(self, broker: Broker, events: ClusterEvents) -> None:
-        """Raises INVALID_REQUEST for unusable settings, certificates or data directories."""
+        """Build the cluster parts.
+
+        Raises INVALID_REQUEST for unusable settings, certificates or data directories.
+        """
         settings, clock = broker.settings, broker.clock
         check_cluster(settings)
         assert isinstance(broker.core, ClusterRouter), (
@@ -447,7 +450,14 @@ class ClusterNode:
         if self._is_closed:  # The store may be closed, so requests are only returned.
             self._on_forwards(link, batch.forwards)
             return
-        fields = {field.name: messages for field, messages in batch.ListFields()}
+        present = batch.ListFields()
+        if len(present) == 1:
+            # Most batches have one kind of message, which saves the walk through all handlers.
+            [(field, messages)] = present
+            if field.name in self._handlers:
+                self._handlers[field.name](link, messages)
+            return
+        fields = {field.name: messages for field, messages in present}
         for name, handle in self._handlers.items():
             if name in fields:
                 handle(link, fields[name])

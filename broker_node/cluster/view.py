@@ -15,6 +15,9 @@ class PeerLink(Protocol):
 
     node: str
     incarnation: int
+    # A call of `flush` follows in this turn. The first message of a turn schedules that call. A
+    # sender that will flush anyway sets this before, which saves an iteration of the event loop.
+    is_flush_due: bool
 
     @property
     def replication_bytes(self) -> int:

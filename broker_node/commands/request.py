@@ -74,6 +74,10 @@ class Scope(Enum):
     BROKER = auto()  # none: every broker can reply
 
 
+# Each request tests its scope, and a global is faster to look up than a member of an enum.
+_ADDRESS, _ADDRESS_AND_ID = Scope.ADDRESS, Scope.ADDRESS_AND_ID
+
+
 class Permission(StrEnum):
     """What the client must be permitted to do, as in the lines of grants."""
 
@@ -136,7 +140,7 @@ def address_in(scope: Scope, argument: bytes) -> bytes:
     reach a mailbox whose name ends like that, the client appends a priority.
     """
     address, _, last = argument.rpartition(b".")
-    if scope is Scope.ADDRESS_AND_ID:
+    if scope is _ADDRESS_AND_ID:
         return address
     if scope is Scope.ADDRESS_AND_PRIORITY and address and last in WORDS:
         return address
@@ -223,6 +227,7 @@ class Request:
         "event",
         "header",
         "is_authorized",
+        "is_forwarded",
         "is_v1",
         "may_reply",
         "owner_hash",
@@ -266,6 +271,7 @@ class Request:
         self.started_s = broker.clock.monotonic_s() if is_timed else 0.0  # 0 means not timed.
         # The end of the wait for a broker that serves the slot; 0 if the request has not waited.
         self.deadline_s = 0.0
+        self.is_forwarded = False  # A cluster sets it when it passes the request on.
         self.span: RequestSpan | None = None  # Only a traced request has a span.
         self.event: AuditEvent | None = None  # It is None again once the audit log has it.
         self.is_v1 = False  # True if the reply must be in the v1 dialect.
@@ -303,7 +309,7 @@ class Request:
     def mailbox(self) -> Mailbox:
         """Return the mailbox that the gate has checked. Raises MAILBOX_NOT_FOUND."""
         address = self.argument
-        if self.command.scope is not Scope.ADDRESS:  # Shortcut: the usual scope needs no call.
+        if self.command.scope is not _ADDRESS:  # Shortcut: the usual scope needs no call.
             address = address_in(self.command.scope, address)
         try:
             return self.partition.mailboxes.find(address, self.owner_hash)
@@ -373,9 +379,7 @@ class Request:
             latency.on_old_long_poll(name, self.slot, arrival_s)
             return
         has_waited_for_leader = bool(self.deadline_s)
-        # In a cluster, a request gets a `partition` only on the broker that serves its slot.
-        is_elsewhere = self.slot >= 0 and not hasattr(self, "partition")
-        is_forwarded = is_elsewhere or has_waited_for_leader
+        is_forwarded = self.is_forwarded or has_waited_for_leader
         latency.on_slow(name, self.slot, arrival_s, is_forwarded=is_forwarded)
 
     def end(self) -> None:

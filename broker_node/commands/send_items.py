@@ -29,8 +29,11 @@ def item_payload(item: SendItem) -> bytes:
 
 
 def payload_bytes(item: SendItem) -> int:
-    """Return the size of an item's payload. For Base64 it is an estimate, without decoding."""
-    return len(item.payload) * 3 // 4 if item.encoding == BASE64 else len(item.payload.encode())
+    """Return the size of an item's decoded payload, without decoding it."""
+    if item.encoding != BASE64:
+        return len(item.payload.encode())
+    # Each character of Base64 carries six bits, except for the padding.
+    return len(item.payload.rstrip("=")) * 6 // 8
 
 
 def headers_block(headers: dict[str, str] | None) -> bytes:

@@ -12,6 +12,7 @@ tests/tidy/test_imports.py rejects each other import, and each name that no exte
 from __future__ import annotations
 
 from broker_node.access.control import AccessControl, ClientAccess, Need
+from broker_node.access.operator_logins import identity_for_relay
 from broker_node.access.stops import Activity
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.coroutines import ExpectedError, Runner, gather, spawn, wait
@@ -250,6 +251,7 @@ __all__ = [  # noqa: RUF022  # by topic
     "admit_then",
     "copy_for_session",
     "find_in_offers",
+    "identity_for_relay",
     "foreign_header",
     "invalid_header",
     "prepare",

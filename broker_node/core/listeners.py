@@ -28,7 +28,7 @@ __all__ = [
 def over_websocket(
     manager: ConnectionManager, connection: Connection, subprotocol: str, own_host: str | None
 ) -> asyncio.Protocol:
-    """The same connection for a client that speaks WebSocket, and offers this subprotocol."""
+    """Wrap a connection for a client that speaks WebSocket, and offers this subprotocol."""
     from broker_node.clients.websocket import WebSocketConnection  # noqa: PLC0415  # most brokers do not need its libraries
 
     return WebSocketConnection(manager, connection, subprotocol, own_host)

@@ -115,6 +115,8 @@ log = logging.getLogger("mq9.broker")
 
 _subject_of: Final = attrgetter("subject")
 _ROUTES_MAX: Final = 65_536  # subjects whose route is cached
+# Each request tests its scope, and a global is faster to look up than a member of an enum.
+_ADDRESS_AND_ID, _BROKER = Scope.ADDRESS_AND_ID, Scope.BROKER
 _NO_SLOT: Final = -1  # for a burst whose messages belong to different slots
 
 
@@ -625,7 +627,7 @@ class Broker:
 
         rewriter = self.extensions.rewriter
         route = resolve(self.commands, subject) if rewriter is None else rewriter.resolve(subject)
-        if route.command.scope is Scope.ADDRESS_AND_ID:
+        if route.command.scope is _ADDRESS_AND_ID:
             return route  # Most subjects with an id are used once, and would only fill the cache.
         if len(self.routes) >= _ROUTES_MAX:
             self.routes.clear()
@@ -640,7 +642,7 @@ class Broker:
         try:
             if not request.is_authorized:
                 raise RuntimeError("a request has not passed the gate")
-            if request.command.scope is not Scope.BROKER:
+            if request.command.scope is not _BROKER:
                 partition = self.cluster.only_partition or self.cluster.locate(request)
                 if partition is None:
                     return  # The cluster forwards the request, or keeps it until there is a leader.

@@ -147,7 +147,7 @@ def routes(server: Server) -> list[web.RouteDef]:
 
 
 def _handler(answer: Answer) -> Callable[[web.Request], Awaitable[web.Response]]:
-    """Replies with the page, or with an error as ARD describes it."""
+    """Return a handler that replies with the page, or with an error as ARD describes it."""
 
     async def handle(request: web.Request) -> web.Response:
         try:

@@ -36,7 +36,11 @@ class History:
     def add(
         self, now_s: float, brokers: Mapping[str, Mapping[str, Any]], levels: Mapping[str, int]
     ) -> None:
-        """`brokers`: by an id that changes with each start, RATES and `uptime_s` of each broker that has replied."""
+        """Add a sample.
+
+        `brokers` has RATES and `uptime_s` of each broker that has replied, by an id that changes
+        with each start.
+        """
         pairs = [(self._before[name], now) for name, now in brokers.items() if name in self._before]
         pairs = [(before, now) for before, now in pairs if now["uptime_s"] > before["uptime_s"]]
         self._before = dict(brokers)

@@ -227,7 +227,10 @@ class BrokerCollector(Collector):
         return findings
 
     def _backlog(self) -> Iterator[Metric]:
-        """Whether anything is stuck. In a cluster, each broker reports the mailboxes of the slots that it leads."""
+        """Yield the metrics that show whether anything is stuck.
+
+        In a cluster, each broker reports the mailboxes of the slots that it leads.
+        """
         broker = self._server.broker
         backlog = broker.lag_reporter.backlog
         age_ms = max(0, broker.clock.wall_ms() - backlog.oldest_ms) if backlog.oldest_ms else 0

@@ -27,7 +27,7 @@ class PeerPages:
     """Asks the other brokers for a page, and replies to their requests. Outside a cluster, there are no others."""
 
     def __init__(self, server: Server, readers: Mapping[str, Reader]) -> None:
-        """`readers`: by path, the pages that the others may read."""
+        """Create the pages. `readers` has the pages that other brokers may read, by path."""
         self._node = server.node
         self._readers = readers
         self._is_closed = False

@@ -46,7 +46,10 @@ class JoinedPage(NamedTuple):
 
 
 class ServerExtension(Extension):
-    """The server calls the methods in the order of this class. A broker without a server calls none."""
+    """An extension that gets the events of the server process.
+
+    The server calls the methods in the order of this class. A broker without a server calls none.
+    """
 
     info: ClassVar[Mapping[str, object]] = {}  # more fields of INFO for NATS clients
     pages: ClassVar[Mapping[str, JoinedPage]] = {}  # by path
@@ -70,7 +73,7 @@ class ServerExtension(Extension):
         """Work in the background, until the server cancels it."""
 
     def tick(self) -> None:
-        """Called a few times a second."""
+        """Do periodic work. The server calls this a few times a second."""
 
     def metrics(self) -> Iterable[Measure]:
         """Return the metrics: always the same names, even while the extension is not in use."""

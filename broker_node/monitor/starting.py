@@ -11,7 +11,10 @@ from mq9.monitor.queries import IN_SYNC, is_set
 
 
 class StartingMonitor(MonitorServer):
-    """`/varz` has the status 200, because liveness probes use it. All other pages have the status 503."""
+    """The monitoring server of a broker that waits at its start.
+
+    `/varz` has the status 200, because liveness probes use it. All other pages have the status 503.
+    """
 
     def __init__(self, wait: StartWait) -> None:
         self._wait = wait

@@ -551,6 +551,7 @@ class Partition:
         for part in self._attached:
             part.on_active(mailbox)
         self.push_dispatcher.on_active(mailbox)
+        self.fetcher.postponed.hurry(mailbox.address)
         if mailbox.delayed:
             self.delay_queue.promote_due(mailbox)
 

@@ -35,7 +35,9 @@ class _Binding(NamedTuple):
 
 
 class ClientPorts:
-    """`bind` and `accept` raise OSError if another program has a port, or if its address is gone.
+    """The listening ports for clients.
+
+    `bind` and `accept` raise OSError if another program has a port, or if its address is gone.
 
     A broker refuses clients when its network is broken. So `refuse` cannot fail, and only the
     first `bind` of a port asks a name server.
@@ -53,7 +55,10 @@ class ClientPorts:
         return await self._bind(wanted)
 
     async def _bind(self, wanted: ClientPort, resolved: list[str] | None = None) -> int:
-        """`resolved` has the addresses of the host, if the port was bound before."""
+        """Bind a port without listening, and return its number.
+
+        `resolved` has the addresses of the host, if the port was bound before.
+        """
         with naming_port_user(wanted.host, wanted.port, wanted.option):
             address = server_address(wanted.host, wanted.port, reuse_port=self._reuse_port)
             if resolved and "host" in address:
@@ -72,7 +77,11 @@ class ClientPorts:
         return port
 
     async def accept(self) -> None:
-        """Another program can take a port between `bind` and `listen`. uvloop would not report this."""
+        """Begin to accept clients on all ports.
+
+        Another program can take a port between `bind` and `listen`. uvloop would not report this,
+        so this method calls `listen` itself first.
+        """
         if self._is_accepting:
             return
         self._is_accepting = True
@@ -90,7 +99,10 @@ class ClientPorts:
             await listener.start_serving()
 
     async def refuse(self) -> None:
-        """Open connections stay. The ports are bound again, so that no outgoing connection takes one."""
+        """Refuse new clients.
+
+        Open connections stay. The ports are bound again, so that no outgoing connection takes one.
+        """
         if self._is_closed or not self._is_accepting:
             return
         self._is_accepting = False

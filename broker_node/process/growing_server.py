@@ -29,7 +29,11 @@ log = logging.getLogger("mq9.cluster")
 
 
 class GrowingServer(Server):
-    """A single server notes where its users are. A member of a cluster converts the data of a server before it joins."""
+    """A server whose data can move to a cluster.
+
+    A single server notes where its users are. A member of a cluster converts the data of a server
+    before it joins.
+    """
 
     def __init__(
         self,

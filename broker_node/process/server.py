@@ -95,7 +95,11 @@ class Server:
         timing: Timing | None = None,
         on_waiting: Callable[[Server], None] = ignore_result,
     ) -> None:
-        """`on_waiting` is called if the start has to wait, which can take any time. `stop` then ends it."""
+        """Create the server.
+
+        `on_waiting` is called if the start has to wait, which can take any time. `stop` then ends
+        the wait.
+        """
         self.settings = settings
         self.clock = clock
         self.server_id = "N" + "".join(
@@ -173,7 +177,10 @@ class Server:
                 self._closing.cancel()
 
     def interrupt(self) -> None:
-        """Ctrl-C. Without a cluster, the clients have no other broker, so the server does not wait for them."""
+        """Stop after Ctrl-C.
+
+        Without a cluster, the clients have no other broker, so the server does not wait for them.
+        """
         self.stop()
         if self.node is None and not self._is_hurried:
             self.stop()
@@ -409,7 +416,7 @@ class Server:
                 extension.tick()
 
     def _stop_if_failed(self) -> None:
-        """A member of a cluster that cannot recover ends, so that its supervisor starts it again."""
+        """Stop a member of a cluster that cannot recover, so that its supervisor restarts it."""
         if (
             self.node is not None
             and not self.is_draining
@@ -529,7 +536,11 @@ class Server:
     async def _wait_for_hello(
         self, connection: Connection, transport: asyncio.Transport, address: str
     ) -> None:
-        """Name a wrong beginning, which OpenSSL cannot do. Raises EOFError if either side closes the connection before."""
+        """Wait for the client's first bytes, and report them if they are not TLS.
+
+        OpenSSL cannot name a wrong beginning. Raises EOFError if either side closes the connection
+        before.
+        """
         mismatches = self.clients.mismatches
         with anyio.fail_after(self._timing.handshake_s):
             while not transport.is_closing():

@@ -120,7 +120,10 @@ class Sublist:
     )
 
     def __init__(self, *, is_private: bool = False) -> None:
-        """A private list serves the replies of one client, and ignores `may_receive`."""
+        """Create an empty list.
+
+        A private list serves the replies of one client, and ignores `may_receive`.
+        """
         self._is_private = is_private
         self._root = _Node()
         # The subscriptions with a `may_receive` filter. There are none without access control.

@@ -12,7 +12,7 @@ from __future__ import annotations
 import heapq
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Collection, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import count, takewhile
 from operator import attrgetter
 from sys import intern
@@ -653,6 +653,23 @@ class AgentTable:
             for agent in candidates
             if self.matches(agent, params, now_ms, with_stopped=with_stopped)
         )
+
+    def matching_docs(
+        self, params: DiscoverParams, now_ms: int, visible: dict[str, int] | None
+    ) -> list[int]:
+        """Return the document numbers of the `matching` agents, in any order.
+
+        A tag can have thousands of agents, and examining each would take longer than the search.
+        So if tags are the only restriction, the lookups by tag and availability decide alone.
+        Like `available`, they are as of the last `expire`.
+        """
+        has_only_tags = params.tags and not replace(params, tags=frozenset()).has_filter
+        if visible is not None or not has_only_tags:
+            return [agent.doc for agent in self.matching(params, now_ms, visible)]
+        agents, *other_tags = sorted((self._by_tag.get(tag, {}) for tag in params.tags), key=len)
+        for tagged in other_tags:
+            agents = {name: agent for name, agent in agents.items() if name in tagged}
+        return [agent.doc for name, agent in agents.items() if name not in self._unavailable]
 
     def matches(
         self, agent: Agent, params: DiscoverParams, now_ms: int, *, with_stopped: bool = False

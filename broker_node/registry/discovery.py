@@ -145,9 +145,7 @@ class Discovery:
         # would drop too many, so the engine gets the list of candidates as for a filter.
         population = len(self._table if visible is None else visible)
         if params.has_filter or 2 * self._table.available_among(visible) < population:
-            only = [
-                agent.doc for agent in self._table.matching(params, self._clock.wall_ms(), visible)
-            ]
+            only = self._table.matching_docs(params, self._clock.wall_ms(), visible)
         query = SearchQuery(
             text=params.query,
             mode=params.mode,

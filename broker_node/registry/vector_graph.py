@@ -88,12 +88,16 @@ class VectorGraph:
                     self._index.mark_deleted(node)
                     self._nodes -= 1
 
-    def nearest(self, queries: Vectors, count: int) -> tuple[npt.NDArray[np.int64], int]:
+    def nearest(
+        self, queries: Vectors, count: int, breadth: int
+    ) -> tuple[npt.NDArray[np.int64], int]:
         """Return the rows near each query, and the number of rows that the search has covered.
 
-        That number is 0 if the graph finds too few rows.
+        The search follows `breadth` nodes at a time, and returns the best `count` of them. The
+        number of covered rows is 0 if the graph finds too few.
         """
         with self._lock:
+            self._index.set_ef(breadth)
             nodes = min(count, self._nodes)
             try:
                 if nodes > 0 and len(queries):

@@ -31,9 +31,13 @@ Docs = npt.NDArray[np.int64]
 EXACT_VECTORS_MAX: Final = 50_000  # takes 4 ms on one core; below this number a graph saves no time
 # with more removed rows, the index compacts itself, because they make the graph less accurate
 REMOVED_FRACTION_MAX: Final = 0.25
-# rows that the graph proposes for a query; with half, recall@10 is below 0.95 in a million cards
-GRAPH_CANDIDATES: Final = 2048
-CLAUSE_CANDIDATES: Final = 192  # for each clause, which has less weight
+# The nearest rows that a search of the graph follows at a time (`ef` of hnswlib). It decides the
+# recall, because a narrow search ends in one cluster of similar cards, and misses a better one.
+GRAPH_BREADTH: Final = 3072
+# Of these rows, so many for each requested agent are scored with all dimensions. The principal
+# components rank nearly as well, so more would cost time and change almost no result.
+CANDIDATES_PER_AGENT: Final = 24
+CLAUSE_CANDIDATES: Final = 192  # both numbers for each clause, which has less weight
 GRAPH_DEPTH_MAX: Final = 128  # agents; a search for more compares all vectors
 # rows added to the graph in one step, for which a search may wait: about 10 ms
 GRAPH_ROWS_PER_STEP: Final = 32
@@ -211,24 +215,24 @@ class VectorIndex:
             return None
         if not 0 < limit <= GRAPH_DEPTH_MAX or not graph.can_search(queries[:1]):
             return None
-        near, covered = graph.nearest(queries[:1], GRAPH_CANDIDATES)
+        count = CANDIDATES_PER_AGENT * limit
+        near, covered = graph.nearest(queries[:1], count, GRAPH_BREADTH)
         if not covered:
             return None
-        near_clauses, _ = graph.nearest(queries[1:], CLAUSE_CANDIDATES)
+        near_clauses, _ = graph.nearest(queries[1:], CLAUSE_CANDIDATES, CLAUSE_CANDIDATES)
         rows = np.concatenate((near, near_clauses, self._nearest_from(covered, queries)))
-        blocks = self._blocks_with(np.sort(rows))
-        blocks = blocks[np.diff(blocks, prepend=-1) != 0]  # Drop repetitions.
+        blocks = _distinct(self._blocks_with(np.sort(rows)))
         blocks = blocks[self._docs[blocks] != _REMOVED]
         if len(blocks) < limit:  # a few agents with many skills have all the places
             return None
-        return np.union1d(blocks, self._blocks_of(include))
+        return _distinct(np.concatenate((blocks, self._blocks_of(include))))
 
     def _nearest_from(self, first: int, queries: Vectors) -> Docs:
         """Return the candidates among the rows that the graph does not have yet."""
-        if self._rows.count - first <= GRAPH_CANDIDATES:
+        if self._rows.count - first <= GRAPH_BREADTH:
             return np.arange(first, self._rows.count, dtype=np.int64)
         products = self._rows.products(queries, slice(first, self._rows.count))
-        best = np.argpartition(products, -GRAPH_CANDIDATES, axis=1)[:, -GRAPH_CANDIDATES:]
+        best = np.argpartition(products, -GRAPH_BREADTH, axis=1)[:, -GRAPH_BREADTH:]
         return first + best.ravel()
 
     def _blocks_of(self, docs: Iterable[int]) -> Docs:
@@ -268,3 +272,10 @@ class VectorIndex:
         self._starts, self._docs = np.append(starts, len(rows)), self._docs[blocks]
         self._block_count, self._removed_rows = len(blocks), 0
         self._block_of = {doc: block for block, doc in enumerate(self._docs.tolist())}
+
+
+def _distinct(numbers: Docs) -> Docs:
+    """Return some numbers from 0, sorted and without repetitions. `np.unique` is slower."""
+    numbers = np.sort(numbers)
+    distinct: Docs = numbers[np.diff(numbers, prepend=-1) != 0]
+    return distinct

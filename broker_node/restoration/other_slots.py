@@ -78,7 +78,10 @@ def _of_pin(key: bytes) -> bytes:
 
 
 class _NewKeys:
-    """The `SlotChange`. It knows the new id of each mailbox. `sequence` and `mailboxes` are the new counters."""
+    """The `SlotChange` of a restore, which knows the new id of each mailbox.
+
+    `sequence` and `mailboxes` are the new counters.
+    """
 
     def __init__(
         self, source: FileReader, slots: int, step: int, extensions: Iterable[type[Extension]]

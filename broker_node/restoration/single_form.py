@@ -56,7 +56,7 @@ _transfers: Final = msgspec.msgpack.Decoder(Transfer)
 
 
 def is_of_slot(key: bytes) -> bool:
-    """For tables whose keys begin with the id of a mailbox: whether this row belongs to its whole slot instead."""
+    """Whether a row belongs to its whole slot, in a table whose keys begin with a mailbox id."""
     return not any(key[2:8])
 
 
@@ -97,7 +97,10 @@ def _single_key(table: Table, key: bytes) -> bytes:
 
 
 def _combine_ids(source: FileReader, target: FileWriter, slots: int) -> None:
-    """The rows of all slots for one start of ids become one. If that is too large, each mailbox gets a row of its own."""
+    """Copy the idempotency ids, and merge the rows of all slots for one start of ids.
+
+    If a merged row would be too large, each mailbox gets a row of its own.
+    """
     for key, value in source.rows(Table.IDS):
         if not is_of_slot(key):
             _put_ids(target, key, unseal(key, value))

@@ -96,6 +96,7 @@ class Commit(Protocol):
 
 # The most completions for one transaction. One change has about four rows.
 _WAITING_MAX: Final = limits.COMMIT_OPS_MAX // 4
+_DISK: Final = Cause.DISK  # Each commit needs it, and reading a member of an enum is slow.
 _IDLE: Final = -1  # As a threshold, every batch exceeds it: see GroupCommit.
 _MANY_BYTES: Final = 4 * 1024 * 1024  # between two calls of `on_many_bytes`
 _EWMA_WEIGHT: Final = 0.05  # of a new sample in an exponentially weighted moving average
@@ -194,7 +195,7 @@ class _AtomicBlock(AbstractContextManager[None]):
         self._commit.on_atomic_end()
 
 
-@holds(for_requests="_waiting _queue _queued_bytes atomic_blocks")
+@holds(for_requests="_waiting _queue _queued_bytes atomic_blocks after_completions")
 class GroupCommit:
     """The only way to write to a store. At most one commit runs at a time.
 
@@ -227,6 +228,8 @@ class GroupCommit:
         self.latency = Latency(clock)
         # Writes buffered replies to the sockets. The connections set this function.
         self.flush_output: Callable[[], None] = ignore_result
+        # The completions of a durable commit add functions here, which run once after all of them.
+        self.after_completions: set[Callable[[], None]] = set()
         # Receives each durable batch, after its completions.
         self.on_committed: Callable[[Batch], None] = ignore_result
         # Runs each time that a further _MANY_BYTES are durable.
@@ -400,7 +403,7 @@ class GroupCommit:
         # A quick commit without rows is an idle tick, and explains no delay.
         if batch.bytes_staged or commit_s >= limits.LONG_WAIT_S_MIN:
             end_s = self._started_s + commit_s
-            self.latency.add(Cause.DISK, self._started_s, end_s, blocks=has_blocked)
+            self.latency.add(_DISK, self._started_s, end_s, blocks=has_blocked)
         if failure is not None:
             self.stats.failures += 1
             self._fail_staged(failure, sealed.waiting)
@@ -410,6 +413,8 @@ class GroupCommit:
             return
 
         complete(sealed.waiting, None)
+        while self.after_completions:
+            self.after_completions.pop()()
         if not self._closed:
             self.flush_output()  # The replies go out before the loop reads more input.
 

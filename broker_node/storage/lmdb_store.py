@@ -35,7 +35,7 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from itertools import islice, repeat, takewhile
+from itertools import chain, islice, repeat, takewhile
 from math import inf
 from operator import itemgetter
 from pathlib import Path
@@ -88,6 +88,8 @@ _UNCHECKED_BYTES: Final = 8 * 1024
 # Recent changes are applied after this many empty commits. The tick of a broker makes such commits,
 # so under little load, the sizes in `stat` are at most two seconds old.
 _EMPTY_COMMITS_MAX: Final = 8
+# With a set, one call checks all keys of a commit, which saves a loop over its tables.
+_VALID_KEY_SIZES: Final = frozenset(range(1, KEY_BYTES_MAX + 1))
 
 
 class LmdbStore:
@@ -372,9 +374,9 @@ class LmdbStore:
             self._on_empty_commit()
             return
         self._is_idle = False
-        for changes in batch.tables.values():
-            if changes and (b"" in changes or max(map(len, changes)) > KEY_BYTES_MAX):
-                raise ValueError(f"a key is empty or longer than {KEY_BYTES_MAX} bytes")
+        keys = chain.from_iterable(batch.tables.values())
+        if not _VALID_KEY_SIZES.issuperset(map(len, keys)):
+            raise ValueError(f"a key is empty or longer than {KEY_BYTES_MAX} bytes")
 
         self._unchecked_bytes -= batch.bytes_staged
         may_wait_in_memory = True

@@ -52,7 +52,7 @@ class MemoryStore:
     """A `Store` in the memory of this process. `sync_s` is always 0, as there is no disk."""
 
     def __init__(self, budget: MemoryBudget | None = None) -> None:
-        """Without a `budget`, the store has no limit."""
+        """Create an empty store. Without a `budget`, the store has no limit."""
         self.sync_s = 0.0
         self.may_lack_commits = False
         self._budget = budget or MemoryBudget()

@@ -107,7 +107,10 @@ class S3Objects:
     def __init__(
         self, url: str, clock: Clock, call_soon_threadsafe: Callable[[Callable[[], None]], object]
     ) -> None:
-        """`url` is `s3://BUCKET/PREFIX`. Raises INVALID_REQUEST if boto3 is not installed."""
+        """Create the client of the store at `url`, which is `s3://BUCKET/PREFIX`.
+
+        Raises INVALID_REQUEST if boto3 is not installed.
+        """
         if find_spec("boto3") is None:
             raise error(
                 "INVALID_REQUEST",

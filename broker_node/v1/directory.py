@@ -92,7 +92,9 @@ class PublicDirectory:
         may_miss_events: bool,
         is_new: bool = False,
     ) -> None:
-        """Without `may_miss_events`, the directory need not remember what it has announced.
+        """Create the directory.
+
+        Without `may_miss_events`, the directory need not remember what it has announced.
 
         `is_new`: no mailbox has existed before.
         """
@@ -209,7 +211,10 @@ class PublicDirectory:
     def _on_listed(
         self, subscriber: DirectorySubscriber, mailbox: dict[str, Any], *, is_event: bool = True
     ) -> None:
-        """A mailbox was created (`is_event`), or a page contains it."""
+        """Announce a mailbox to a subscriber, unless the subscriber knows it.
+
+        The mailbox was created (`is_event`), or a page contains it.
+        """
         assert subscriber.announced is not None
         name, desc, ttl = mailbox["mail_address"], mailbox["desc"], mailbox["ttl"]
         known = subscriber.announced.get(name)

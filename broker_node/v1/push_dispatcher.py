@@ -440,7 +440,7 @@ class PushDispatcher:
         return self._flush(mailbox, group, push)
 
     def _release_window(self, claim: Claim) -> None:
-        """The messages of a claim are delivered, or will not be: the subscription can claim more."""
+        """Let a subscription claim more, because a claim is delivered, or never will be."""
         if claim.push.claimed_bytes >= PUSH_WINDOW_BYTES:
             self.fetcher.wake(claim.mailbox)  # `_claim` has skipped the subscription
         claim.push.claimed_bytes -= claim.size_bytes
@@ -461,7 +461,7 @@ class PushDispatcher:
             self._schedule_retry(mailbox)
 
     def _schedule_retry(self, mailbox: Mailbox) -> None:
-        """A commit failed. Retry after a pause, because a full disk would reject an immediate retry too."""
+        """Retry a failed commit after a pause. A full disk would reject an immediate retry too."""
         if not self.is_closed:
             self.mailboxes.timers.at(
                 self.mailboxes.clock.monotonic_s() + PUSH_RETRY_S, self.fetcher.wake, mailbox

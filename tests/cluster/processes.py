@@ -41,6 +41,7 @@ from tests.support.idle import IDLE
 from tests.support.ports import free_ports
 from tests.support.process import Process, watched_pids
 from tests.support.server import COMMAND, HOST, ServerProcess, environment
+from tests.support.tracebacks import check_no_traceback
 
 SETTLE_S: Final = 60.0
 SLOTS: Final = 32  # enough for three brokers, and faster than the default of 256
@@ -207,7 +208,7 @@ class Cluster:
         if not check:
             return
         assert not any(codes.values()), f"exit codes {codes}\n{self.log()}"
-        assert "Traceback" not in self.log(), self.log()
+        check_no_traceback(self.log())
 
     def check_idle(self) -> None:
         """Fail if a broker keeps something of its clients. The brokers disconnect those that are left."""

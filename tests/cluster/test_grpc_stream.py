@@ -161,3 +161,30 @@ async def test_hostile_client_is_disconnected(
             pass  # it did not read everything
         writer.close()
     assert not caplog.records, "an exception was not handled"
+
+
+def prefixed(message: bytes) -> bytes:
+    return struct.pack(">BI", 0, len(message)) + message
+
+
+@pytest.mark.parametrize("split", ["frame", "message"])
+async def test_payload_that_looks_like_a_frame_stays_payload(split: str) -> None:
+    """A read with exactly one message takes a shortcut, unless it continues earlier input."""
+    lookalike = frame(0, prefixed(b"inner"), stream=1)
+    if split == "frame":
+        start = frame(0, prefixed(lookalike), stream=1).removesuffix(lookalike)
+        expected = lookalike
+    else:
+        expected = prefixed(b"inner")
+        start = frame(0, prefixed(expected).removesuffix(expected), stream=1)
+    received: list[bytes] = []
+    async with served_by_grpc() as port:
+        stream = await connect(port)
+        stream.write(b"first")
+        await stream.first
+        stream.start(received.append, lambda: None, lambda _: None)
+        for data in (start, lookalike, lookalike):
+            stream.data_received(data)
+        stream.abort()
+        await stream.closed.wait()
+    assert received == [expected, b"inner"]

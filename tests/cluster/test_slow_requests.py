@@ -180,6 +180,32 @@ def test_slow_leader_is_named_by_the_forwarding_broker(caplog, count):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("leader", "cause"), [("a", "other"), ("b", "forward")])
+def test_only_a_forwarded_request_blames_the_forward(leader, cause):
+    cluster = InProcessCluster()
+    latency, client = cluster["a"].broker.latency, cluster["a"].client()
+    address = cluster.address_at(leader)
+    latency.start(cluster.loop, 1.0, deque())
+    commit = cluster[leader].commits[cluster.slot(address)]
+    commit.pause(lambda: None)
+    cluster.loop.call_later(3, commit.resume)
+    client.publish("MAILBOX.CREATE", {"name": address})
+    cluster.advance(4)
+    assert slow_requests(latency) == {cause: 1}
+    cluster.close()
+
+
+def test_keepalive_that_waits_for_a_leader_blames_the_forward():
+    cluster = InProcessCluster()
+    latency, client = cluster["a"].broker.latency, cluster["a"].client()
+    latency.start(cluster.loop, 1.0, deque())
+    cluster.network.hold("a", "b")
+    client.publish("AGENT.KEEPALIVE", {"lease": "x" * limits.AGENT_LEASE_CHARS_MIN})
+    cluster.advance(limits.KEEPALIVE_GATHER_S + 1)
+    assert slow_requests(latency) == {"forward": 1}
+    cluster.close()
+
+
 def test_closed_mailboxes_need_no_garbage_collection():
     cluster = InProcessCluster()
     client = cluster["a"].client()

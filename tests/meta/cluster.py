@@ -33,6 +33,7 @@ from mq9.v1 import meta_pb2 as meta
 from tests.support.ports import free_ports
 from tests.support.process import Process
 from tests.support.server import environment
+from tests.support.tracebacks import check_no_traceback
 
 READY = b" meta ready "
 DEADLINE_S = 30.0
@@ -233,7 +234,7 @@ class MetaCluster:
         codes = {name: process.wait() for name, process in running.items()}
         if kind is None:
             assert set(codes.values()) <= {0}, f"exit codes {codes}\n{self.log()}"
-            assert "Traceback" not in self.log(), self.log()
+            check_no_traceback(self.log())
 
     def log(self) -> str:
         return "\n".join(

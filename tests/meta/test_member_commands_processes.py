@@ -109,6 +109,38 @@ async def test_a_cluster_with_tls_but_no_secret_refuses(tmp_path):
 
 
 @pytest.mark.long
+async def test_members_with_an_unusable_api_are_reported(tmp_path):
+    async with MetaCluster(tmp_path, size=1, **STORE) as cluster:
+        await register_broker(cluster)
+        first = ("--meta", cluster.address("n0"))
+        n1, n2 = (add_machine(cluster, name) for name in ("n1", "n2"))
+        for name in ("n1", "n2"):
+            await asyncio.to_thread(join, cluster, name)
+
+        n2_with_api_of_n0 = f"{n2.rpartition(':')[0]}:{cluster.places['n0'].api_port}"
+        added = await mq9("meta", "add", n1, n2_with_api_of_n0, *first)
+        assert (added.returncode, added.stderr.count("warning:")) == (0, 1)
+        assert f"use n2 at {cluster.address('n0')}: n0 answers there" in added.stderr
+        status = json.loads((await mq9("status", "--json", *first)).stdout)
+        assert [node["node"] for node in status["meta"]] == ["n0", "n1", ""]
+        assert f"meta nodes do not answer: {cluster.address('n0')}" in status["problems"]
+
+        cluster.kill("n1")
+        repeated = await mq9("meta", "add", n2_with_api_of_n0, *first)
+        assert f"use n1 at {cluster.address('n1')}: it does not answer" in repeated.stderr
+
+        words = command(*cluster.arguments("n1"), "--members", "", "--join")
+        variables = cluster.environment | {"MQ9_META_TOKEN": "another"}
+        cluster.processes["n1"] = Process(words, tmp_path / "n1.log", variables)
+        await asyncio.to_thread(cluster.start, "n1")
+        repeated = await mq9("meta", "add", n2_with_api_of_n0, *first)
+        assert f"use n1 at {cluster.address('n1')}: it rejects the token" in repeated.stderr
+        refused = await mq9("status", *first)
+        assert refused.returncode == 4
+        assert f"The node at {cluster.address('n1')} has rejected it" in refused.stderr
+
+
+@pytest.mark.long
 async def test_one_node_grows_to_three_and_is_replaced_under_load(tmp_path):
     async with MetaCluster(tmp_path, size=1, **STORE) as cluster:
         await register_broker(cluster)

@@ -5,8 +5,11 @@ from __future__ import annotations
 import logging
 import os
 import shutil
+import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from itertools import cycle, product
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +21,7 @@ from meta_service.disk import Disk
 from meta_service.frames import Message
 from meta_service.raft import RaftNode
 from mq9.errors import Mq9Error
+from mq9.v1 import raft_pb2 as pb
 from tests.meta import fleet
 from tests.meta.faulty_fleet import VotesWithAnEmptyDisk
 from tests.meta.fleet import TUNING, History, SafetyError
@@ -459,3 +463,45 @@ def test_a_state_newer_than_the_journal_is_damage(tmp_path: Path) -> None:
     with pytest.raises(Mq9Error, match="entry 40"):
         RaftNode("me", [], disk, history, fleet.Wire.__new__(fleet.Wire), TUNING)
     disk.close()
+
+
+# --- The status, which the thread of the API reads ------------------------------------------------
+
+
+@contextmanager
+def interleaving(other_thread: Callable[[], None]) -> Iterator[None]:
+    """Run `other_thread` at each call and return in the block, where Python can switch threads."""
+    previous = sys.getprofile()
+    sys.setprofile(lambda *_: other_thread())
+    try:
+        yield
+    finally:
+        sys.setprofile(previous)
+
+
+def test_peers_can_be_listed_while_they_reconnect(bench: NodeWithScriptedPeers) -> None:
+    node = bench.node
+    changes = cycle(product([node.on_disconnected, node.on_connected], ["p1", "p2"]))
+
+    def change_a_connection() -> None:
+        change, peer = next(changes)
+        change(peer)
+
+    with interleaving(change_a_connection):
+        lists = [node.connected for _ in range(10)]
+    assert all(peers in ([], ["p1"], ["p2"], ["p1", "p2"]) for peers in lists)
+
+
+def test_indexes_can_be_read_while_a_snapshot_is_installed(bench: NodeWithScriptedPeers) -> None:
+    journal, seen = bench.node.journal, set()
+    entries = [pb.Entry(term=1, command=b"\0a"), pb.Entry(term=1, command=b"\0b")]
+    message = {
+        "type": "append_entries",
+        "term": 1,
+        "commit_index": 9,
+        "last_index": 9,
+        "serialized": pb.SnapshotChunk(index=9, entries=entries, last=True),
+    }
+    with interleaving(lambda: seen.add((journal.first_index, journal.last_index))):
+        bench.node.on_message("p1", message)
+    assert seen == {(1, 1), (8, 9)}

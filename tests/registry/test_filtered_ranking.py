@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
+
 from broker_node.registry.card_terms import terms_of
 from broker_node.registry.cards import Cards
 from broker_node.registry.engine import KEYWORD_HITS, SearchEngine
 from broker_node.registry.flatten import CardText
 from broker_node.registry.jobs import SearchQuery
+from broker_node.registry.requests import parse_discover
 from broker_node.storage.memory_store import MemoryStore
 from tests.registry.broker import WordModel
 from tests.registry.conftest import MakeBroker
@@ -35,3 +38,27 @@ def test_deeper_keyword_search_examines_more_documents() -> None:
     assert not engine.search_keywords(SearchQuery("sorts", "keyword", 10, only=[3])).complete
     found = engine.search_keywords(SearchQuery("sorts", "keyword", count, only=[3]))
     assert (found.docs, found.complete) == ([3], True)
+
+
+def test_search_by_tags_counts_only_available_agents(make_broker: MakeBroker) -> None:
+    broker = make_broker(None)
+    broker.register("both", description="paints", tags=["art", "oil"])
+    broker.register("one", description="paints", tags=["art"])
+    broker.register("silent", description="paints", tags=["art", "oil"], heartbeat=1)
+    broker.register("expired", description="paints", tags=["art", "oil"], ttl=5)
+    broker.register("revoked", description="paints", tags=["art", "oil"], state="revoked")
+    broker.register("moved", description="paints", tags=["art", "oil"])
+    broker.register("moved", description="paints", tags=["oil"])
+    broker.clock.advance(60)
+    table, now_ms = broker.registry.table, broker.registry.expire()
+
+    def matching(**filters: object) -> list[str]:
+        params = parse_discover(json.dumps(filters).encode())
+        return sorted(table.by_doc[doc].name for doc in table.matching_docs(params, now_ms, None))
+
+    assert matching(tags=["art"]) == ["both", "one"]
+    assert matching(tags=["oil", "art"]) == ["both"]
+    assert matching(tags=["art", "unknown"]) == []
+    assert matching(tags=["art"], prefix="o") == ["one"]
+    assert matching(tags=["art"], status="offline") == ["silent"]
+    assert broker.discover(text="paints", tags=["oil"])["total"] == 2

@@ -10,7 +10,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from broker_node.registry.embedding import Vectors, unit
-from broker_node.registry.vector_index import GRAPH_CANDIDATES, GRAPH_ROWS_PER_STEP, VectorIndex
+from broker_node.registry.vector_index import (
+    CANDIDATES_PER_AGENT,
+    GRAPH_BREADTH,
+    GRAPH_ROWS_PER_STEP,
+    VectorIndex,
+)
 
 RANDOM = np.random.default_rng(5)
 BYTE_ERROR = 0.01  # of a similarity, with one byte for each of only 16 dimensions
@@ -149,6 +154,17 @@ def test_graph_search_scores_with_all_dimensions(
 
 
 @pytest.mark.slow  # it installs hnswlib
+def test_graph_search_scores_few_candidates_once_each(
+    graph: tuple[VectorIndex, dict[int, Vectors]],
+) -> None:
+    index, agents = graph
+    query, included = agents[7][:1], (7, 8, 1999)
+    docs = index.scores(query, include=included, limit=10).docs.tolist()
+    assert set(included) <= set(docs)
+    assert len(set(docs)) == len(docs) <= 10 * CANDIDATES_PER_AGENT + len(included)
+
+
+@pytest.mark.slow  # it installs hnswlib
 def test_deep_and_filtered_searches_are_exact(
     graph: tuple[VectorIndex, dict[int, Vectors]],
 ) -> None:
@@ -218,7 +234,7 @@ def test_agent_with_many_skills_does_not_hide_all_others(
 ) -> None:
     index, _ = graph
     query = rows(1)
-    index.add(9000, unit(query + 0.1 * rows(2 * GRAPH_CANDIDATES)))
+    index.add(9000, unit(query + 0.1 * rows(2 * GRAPH_BREADTH)))
     while index.step():
         pass
     assert len(answer(index, query, limit=10)) >= 10

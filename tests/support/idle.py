@@ -14,6 +14,7 @@ The brokers in this process report themselves (broker_node/base/observers.py). S
 from __future__ import annotations
 
 import asyncio
+import atexit
 import json
 import os
 import signal
@@ -136,7 +137,7 @@ def _watch_server(server: Server, done: Callable[[Held], None], *, disconnects: 
 
 
 def report_to(reports: socket.socket) -> None:
-    """In the process of a server: reply to the signals of the test, and report what is left when the broker closes."""
+    """In the process of a server: reply to the signals of the test, and report what is left when the process ends."""
 
     def send(pid: int, left: Held) -> None:
         with suppress(OSError):  # the tests have ended
@@ -150,9 +151,15 @@ def report_to(reports: socket.socket) -> None:
                 )
                 asyncio.get_running_loop().add_signal_handler(number, watch)
 
-    def on_closed(broker: object) -> None:
+    def report_leaks(broker: object) -> None:
         if left := held_by([broker], Scope.PARTITIONS, everywhere=True):
             send(0, left)
+
+    def on_closed(broker: object) -> None:
+        # The consumers of a shard close in steps. On a busy machine, some of these steps run only
+        # after `Broker.close`, while the server leaves its cluster.
+        if held_by([broker], Scope.PARTITIONS, everywhere=True):
+            atexit.register(report_leaks, broker)
 
     PARTS.enable()
     observers.on_opened.append(on_opened)

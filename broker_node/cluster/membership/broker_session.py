@@ -1,13 +1,20 @@
-"""The session of this broker with the meta service: registration, the lease, and the view of the cluster.
+"""The session of this broker with the meta service: its registration, lease and view.
 
     session = BrokerSession(settings, clock, disk_id, lag_reporter, events)
-    await session.start("10.0.0.1:9324", "10.0.0.1:4222")    # registered, with a view and a valid lease
+    # This returns when the broker is registered, and has a view and a valid lease.
+    await session.start("10.0.0.1:9324", "10.0.0.1:4222")
 
-A broker serves its slots only while its lease is valid (lease.py). The heartbeats that renew it have a thread of their own
-(heartbeats.py), so that the lease does not end because the event loop is busy.
+A broker serves its slots only while its lease is valid (lease.py). The heartbeats that renew the
+lease have a thread of their own (heartbeats.py), so that it does not end because the event loop is
+busy.
 
-If the meta service ends the session (another broker took its slots), the broker stops serving at once and registers again,
-as a new incarnation.
+If the meta service ends the session (another broker took its slots), the broker stops serving at
+once and registers again, as a new incarnation.
+
+The view must never go back to an older state. A meta node can lag behind the others, and a whole
+service can be restored from a backup. So the session ignores a view that lacks a change which this
+broker knows. If the whole service lacks that change, the broker registers again, and first offers
+its own view to the service (view_check.py).
 """
 
 from __future__ import annotations
@@ -54,16 +61,20 @@ from mq9.v1 import meta_pb2 as meta
 
 log = logging.getLogger("mq9.cluster")
 
-START_ATTEMPT_S: Final = 3.0  # a start that has no reply or no lease by then says why it waits
-REGISTER_PAUSE_S: Final = 0.5  # between two registrations
-LEAVE_S: Final = 2.0  # timeout of the last request; without it, the session expires by itself
-LAST_OFFSETS_S: Final = 0.1  # the slots of a broker that stops wait no longer for its last report
-# of the lease: after this time without a reply, the broker tries the next meta node
+# A start that has no reply or no lease after this time says why it waits.
+START_ATTEMPT_S: Final = 3.0
+# The pause between two registrations, and between two attempts to watch the meta service.
+REGISTER_PAUSE_S: Final = 0.5
+# The timeout of the request to leave. If that request fails, the session expires by itself.
+LEAVE_S: Final = 2.0
+# How long the slots of a stopping broker wait for its last report of offsets.
+LAST_OFFSETS_S: Final = 0.1
+# After this share of the lease without a reply, the broker tries the next meta node.
 ANSWER_SHARE: Final = 0.4
 
 
 class SessionEvents(Protocol):
-    """What follows from changes of the cluster."""
+    """The events that the session reports to its broker."""
 
     def on_view_changed(self, delta: meta.Delta) -> None:
         """Brokers, slots or the configuration have changed; the session has the new state."""
@@ -83,7 +94,10 @@ NO_STORAGE: Final = Storage()
 
 
 class BrokerSession:
-    """The session of one broker. Everything except `_on_reply` runs on the event loop."""
+    """The session of one broker.
+
+    Everything runs on the event loop, except `_add_times` and `_on_reply`.
+    """
 
     def __init__(
         self,
@@ -94,7 +108,7 @@ class BrokerSession:
         events: SessionEvents,
         storage: Storage = NO_STORAGE,
     ) -> None:
-        """Raises INVALID_REQUEST for certificates that cannot be read."""
+        """Prepare the session. Raises INVALID_REQUEST for certificates that cannot be read."""
         store = storage.store
         self.node = settings.node_id
         self.without_storage = not settings.weight
@@ -104,11 +118,12 @@ class BrokerSession:
         self.brokers: dict[str, meta.Broker] = {}
         self.slots: dict[int, meta.Slot] = {}
         self.leaders: dict[int, str] = {}  # slot -> leader; only slots that have one
-        self.other_data_brokers: set[str] = set()  # that have a session
-        self.holds_data = False  # whether this one is a data broker
+        self.other_data_brokers: set[str] = set()  # only those that have a session
+        self.holds_data = False  # whether this broker is a data broker
         self.config: meta.ClusterConfig | None = None
         self.rev = 0
-        self._announced_rev = 0  # of the last change, according to the latest heartbeat reply
+        # The revision of the last change, according to the latest reply to a heartbeat.
+        self._announced_rev = 0
         self.certificates = cluster_certificates(settings)
         self._access = Access(settings.cluster_token, certificates=self.certificates)
         self.addresses = KnownAddresses.load(settings)
@@ -119,15 +134,15 @@ class BrokerSession:
         self.on_floors_changed = self._offset_reporter.on_floors_changed
         self._lag_reporter = lag_reporter
         self._has_archive_problem = storage.has_archive_problem
-        # for heartbeats; federation replaces it
+        # Returns the state of the peers for heartbeats. Federation replaces this function.
         self.other_clusters: Callable[[], list[PeerStatus]] = list
         self._events = events
         self._settings = settings
         self._clock = clock
         self.time = ClusterTime(clock)
-        # without one, a restart need not wait for the old session
+        # Without a disk id, a restart need not wait for the old session.
         self._disk_id = b"" if self.without_storage else disk_id
-        # the next registration says so
+        # The next registration tells the meta service about a loss.
         self.has_lost_data = store is not None and store.may_lack_commits
         self.view_check = ViewCheck(self.node, store)
         self._heartbeat_s = 0.0
@@ -139,15 +154,15 @@ class BrokerSession:
         self.is_renewal_late = self._lease.is_late
         self._lost_brokers: list[str] = []
         self._recently_linked: set[str] = set()
-        # running brokers that have lost this one, as it has lost them
+        # The running brokers that have lost this one, as it has lost them.
         self.cut_from: set[str] = set()
         self._must_reregister = False
         self._is_registering = False
-        # the session has ended, or the heartbeat has urgent news
+        # Set when the session has ended, or when the heartbeat has urgent news.
         self._wake_heartbeat = asyncio.Event()
-        # in replies to heartbeats; see `ClusterTime.observe`
+        # The times in replies to heartbeats, as arguments for `ClusterTime.observe`.
         self._times: deque[tuple[float, float, int, int]] = deque()
-        self._is_elsewhere = False  # the meta service belongs to another cluster
+        self._is_elsewhere = False  # the meta service is that of another cluster
         self._lease_timer: asyncio.TimerHandle | None = None
         self._first_lease = asyncio.Event()
         self.failure: Mq9Error | None = None  # the error that ended the membership for good
@@ -157,8 +172,11 @@ class BrokerSession:
     async def start(
         self, peer_address: str, client_address: str, wait: StartWait | None = None
     ) -> None:
-        """Register, and wait for the state of the cluster and the lease. The addresses are those where other brokers and
-        clients reach this broker. Raises an Mq9Error when the meta service rejects the broker, or when `wait` is stopped."""
+        """Register, and wait for the view of the cluster and for the lease.
+
+        Other brokers reach this broker at `peer_address`, and clients at `client_address`. Raises
+        an Mq9Error if the meta service rejects the broker, or if `wait` is stopped.
+        """
         self.peer_address, self.client_address = peer_address, client_address
         self._loop = asyncio.get_running_loop()
         wait = wait or StartWait(self._clock)
@@ -176,7 +194,7 @@ class BrokerSession:
             raise self.failure
 
     async def _join(self) -> Mq9Error | None:
-        """One attempt to register. Returns the error if the meta service has rejected this broker."""
+        """Try once to register. Return the error if the meta service rejects this broker."""
         view = await self._first_view()
         check_view(view, self._settings)
         if self.without_storage:
@@ -184,18 +202,22 @@ class BrokerSession:
         try:
             await self._register()
         except UnavailableError as failure:
-            # A rejection has the same code as a missing reply. It is one if the service replies before and after it.
+            # A rejection has the same code as a missing reply. The failure counts as a rejection
+            # if the service replies both before and after it. Otherwise this read raises an error,
+            # and the start tries again.
             await self.client.view(deadline_s=START_ATTEMPT_S)
             return failure
         return None
 
     async def _first_view(self) -> meta.Delta:
+        """Return the view at the start. Raises UNAVAILABLE until the cluster exists."""
         view = await self.client.view(deadline_s=START_ATTEMPT_S)
         if not view.config.cluster_id:
             raise error("UNAVAILABLE", reason="the meta nodes have not created the cluster yet")
         return await self.view_check.at_start(self.client, view)
 
     async def _get_first_lease(self) -> None:
+        """Wait for the first lease. Raises UNAVAILABLE after START_ATTEMPT_S."""
         with anyio.move_on_after(START_ATTEMPT_S):
             await self._first_lease.wait()
         if not self._first_lease.is_set():
@@ -208,11 +230,14 @@ class BrokerSession:
         self._end_lease()
 
     async def leave(self) -> None:
-        """End the session, so that other brokers take over at once. This broker must have stopped serving before."""
+        """End the session, so that other brokers take over at once.
+
+        This broker must have stopped serving before.
+        """
         await self._offset_reporter.finish(LAST_OFFSETS_S)
         await self._stop()
         self._end_lease()
-        # another cluster can have a broker with the same name
+        # Never tell another cluster: it can have a broker with the same name.
         if not self.incarnation or self._is_elsewhere:
             return
         try:
@@ -221,10 +246,14 @@ class BrokerSession:
                     meta.LeaveRequest(node=self.node, incarnation=self.incarnation)
                 )
         except (Mq9Error, TimeoutError) as failure:
-            log.warning("cannot tell the meta service that this broker stops: %s", failure)
+            reason = str(failure) or "it does not answer"  # A timeout has no text.
+            log.warning("cannot tell the meta service that this broker stops: %s", reason)
 
     def report(self, node: str, incarnation: int) -> None:
-        """Report that the link to another broker broke. If its heartbeats stop too, its slots get new leaders early."""
+        """Report that the link to another broker broke.
+
+        If the heartbeats of that broker stop too, its slots get new leaders early.
+        """
         known = self.brokers.get(node)
         if known is None or not self.holds_data or node not in self.other_data_brokers:
             return
@@ -239,6 +268,7 @@ class BrokerSession:
             self._wake_heartbeat.set()
 
     def _start(self, request: Coroutine[Any, Any, None]) -> None:
+        """Run a request in the background, until it ends or the session stops."""
         task = asyncio.ensure_future(request)
         self._requests.add(task)  # the event loop keeps only a weak reference
         task.add_done_callback(self._requests.discard)
@@ -274,7 +304,8 @@ class BrokerSession:
             return
         if reply.behind:
             log.error(
-                "no replica has the newest acknowledged changes of %d slots, %d among them: all disks have an older state",
+                "no replica has the newest acknowledged changes of %d slots, %d among them: "
+                "all disks have an older state",
                 len(reply.behind),
                 reply.behind[0],
             )
@@ -294,7 +325,7 @@ class BrokerSession:
             done(error("UNAVAILABLE", reason=result.text) if result.outcome != meta.OK else None)
 
     async def close(self) -> None:
-        """Close the connection without a message to the meta service: the session expires there."""
+        """Close the connection without telling the meta service, where the session expires."""
         await self._stop()
         self._end_lease()
         await self.client.close()
@@ -320,9 +351,12 @@ class BrokerSession:
         return self.config.feature_level if self.config is not None else 0
 
     async def _stop(self) -> None:
+        """Cancel all background work, and wait for its end."""
         self._isr_client.close()
         self._offset_reporter.close()
-        tasks = [*self._requests, *([self._runner] if self._runner is not None else [])]
+        tasks = list(self._requests)
+        if self._runner is not None:
+            tasks.append(self._runner)
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -331,7 +365,10 @@ class BrokerSession:
         return self._runner is not None and not self._runner.done()
 
     async def _run(self) -> None:
-        """Send heartbeats and watch the state of the cluster. An error that ends one of them cannot be repaired by a retry."""
+        """Send heartbeats, and watch the state of the cluster.
+
+        Both retry by themselves, so an error that ends one of them ends the membership for good.
+        """
         try:
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(uncancelled, "the watch", self._watch)
@@ -345,16 +382,18 @@ class BrokerSession:
             )
             self.failure = failure if isinstance(failure, Mq9Error) else error("INTERNAL")
             self._end_lease()
-            self._first_lease.set()
+            self._first_lease.set()  # wakes a waiting `start`, which raises the failure
 
     async def _update_addresses(self) -> None:
+        """Keep the known addresses up to date, for a failure of the name server."""
         while True:
             self.addresses.update(self.brokers.values())
             await asyncio.sleep(SAVE_S)
 
-    # --- The session ----------------------------------------------------------------------------------------------
+    # --- The session ------------------------------------------------------------------------------
 
     async def _register(self) -> None:
+        """Register as a new incarnation. Its lease begins with the first heartbeat."""
         reply = await self.client.register(
             meta.RegisterRequest(
                 node=self.node,
@@ -379,7 +418,10 @@ class BrokerSession:
         log.info("registered as %s, incarnation %d", self.node, self.incarnation)
 
     async def _send_heartbeats(self) -> None:
-        """Keep the heartbeat thread up to date, and register again when the session has ended, until the task is cancelled."""
+        """Keep the heartbeat thread up to date, until this task is cancelled.
+
+        When the session has ended, pause the heartbeats and register again.
+        """
         thread = HeartbeatThread(
             self.addresses.meta_nodes,
             self._access,
@@ -405,14 +447,14 @@ class BrokerSession:
             thread.close()
 
     def _heartbeat(self) -> meta.HeartbeatRequest:
+        """Return the content of the next heartbeats, without their times."""
+        free_bytes = 0 if self.without_storage else shutil.disk_usage(self._settings.data_dir).free
         return meta.HeartbeatRequest(
             node=self.node,
             incarnation=self.incarnation,
             offsets_waiting=self._offset_reporter.waiting,
             release=__version__,
-            free_bytes=0
-            if self.without_storage
-            else shutil.disk_usage(self._settings.data_dir).free,
+            free_bytes=free_bytes,
             groups=[meta.GroupLag(**each._asdict()) for each in self._lag_reporter.worst()],
             archive_fails=self._has_archive_problem(),
             disk_full=self._lag_reporter.is_disk_full,
@@ -427,29 +469,30 @@ class BrokerSession:
         )
 
     def _add_times(self, request: meta.HeartbeatRequest) -> None:
-        """A heartbeat is about to be sent. Runs on the heartbeat thread."""
-        time = self.time
-        request.clock_ms, request.time_ms, request.time_doubt_ms = (
-            time.clock_ms(),
-            time.time_ms(),
-            time.doubt_ms,
-        )
+        """Add the times to a heartbeat that is about to be sent. Runs on the heartbeat thread."""
+        request.clock_ms = self.time.clock_ms()
+        request.time_ms = self.time.time_ms()
+        request.time_doubt_ms = self.time.doubt_ms
         if self.feature_level >= PROMISES:
             request.lease_ms = round(self._lease.next_length_s() * 1000)
 
     def _on_reply(
         self, request: meta.HeartbeatRequest, sent_s: float, reply: meta.HeartbeatReply
     ) -> None:
-        """The meta service has replied to a heartbeat. Runs on the heartbeat thread."""
+        """Renew the lease with the reply to a heartbeat, and pass the reply to the event loop.
+
+        This runs on the heartbeat thread.
+        """
         self._times.append((sent_s, self._clock.monotonic_s(), reply.time_ms, reply.real_ms))
         if reply.renewed:
-            self._lease.on_renewed(
-                request.incarnation, sent_s, reply.changed_rev, request.lease_ms / 1000 or math.inf
-            )
+            # A heartbeat without `lease_ms` has asked for no shorter lease.
+            length_s = request.lease_ms / 1000 if request.lease_ms else math.inf
+            self._lease.on_renewed(request.incarnation, sent_s, reply.changed_rev, length_s)
         with suppress(RuntimeError):  # the event loop has closed
             self._loop.call_soon_threadsafe(self._process_reply, request, reply)
 
     def _process_reply(self, request: meta.HeartbeatRequest, reply: meta.HeartbeatReply) -> None:
+        """Apply the reply to a heartbeat. Without a renewal, its session has ended."""
         self.cut_from = set(reply.cut_from)
         self._announced_rev = reply.changed_rev
         if reply.renewed:
@@ -464,7 +507,7 @@ class BrokerSession:
         self._offset_reporter.close()
         self._must_reregister, self._is_registering = False, True
         await asyncio.sleep(self._registered_s + REGISTER_PAUSE_S - self._clock.monotonic_s())
-        logged = ""
+        logged_text = ""
         while self._is_registering:
             try:
                 await self._catch_up()
@@ -472,38 +515,44 @@ class BrokerSession:
             except Mq9Error as failure:
                 if self._is_elsewhere:
                     raise
-                if failure.text != logged:
-                    logged = failure.text
+                if failure.text != logged_text:
+                    logged_text = failure.text
                     log.warning("cannot register again: %s", failure)
                 await asyncio.sleep(REGISTER_PAUSE_S)
             else:
                 self._is_registering = False
 
     async def _catch_up(self) -> None:
-        """Get the present view. A restored service counts revisions again, so a lease could be valid for an older one."""
-        known = self._known()  # before the read: the watch can bring newer changes meanwhile
+        """Get the present view before a registration, and teach the service what it lacks.
+
+        A restored service counts revisions again, so a lease could otherwise be valid for an older
+        view.
+        """
+        # Take this before the read, because the watch can bring newer changes meanwhile.
+        known = self._known()
         view = await self.client.view()
-        # A rebuild must not learn a cluster that never had data.
-        is_taken = has_data(view.slots) or (
-            view.config.is_rebuilding and not has_data(self.slots.values())
-        )
-        if known is None or (not self._is_ours(view) and is_taken):
+        # The service of another cluster can still be rebuilt from this broker if it has no data.
+        # But a rebuild must not learn a cluster that never had data. If the other service cannot
+        # learn this cluster, `_apply` raises the error that ends the membership.
+        is_rebuild_without_data = view.config.is_rebuilding and not has_data(self.slots.values())
+        cannot_learn = has_data(view.slots) or is_rebuild_without_data
+        if known is None or (not self._is_ours(view) and cannot_learn):
             self._apply(view)
             return
         view = await self.view_check.teach(self.client, view, known)
         if not self._is_behind(view):
             self._apply(view)
 
-    # --- The lease ------------------------------------------------------------------------------------------------
+    # --- The lease --------------------------------------------------------------------------------
 
     def lease_holds(self) -> bool:
-        """Whether this broker may serve: no other broker can have become the leader of its slots."""
+        """Whether this broker may serve: no other broker can have taken over its slots."""
         return self._lease.holds()
 
     def on_promised(self, asked_s: float, length_s: float) -> None:
-        """See `BrokerLease.on_promised`."""
+        """Renew the lease with the other brokers' promises: see `BrokerLease.on_promised`."""
         self._lease.on_promised(asked_s, length_s)
-        # not at once: the shards may not know the newest view yet
+        # Report it later, because the shards may not know the newest view yet.
         self._loop.call_soon(self._update_lease)
 
     def _end_lease(self) -> None:
@@ -513,43 +562,48 @@ class BrokerSession:
     def _update_lease(self) -> None:
         """Report when the lease begins or ends, and set a timer for its end."""
         self._lease.update()
-        while self._times:  # before the broker serves its slots
+        # Correct the clock before the broker serves its slots.
+        while self._times:
             self.time.observe(*self._times.popleft())
-        holds = self._lease.lasts()
+        lasts = self._lease.lasts()
         if self._lease_timer is not None:
             self._lease_timer.cancel()
             self._lease_timer = None
-        if holds:
+        if lasts:
             left_s = self._lease.until_s - self._clock.monotonic_s()
             self._lease_timer = asyncio.get_running_loop().call_later(
                 max(0.0, left_s), self._update_lease
             )
-        if holds is self._had_lease:
+        if lasts is self._had_lease:
             return
-        self._had_lease = holds
-        if holds:
+        self._had_lease = lasts
+        if lasts:
             log.info("the lease is valid")
             self._first_lease.set()
         elif self._is_running():
             log.warning("the lease has ended: this broker serves no slot")
-        self._notify(self._events.on_lease_changed, holds)
+        self._notify(self._events.on_lease_changed, lasts)
 
-    # --- The view -------------------------------------------------------------------------------------------------
+    # --- The view ---------------------------------------------------------------------------------
 
     async def _watch(self) -> None:
+        """Follow the view until this task is cancelled, or the service is of another cluster."""
         while True:
             try:
                 await self._follow_changes()
                 await self._compare_views()
             except Mq9Error as failure:
-                # a wrong token or too many streams: an operator can correct both
                 if self._is_elsewhere:
                     raise
+                # Try again: an operator can correct a wrong token, or too many streams.
                 log.warning("cannot watch the meta service: %s", failure)
             await asyncio.sleep(REGISTER_PAUSE_S)
 
     async def _follow_changes(self) -> None:
-        """Returns if a meta node lacks a change that this broker knows, or has heard of."""
+        """Apply the changes that the meta service sends.
+
+        This returns if a meta node lacks a change that this broker knows, or has heard of.
+        """
         previous_rev = -1
         async with aclosing(self.client.watch(begins_full=True)) as deltas:
             async for delta in deltas:
@@ -560,44 +614,48 @@ class BrokerSession:
                     return
                 previous_rev = delta.rev
                 self._apply(delta)
-                # a node without data sends views too, but it may have any members
+                # A node without data sends views too, but its members can be any nodes.
                 if delta.config.cluster_id == self.cluster_id:
                     self.addresses.meta_nodes.learn(self.cluster_id, self.client.members)
 
     async def _compare_views(self) -> None:
-        """Find out whether only that node lags, or the whole service. Then the registration offers it the view."""
+        """Find out whether only the watched node lags, or the whole service.
+
+        If the whole service lags, register again, which offers it this broker's view.
+        """
         known = self._known()
-        if is_behind(view := await self.client.view(), known):
+        view = await self.client.view()
+        if is_behind(view, known):
             if not self._is_registering:
                 self.reregister()
         elif not self._is_behind(view):
             self._apply(view)
 
     def _known(self) -> meta.KnownView | None:
+        """Return what this broker must remember of its view: see `known_view`."""
         assert self.config is not None, "`start` fetches the first view before the session runs"
         return known_view(self.config, self.brokers.values(), self.slots.values())
 
     def _is_behind(self, view: meta.Delta) -> bool:
+        """Whether a full view lacks a change that this broker knows now."""
         return is_behind(view, self._known())
 
     def _apply(self, delta: meta.Delta) -> None:
-        """Apply a change to the view. A change that is older than the view comes from a meta node that lags, and is ignored."""
+        """Apply a change to the view. Raises INVALID_REQUEST if it is of another cluster.
+
+        A change that is older than the view comes from a meta node that lags, and is ignored.
+        """
         if not self._is_ours(delta):
             self._is_elsewhere = True
-            remedy = (
-                ""
-                if has_data(self.slots.values())
-                else "; this broker has no data, and joins it at its next start"
-            )
-            raise error(
-                "INVALID_REQUEST",
-                reason=f"the meta service at these addresses now belongs to another cluster{remedy}",
-            )
+            reason = "the meta service at these addresses now belongs to another cluster"
+            if not has_data(self.slots.values()):
+                reason += "; this broker has no data, and joins it at its next start"
+            raise error("INVALID_REQUEST", reason=reason)
         if self._is_outdated(delta):
             return
         news = self._store_view(delta)
         if self._has_ended():
-            # the reply to the next heartbeat says so too, and the broker registers again
+            # The reply to the next heartbeat says so too, and then the broker registers again.
             self._end_lease()
         if delta.full or delta.HasField("config") or delta.brokers or delta.slots:
             self._notify(self._events.on_view_changed, news)
@@ -605,7 +663,11 @@ class BrokerSession:
         self._update_lease()
 
     def _is_outdated(self, delta: meta.Delta) -> bool:
-        """A restored meta service counts revisions again, so its full view can be newer with a lower number."""
+        """Whether a change is older than the view.
+
+        A restored meta service counts revisions again, so its full view can be newer although it
+        has a lower number.
+        """
         if delta.rev >= self.rev:
             return False
         knows_restores = self.config is not None and bool(self.config.runs)
@@ -613,9 +675,10 @@ class BrokerSession:
         return not is_restored
 
     def _store_view(self, delta: meta.Delta) -> meta.Delta:
-        """Change the view. Returns the change without the slots that stay as they are."""
+        """Change the view, and return the change without the slots that stay as they are."""
         news = delta
-        if delta.full:  # each broker that is removed causes this, which must not disturb the slots
+        if delta.full:
+            # Each removal of a broker causes a full view, which must not disturb the slots.
             changed = [slot for slot in delta.slots if slot != self.slots.get(slot.slot)]
             news = meta.Delta(
                 rev=delta.rev, full=True, config=delta.config, brokers=delta.brokers, slots=changed
@@ -637,6 +700,7 @@ class BrokerSession:
         return news
 
     def _find_data_brokers(self) -> None:
+        """Derive `holds_data` and `other_data_brokers` from the view."""
         names = data_brokers(self.brokers.values(), self.slots.values())
         running = {name for name, broker in self.brokers.items() if broker.state != meta.FENCED}
         self.holds_data = self.node in names
@@ -652,6 +716,7 @@ class BrokerSession:
         return is_replaced or is_fenced
 
     def _is_ours(self, delta: meta.Delta) -> bool:
+        """Whether a change can be of this broker's cluster, because it names no other one."""
         return (
             self.config is None
             or not delta.config.cluster_id
@@ -659,6 +724,7 @@ class BrokerSession:
         )
 
     def _notify(self, hook: Callable[[Any], None], what: Any) -> None:
+        """Call a handler of `SessionEvents`, and only log its exception."""
         try:
             hook(what)
         except Exception:  # a bug there must not end the session, because every slot would move

@@ -68,7 +68,9 @@ class _Pair:
 
 
 class LostLinks:
-    """Gives two answers, which err in opposite directions.
+    """Decides which brokers are lost, and which were recently linked.
+
+    These two answers err in opposite directions.
 
     A broker is *lost* if its links should be up by now. That takes shards from their leaders,
     so a new session gets time. A broker is in `recently_linked` if its links have worked in

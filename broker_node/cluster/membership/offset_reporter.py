@@ -1,9 +1,12 @@
-"""Reports the acknowledged offsets of consumer groups to the meta service, where operators read them.
+"""Reports the acknowledged offsets (floors) of consumer groups to the meta service.
 
-The authoritative floors are rows of the slots, and are replicated with the acknowledgement that changes them.
+The meta service has only a copy, which operators read. The authoritative floors are rows of the
+slots, and are replicated with the acknowledgement that changes them.
+
 A failed report is repeated. Floors only grow, so a repeated or late report does no harm.
 
-Only committed floors arrive here, which stay true after a hand-over, a split or a merge. So a report names the present epochs.
+Only committed floors arrive here, and they stay true after a hand-over, a split or a merge. So a
+report names the present epochs of its slots, and not those in which the floors were committed.
 See docs/design/meta-service.md#offsets.
 """
 
@@ -31,17 +34,21 @@ if TYPE_CHECKING:
 log = logging.getLogger("mq9.cluster")
 
 REPORT_INTERVAL_S: Final = 2.0
-# further changes are dropped: the next change of the group replaces them
+# Further changes are dropped. The next change of a group replaces the dropped one.
 _WAITING_MAX: Final = 8 * META_FLOORS_PER_COMMAND_MAX
-_PER_REQUEST: Final = 500  # groups; decoding them holds the event loop for about two milliseconds
+# The groups in one request. Decoding them holds the event loop for about two milliseconds.
+_PER_REQUEST: Final = 500
+# Each key begins with the id of a mailbox, and this id begins with the slot.
+_MAILBOX_ID_BYTES: Final = 8
+_SLOT_BYTES: Final = 2
 _decode: Final = msgspec.msgpack.Decoder(GroupRow).decode
 
-# a GROUP row, or the key of a removed mailbox or group and None
+# The key and the value of a GROUP row. For a removed mailbox or group, the value is None.
 _Change = tuple[bytes, bytes | None]
 
 
 class OffsetReporter:
-    """The changes that leaders on this broker have committed and the meta service does not know."""
+    """Collects the floors that the leaders on this broker commit, and reports them in batches."""
 
     def __init__(
         self,
@@ -49,38 +56,43 @@ class OffsetReporter:
         slots: Mapping[int, meta.Slot],
         interval_s: float = REPORT_INTERVAL_S,
     ) -> None:
-        """`slots` is the view, which the session keeps up to date."""
+        """Create the reporter. `slots` is the view, which the session keeps up to date."""
         self._client = client
         self._slots = slots
         self._interval_s = interval_s
         self._groups: dict[bytes, bytes | None] = {}  # the newest rows
         self._removed: set[bytes] = set()  # ids of mailboxes, and keys of groups
         self._is_urgent = asyncio.Event()
-        # of the request in flight, if the meta service may let it wait for other reports
+        # Cancels the request in flight, if the meta service may let it wait for other reports.
         self._postponed: anyio.CancelScope | None = None
         self._last_failure = ""
         self._task: asyncio.Task[None] | None = None
 
     def on_floors_changed(self, changes: Changes) -> None:
-        """An entry is committed that changed consumer groups or removed mailboxes."""
+        """Queue what a committed entry has changed: consumer groups, and removed mailboxes."""
         groups, trash = changes
         if len(self._groups) < _WAITING_MAX:
             self._groups.update(groups)
         if None in groups.values() and len(self._removed) < _WAITING_MAX:
             self._removed.update(key for key, row in groups.items() if row is None)
+        # A new TRASH row means that a mailbox was removed.
         if trash and len(self._removed) < _WAITING_MAX:
             self._removed.update(key for key, row in trash.items() if row is not None)
         if self._task is None or self._task.done():
             self._task = asyncio.ensure_future(self._run())
 
     def hurry(self) -> None:
-        """Report at once. Floors that arrive after a new leader has removed their mailbox would stay in the meta service."""
+        """Report at once, because slots may be getting another leader.
+
+        Floors that arrive after a new leader has removed their mailbox would stay in the meta
+        service.
+        """
         self._is_urgent.set()
         if self._postponed is not None:
             self._postponed.cancel()
 
     async def finish(self, timeout_s: float) -> None:
-        """The broker stops: wait for its last report."""
+        """Send the last report of a stopping broker, and wait up to `timeout_s` for it."""
         self.hurry()
         if self._task is not None:
             await asyncio.wait([self._task], timeout=timeout_s)
@@ -91,6 +103,7 @@ class OffsetReporter:
         return len(self._groups)
 
     async def _run(self) -> None:
+        """Report at each interval, or at once after `hurry`, until no change waits."""
         due_s = anyio.current_time() + self._interval_s
         while self._groups or self._removed:
             with anyio.CancelScope(deadline=due_s):
@@ -99,26 +112,43 @@ class OffsetReporter:
             self._is_urgent.clear()
             due_s = anyio.current_time() + self._interval_s
             await self._report(is_urgent=is_urgent)
-            if self._last_failure:  # a whole pause, also after an attempt that has taken long
+            if self._last_failure:
+                # Pause for a whole interval, even if the failed attempt has taken long.
                 due_s = anyio.current_time() + self._interval_s
 
-    async def _report(self, *, is_urgent: bool) -> None:
-        """Send what waits now, one request at a time."""
-        # A new group can get the number of a removed one, and must not inherit its floors. The meta service forgets only whole
-        # mailboxes, so this comes before the new floors. Those of the other groups return with their next change.
-        changes: list[_Change] = [(key, None) for key in self._removed if len(key) > 8]
-        changes += [
-            (key, row) for key, row in self._groups.items() if row and key[:8] not in self._removed
+    def _take_changes(self) -> list[_Change]:
+        """Remove and return all waiting changes, in the order in which they must be reported.
+
+        A new group can get the number of a removed one, and must not inherit its floors. The meta
+        service forgets only whole mailboxes, so removed groups come before the new floors. The
+        floors of the mailbox's other groups return with their next change.
+        """
+        removed = self._removed
+        removed_groups: list[_Change] = [
+            (key, None) for key in removed if len(key) > _MAILBOX_ID_BYTES
         ]
-        changes += [(key, None) for key in self._removed if len(key) == 8]
+        floors: list[_Change] = [
+            (key, row)
+            for key, row in self._groups.items()
+            if row and key[:_MAILBOX_ID_BYTES] not in removed
+        ]
+        removed_mailboxes: list[_Change] = [
+            (key, None) for key in removed if len(key) == _MAILBOX_ID_BYTES
+        ]
         self._groups, self._removed = {}, set()
+        return removed_groups + floors + removed_mailboxes
+
+    async def _report(self, *, is_urgent: bool) -> None:
+        """Send the changes that wait now, one request at a time."""
+        changes = self._take_changes()
         can_wait = not is_urgent and len(changes) <= _PER_REQUEST
         for first in range(0, len(changes), _PER_REQUEST):
-            some = changes[first : first + _PER_REQUEST]
+            batch = changes[first : first + _PER_REQUEST]
             try:
-                reply = await self._send(some, can_wait=can_wait)
+                reply = await self._send(batch, can_wait=can_wait)
             except Mq9Error as failure:
-                if failure.text != self._last_failure:  # a full disk can last for days
+                # Log each cause only once, because a full disk can last for days.
+                if failure.text != self._last_failure:
                     self._last_failure = failure.text
                     log.warning(
                         "the meta service did not accept consumer offsets: %s", failure.text
@@ -126,16 +156,25 @@ class OffsetReporter:
                 self._put_back(changes[first:])
                 return
             if reply is None:
-                self._put_back(some)
+                self._put_back(batch)
                 return
             self._last_failure = ""
-            if stale := set(reply.stale_slots):  # the view here was older
-                self._put_back((key, row) for key, row in some if int.from_bytes(key[:2]) in stale)
+            # The meta service has skipped the slots for which this broker's view was outdated.
+            if stale_slots := set(reply.stale_slots):
+                self._put_back(
+                    (key, row)
+                    for key, row in batch
+                    if int.from_bytes(key[:_SLOT_BYTES]) in stale_slots
+                )
 
     async def _send(
         self, changes: list[_Change], *, can_wait: bool
     ) -> meta.CommitOffsetsReply | None:
-        """Send one request. None: it has waited for other reports, and `hurry` has ended that."""
+        """Send one request, and return its reply.
+
+        With `can_wait`, the meta service may hold the request until other reports arrive. The
+        result is None if `hurry` has ended that wait.
+        """
         request = self._request(changes)
         request.can_wait = can_wait
         with anyio.CancelScope() as scope:
@@ -144,10 +183,11 @@ class OffsetReporter:
         return None
 
     def _request(self, changes: list[_Change]) -> meta.CommitOffsetsRequest:
+        """Build the request for these changes, grouped by slot."""
         request = meta.CommitOffsetsRequest()
         by_slot: dict[int, meta.SlotFloors] = {}
         for key, row in changes:
-            mailbox = unpack_u64(key[:8])
+            mailbox = unpack_u64(key[:_MAILBOX_ID_BYTES])
             slot = mailbox >> SEQUENCE_BITS
             if slot not in by_slot:
                 by_slot[slot] = request.slots.add(slot=slot, epoch=self._slots[slot].epoch)
@@ -171,7 +211,10 @@ class OffsetReporter:
                 self._groups.setdefault(key, row)
 
     def close(self) -> None:
-        """The session has ended. Drop the floors, because other leaders may have removed their mailboxes long ago."""
+        """Stop reporting, because the session has ended.
+
+        The waiting floors are dropped: other leaders may have removed their mailboxes long ago.
+        """
         self._groups.clear()
         if self._task is not None:
             self._task.cancel()

@@ -91,6 +91,8 @@ ISR_RETRY_S: Final = 0.5  # between two requests to change the in-sync set
 # Each entry needs these members, and reading a member of an enum is slow.
 _GROUP, _TRASH = Table.GROUP, Table.TRASH
 _REPLICATE: Final = State.REPLICATE
+_REPLICA_WAIT: Final = Cause.REPLICA
+_ACCEPTED: Final = peer.AppendAck.ACCEPTED
 
 
 class PendingEntry(msgspec.Struct):
@@ -290,7 +292,7 @@ class Leader:
         if self.replicas and self.pending:
             now_s = self.host.now_s()
             stored_s = min(self.pending[0].stored_s, now_s)
-            self.host.commit.latency.add(Cause.REPLICA, stored_s, now_s, self._last_awaited)
+            self.host.commit.latency.add(_REPLICA_WAIT, stored_s, now_s, self._last_awaited)
 
     # --- Replicas ---------------------------------------------------------------------------------
 
@@ -359,7 +361,7 @@ class Leader:
             return False
         if ack.epoch != self.epoch:
             return ack.result == peer.AppendAck.STALE_EPOCH and ack.epoch > self.epoch
-        if ack.result == peer.AppendAck.ACCEPTED:
+        if ack.result == _ACCEPTED:
             self._on_accepted(replica, ack.offset, self.host.now_s())
         elif ack.result == peer.AppendAck.PROBED:  # or PART_STORED, which is the same number
             with self._reading_for(replica):

@@ -230,12 +230,17 @@ class Replicator:
         if not leaders:
             return
         now_s = self.now_s()
-        for leader in leaders:
-            if not leader.is_ended:
-                self._sealed.append((leader, leader.seal(self.commit.batch, now_s)))
-        # The replicas get their entries before the disk may block the loop.
-        for link in self._links.values():
-            link.flush()
+        links = self._links.values()
+        for link in links:
+            link.is_flush_due = True
+        try:
+            for leader in leaders:
+                if not leader.is_ended:
+                    self._sealed.append((leader, leader.seal(self.commit.batch, now_s)))
+        finally:
+            # The replicas get their entries before the disk may block the loop.
+            for link in links:
+                link.flush()
 
     def _on_commit(self, failure: Mq9Error | None, sealed: list[tuple[Leader, int]]) -> None:
         if failure is not None:
@@ -667,7 +672,9 @@ class Replicator:
                 follower.on_append(link, message)
             else:
                 self._reject_leader(link, message.slot)
-        self.commit.then(_flush, link)  # This runs after the acknowledgements of these messages.
+        # Stored entries flush the link themselves (`Follower.on_durable`). Probes stage no rows.
+        if not self.commit.batch.bytes_staged:
+            self.commit.then(_flush, link)  # This runs after the replies to these messages.
 
     def _is_ahead_of_view(self, probe: peer.Append) -> bool:
         """Whether a probe is for a shard whose split or merge this broker has not seen yet."""
@@ -792,7 +799,8 @@ class Replicator:
         """The bytes that this broker's clients wait for, or a longer queue of a lagging replica."""
         load_bytes = self.uncommitted_bytes - self._forwarded_bytes - self._stalled_bytes
         for link in self._links.values():
-            load_bytes = max(load_bytes, self._lag_bytes(link))
+            if link.replication_bytes:  # Usually nothing is queued, which saves two calls.
+                load_bytes = max(load_bytes, self._lag_bytes(link))
         return max(load_bytes, 0)
 
     def count_as_forwarded(self, size_bytes: int) -> None:

@@ -25,7 +25,10 @@ PATIENT_STORE_S: Final = 30.0
 
 
 class SplitOrMerge:
-    """One attempt. Until it `is_over`, the owner calls `step`, and sends the returned request."""
+    """One attempt to split or merge shards.
+
+    Until it `is_over`, the owner calls `step`, and sends the returned request.
+    """
 
     def __init__(
         self,

@@ -36,7 +36,10 @@ _events: Final = msgspec.msgpack.Decoder(list[AuditEvent])
 
 @holds(for_requests="_events _on_stored")
 class AuditRelay:
-    """`add` sends the events of this broker, and `on_request` stores those of others."""
+    """Relays audit events between brokers.
+
+    `add` sends the events of this broker, and `on_request` stores those of others.
+    """
 
     def __init__(self, view: ClusterView, requests: InternalRequester, hooks: LoopHooks) -> None:
         self._view = view

@@ -211,6 +211,7 @@ class MailboxRouter:
             if isinstance(request, RemoteRequest) and request.needs_client:
                 request.reply_moved()
             else:
+                request.is_forwarded = True
                 self.forwarder.forward(self._windows.relayed(request))
         elif self._windows.paused:
             self._windows.on_served_here(request)

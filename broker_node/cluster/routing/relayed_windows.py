@@ -37,8 +37,10 @@ from mq9.protocol.message import Fetched
 from mq9.protocol.requests import decode, fetch_decoder
 
 _READY_CHECK_S: Final = 0.05  # how often the broker checks whether a slow client can take more
-REPEATS_MAX: Final = 200  # requests in one round; they take a leader about 40 ms
-ROUND_S: Final = 0.1
+# Requests in one round. They take a leader about 40 ms, or a few if it postpones them, as it does
+# with most windows (mailbox/reading/postponed_windows.py).
+REPEATS_MAX: Final = 200
+ROUND_S: Final = 0.02
 
 OnWindow = Callable[["RelayedWindow"], None]
 

@@ -13,6 +13,8 @@ from mq9.protocol.address import public_address
 from mq9.protocol.requests import create_decoder, decode
 
 _SLOT_DIGITS_MAX: Final = 5
+# Each request is compared with these members, and reading a member of an enum is slow.
+_AGENT, _SLOT, _IN_BODY = Scope.AGENT, Scope.SLOT, Scope.IN_BODY
 
 
 def slot_for(request: Request, slots: int) -> int:
@@ -21,11 +23,11 @@ def slot_for(request: Request, slots: int) -> int:
     Raises an Mq9Error if the slot depends on the body of the request, and the body cannot be read.
     """
     scope = request.command.scope
-    if scope is Scope.AGENT:
+    if scope is _AGENT:
         return slot_of(parse_agent(request.payload, name_only=True).name.encode(), slots)
-    if scope is Scope.SLOT:
+    if scope is _SLOT:
         return _numbered_slot(request.argument, slots)
-    if scope is Scope.IN_BODY:
+    if scope is _IN_BODY:
         name = decode(create_decoder, request.payload).name
         if name is None:
             # Any slot can create a mailbox without a name, with an address that contains the slot.

@@ -83,6 +83,8 @@ class SendRow:
         position = number - self.number
         for sends, burst in self.bursts:
             if position < len(burst):
-                return next(sends.requests([burst[position]]))
+                request = next(sends.requests([burst[position]]))
+                request.is_forwarded = True
+                return request
             position -= len(burst)
         raise AssertionError("the row does not have this number")

@@ -57,6 +57,14 @@ _UPDATE: Final = struct.Struct(">I")  # the payload of a WINDOW_UPDATE: the incr
 _PREFACE_BYTES: Final = 24  # what a client sends before its first frame
 # The prefix of a gRPC message: whether it is compressed, and its length.
 _MESSAGE: Final = struct.Struct(">BI")
+# Both headers of a frame that is exactly one message. Its first field combines the length of the
+# frame, in the upper 24 bits, with the type, which is 0 for DATA. Then follow the flags, the stream
+# id, and the prefix of the message.
+_WHOLE_MESSAGE: Final = struct.Struct(">IBIBI")
+_WHOLE_MESSAGE_HEADER_BYTES: Final = _WHOLE_MESSAGE.size
+_PREFIX_BYTES: Final = _MESSAGE.size
+# Every end of HTTP/2 accepts frames of this size, whatever its settings are.
+_SMALL_FRAME_BYTES: Final = 16_384
 
 KEEPALIVE_S: Final = limits.PEER_KEEPALIVE_MS / 1000
 _CHECKS_PER_KEEPALIVE: Final = 4
@@ -160,8 +168,17 @@ class GrpcStream(asyncio.Protocol):
             )
             self._has_responded = True
             self._write_control()
-        self._unsent = memoryview(_MESSAGE.pack(0, len(message)) + message)
-        self._write_data()
+        message_bytes = len(message)
+        size = _PREFIX_BYTES + message_bytes
+        fits_windows = size <= self._connection_window and size <= self._stream_window
+        if size > _SMALL_FRAME_BYTES or not fits_windows:
+            self._unsent = memoryview(_MESSAGE.pack(0, message_bytes) + message)
+            self._write_data()
+            return
+        # Most messages are one small frame, which saves the slices and a copy of `_write_data`.
+        self._connection_window -= size
+        self._stream_window -= size
+        self._write(_WHOLE_MESSAGE.pack(size << 8, 0, self._stream_id, 0, message_bytes) + message)
 
     def end(self, status: grpc.StatusCode, reason: str = "") -> None:
         """End the stream, as a server. The client then closes the connection."""
@@ -212,6 +229,11 @@ class GrpcStream(asyncio.Protocol):
         self._silent_checks = 0
         if self._end_reason:
             return
+        # Usually one read is exactly one message, which then saves the search for frames.
+        if self._on_message is not None and self._is_one_small_message(data):
+            self._count_consumed(len(data) - _FRAME.size)
+            self._on_message(data[_WHOLE_MESSAGE_HEADER_BYTES:])
+            return
         try:
             if (
                 self._is_unidentified
@@ -225,6 +247,16 @@ class GrpcStream(asyncio.Protocol):
             self._transport.close()
 
     # --- Input ------------------------------------------------------------------------------------
+
+    def _is_one_small_message(self, data: bytes) -> bool:
+        """Whether `data` is a small DATA frame without flags, and with one uncompressed message."""
+        if self._input or self._message:
+            return False  # It continues an incomplete frame or message.
+        message_bytes = len(data) - _WHOLE_MESSAGE_HEADER_BYTES
+        if not 0 <= message_bytes <= _SMALL_FRAME_BYTES:
+            return False
+        size = _PREFIX_BYTES + message_bytes
+        return _WHOLE_MESSAGE.unpack_from(data) == (size << 8, 0, self._stream_id, 0, message_bytes)
 
     def _process(self, data: bytes | bytearray) -> None:
         """Process all complete frames, and keep the rest in `_input`.
@@ -267,11 +299,7 @@ class GrpcStream(asyncio.Protocol):
         """Process the payload of a DATA frame, which can contain any part of the messages."""
         if flags & _PADDED or not self._stream_id:
             raise ProtocolError("gRPC does not send such data")
-        self._consumed_bytes += len(data)
-        if self._consumed_bytes > _WINDOW_BYTES // 2:
-            self._update_window(_CONNECTION, self._consumed_bytes)
-            self._update_window(self._stream_id, self._consumed_bytes)
-            self._consumed_bytes = 0
+        self._count_consumed(len(data))
         # Usually a frame is exactly one message, which then bypasses the buffer. The buffer is
         # needed behind an incomplete message, before `start`, and for any other length.
         if (
@@ -287,6 +315,14 @@ class GrpcStream(asyncio.Protocol):
             self._on_message(bytes(data[_MESSAGE.size :]))
         if flags & _END_STREAM:
             self._fail("the other end closed the stream")
+
+    def _count_consumed(self, size_bytes: int) -> None:
+        """Count the payload of a DATA frame, and refill the windows if half of them is used."""
+        self._consumed_bytes += size_bytes
+        if self._consumed_bytes > _WINDOW_BYTES // 2:
+            self._update_window(_CONNECTION, self._consumed_bytes)
+            self._update_window(self._stream_id, self._consumed_bytes)
+            self._consumed_bytes = 0
 
     def _process_messages(self) -> None:
         """Pass on the complete messages in the buffer. The first one pauses the stream."""

@@ -83,7 +83,7 @@ class _Lane:
     def __init__(self) -> None:
         self.queued_bytes = 0  # not given to the stream yet
         self.parts: list[bytes] = []  # the serialized messages of the open batch
-        # The rows of the open batch, by field of PeerBatch. `_seal` encodes each list at once.
+        # The rows of the open batch, by field of PeerBatch. Each list is encoded at once.
         self.rows: defaultdict[str, list[msgspec.Struct]] = defaultdict(list)
         self._count = 0  # of messages and rows in the open batch
         self._open_bytes = 0
@@ -101,22 +101,28 @@ class _Lane:
         self.queued_bytes += size
 
     def _seal(self) -> None:
-        """Serialize the open batch, and begin a new one."""
-        for kind, rows in self.rows.items():
-            body = _encode(rows)
-            self.parts += (_TAGS[kind], _varint(len(body)), body)
-        batch = b"".join(self.parts)
+        """Queue the open batch behind the sealed ones, and begin a new one."""
+        batch = self._take_open_batch()
         # The size of a row was only an upper bound. From here on, the real size counts.
-        self.queued_bytes += len(batch) - self._open_bytes
+        self.queued_bytes += len(batch)
         self._sealed.append(batch)
-        self.parts = []
-        self.rows.clear()
+
+    def _take_open_batch(self) -> bytes:
+        """Remove the open batch from the lane, and return it serialized."""
+        parts, self.parts = self.parts, []
+        if self.rows:
+            for kind, rows in self.rows.items():
+                body = _encode(rows)
+                parts += (_TAGS[kind], _varint(len(body)), body)
+            self.rows.clear()
+        self.queued_bytes -= self._open_bytes
         self._count = self._open_bytes = 0
+        return b"".join(parts)
 
     def pop(self) -> bytes:
         """Remove and return the oldest batch. The lane must not be empty."""
         if not self._sealed:
-            self._seal()
+            return self._take_open_batch()
         batch = self._sealed.popleft()
         self.queued_bytes -= len(batch)
         return batch
@@ -129,7 +135,6 @@ class BrokerLink:
     __slots__ = (
         "__weakref__",
         "_bounds",
-        "_is_flush_due",
         "_last_lane",
         "_loop",
         "_others",
@@ -138,6 +143,7 @@ class BrokerLink:
         "ended",
         "incarnation",
         "is_dialed",
+        "is_flush_due",
         "is_up",
         "node",
         "reason",
@@ -155,7 +161,7 @@ class BrokerLink:
         self.reason = ""  # why it ended
         self._stream = stream
         self._loop = asyncio.get_running_loop()
-        self._is_flush_due = False
+        self.is_flush_due = False  # See `PeerLink` in view.py.
         self._replication, self._others = _Lane(), _Lane()
         self._last_lane = self._others  # the lane of the latest batch
 
@@ -206,8 +212,8 @@ class BrokerLink:
         if size > self._bounds.envelope_bytes:
             raise error("PAYLOAD_TOO_LARGE", size=size, limit=self._bounds.envelope_bytes)
         lane.add(size)
-        if not self._is_flush_due:
-            self._is_flush_due = True
+        if not self.is_flush_due:
+            self.is_flush_due = True
             self._loop.call_soon(self.flush)
         if lane.queued_bytes > self._bounds.backlog_bytes:
             self.close(
@@ -216,14 +222,16 @@ class BrokerLink:
 
     def flush(self) -> None:
         """Write what is queued. The stream calls this too, when it is writable again."""
-        self._is_flush_due = False
-        while (queued_bytes := self.queued_bytes) and self._stream.is_writable:
+        self.is_flush_due = False
+        while self._replication.queued_bytes or self._others.queued_bytes:
+            if not self._stream.is_writable:
+                return
             replication, others = self._replication, self._others
             if not (replication.queued_bytes and others.queued_bytes):
                 # Only one lane has something to write.
                 self._last_lane = replication if replication.queued_bytes else others
                 self._stream.write(self._last_lane.pop())
-            elif queued_bytes <= limits.PEER_BATCH_BYTES_MAX:
+            elif self.queued_bytes <= limits.PEER_BATCH_BYTES_MAX:
                 # Both lanes fit into one batch, which saves a write.
                 self._stream.write(replication.pop() + others.pop())
             else:

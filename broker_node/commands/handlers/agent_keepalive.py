@@ -39,3 +39,5 @@ def handle(request: Request) -> None:
     key = lease_key(request, decode(_decoder, request.payload).lease)
     renewal = Renewal(key, request.author, tie_to_connection(request, key))
     request.broker.cluster.keep_alive(renewal, request.account.name, on_renewed)
+    # A single server has replied by now. In a cluster, the request waits for all leaders.
+    request.is_forwarded = True

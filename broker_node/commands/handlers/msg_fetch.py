@@ -18,6 +18,7 @@ from broker_node.mailbox.reading.group_store import (
     LATEST,
     FetchParams,
 )
+from broker_node.mailbox.reading.postponed_windows import PostponedFetch
 from broker_node.mailbox.reading.repeated_fetches import request_key
 from broker_node.mailbox.tasks.step_log import JOURNAL_FORMAT
 from broker_node.partitions.partition import Partition
@@ -55,6 +56,11 @@ def handle(request: Request) -> None:
         return
     body = decode(fetch_decoder, request.payload)
     partition = request.partition
+    postponed = partition.fetcher.postponed
+    if not postponed.admit(request.argument, may_wait=_may_wait(request, body)):
+        run = partial(request.broker.process, request)
+        postponed.add(PostponedFetch(request.argument, request.client.id, run, request.fail))
+        return
     mailbox = request.mailbox()
     params = _params(partition, request, body, mailbox)
     if request.event is not None:
@@ -84,6 +90,15 @@ def handle(request: Request) -> None:
             request.respond(messages_reply(messages, encoding, fence, shown_lease_ms))
 
     partition.fetcher.fetch(mailbox, params, on_fetched)
+
+
+def _may_wait(request: Request, body: FetchRequest) -> bool:
+    """Return whether a FETCH opens a window that gets the same messages if it opens later."""
+    if body.config is None or not body.config.window:
+        return False
+    if request.size > limits.POSTPONED_WINDOW_BYTES_MAX:
+        return False
+    return not body.force_deliver and _start_position(body)[0] == EARLIEST
 
 
 def _open_or_end_window(

@@ -130,15 +130,20 @@ def _append(
         if body.if_busy:
             partition.tasks.turns.set_policy(mailbox, task, body.if_busy, is_sealed=is_sealed)
 
+    request_id = request.request_id()
+
     def on_checked(failure: Mq9Error | None) -> None:
         if failure is None:
             finish = partial(request.finish, reply=success(session=transfer.address.decode()))
-            partition.sends.commit_with(mailbox, (), request.request_id(), change, finish)
+            partition.sends.commit_with(mailbox, (), request_id, change, finish)
         elif failure.code == "MAILBOX_NOT_FOUND":
             request.finish(None)  # The conversation has ended with its session.
         else:
             request.finish(failure)
 
+    if request_id and partition.writer.ids.find(mailbox, request_id) is not None:
+        on_checked(None)  # A repeated request stores nothing, so it needs no room in the session.
+        return
     partition.transfers.check(
         mailbox, (transfer.address,), on_checked, account=transfer.account, is_accepted=True
     )

@@ -71,7 +71,10 @@ class AgentChooser:
     def __init__(
         self, request: Request, need: AgentNeed, purpose: Purpose = Purpose.MESSAGE
     ) -> None:
-        """Raises FORBIDDEN if the client may find no agents, or UNAVAILABLE during an upgrade."""
+        """Prepare the search for an agent.
+
+        Raises FORBIDDEN if the client may find no agents, or UNAVAILABLE during an upgrade.
+        """
         broker = self._broker = request.broker
         self.access = request.access
         self.has_pins = broker.feature_level >= ROUTING

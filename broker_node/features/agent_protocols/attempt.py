@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from broker_node.core import ignore_result
-from broker_node.features.agent_protocols.proxy import Json, Proxy, Queue, once
+from broker_node.features.agent_protocols.proxy import CoroutineQueue, Json, Proxy, once
 from mq9.errors import Mq9Error
 from mq9.protocol.task_states import ENDED
 
@@ -30,7 +30,10 @@ _NOT_TEXT: Final = frozenset(("mq9-object", "mq9-files", "mq9-sealed"))
 
 
 class Failure(Exception):
-    """The agent has no result. With a `state`, such as `rejected`, the task ends; otherwise it is repeated."""
+    """A call of an agent has ended without a result.
+
+    With a `state`, such as `rejected`, the task ends. Otherwise it is retried.
+    """
 
     def __init__(self, reason: str, state: str = "", delay_s: float | None = None) -> None:
         super().__init__(reason)
@@ -45,7 +48,10 @@ class _Snapshot(msgspec.Struct):
 
 
 class Attempt(Proxy):
-    """What `Worker.perform` gets. When it closes, `perform` ends at its `await`."""
+    """One attempt to process a message, as `Worker.perform` gets it.
+
+    When the attempt closes, `perform` ends at its `await`.
+    """
 
     def __init__(self, worker: Worker, message: Json) -> None:
         super().__init__(worker.broker, worker.client)
@@ -60,7 +66,7 @@ class Attempt(Proxy):
         self.message = message
         self._worker = worker
         self._path = f"{worker.address}.{self.task}"
-        self._answers: Queue[str] = Queue(self.broker)
+        self._answers: CoroutineQueue[str] = CoroutineQueue(self.broker)
         self._asked = self._parts = self._generation = 0
         self._holder = ""
         self._is_asking = False

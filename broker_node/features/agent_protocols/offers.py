@@ -48,7 +48,10 @@ class Caller(Proxy):
     async def submit(
         self, address: str, value: object, once_id: str = "", lines: bytes = b""
     ) -> bool:
-        """Open the task, with more header `lines`. False: `once_id`, which must be valid in a header, names an earlier one."""
+        """Open the task, with additional header `lines`.
+
+        Returns False if `once_id`, which must be valid in a header, names an earlier task.
+        """
         lines += b"mq9-task: new\r\nmq9-type: %b\r\n" % (
             b"text" if isinstance(value, str) else b"json"
         )
@@ -61,7 +64,10 @@ class Caller(Proxy):
         return not reply.get("duplicate")
 
     async def read(self, wait_ms: int = READ_WAIT_MS) -> list[Json]:
-        """The next items of TASK.STREAM, with questions; none after some seconds. Call it until `has_ended`."""
+        """Return the next items of TASK.STREAM, including questions, or none after `wait_ms`.
+
+        Call this until `has_ended` is set.
+        """
         body = {"after": self._cursor, "questions": True, "max_wait_ms": wait_ms}
         try:
             reply = await self._follow("STREAM", body)
@@ -95,7 +101,10 @@ class Caller(Proxy):
         return await self.call(command, body)
 
     async def outcome(self) -> Json:
-        """The reply of TASK.GET with its open questions, and without events. A result that is an object is in it as text."""
+        """Return the reply of TASK.GET with its open questions, and without events.
+
+        A result that is stored as an object is downloaded, and included as text.
+        """
         task = await self._follow("GET", {"after": _LAST_EVENT, "questions_mark": ""})
         if task.get("result_object"):
             file = task["result"]["$object"]

@@ -49,7 +49,7 @@ _TRIES_MAX: Final = 30  # one each second: longer than the election of a leader
 _ids: Final = itertools.count(1 << 46)
 
 
-class Queue(Generic[T]):
+class CoroutineQueue(Generic[T]):
     """Values for one coroutine."""
 
     def __init__(self, broker: Broker) -> None:
@@ -113,7 +113,7 @@ class Proxy:
     """
 
     def __init__(self, broker: Broker, client: Client) -> None:
-        """Raises LIMIT_EXCEEDED."""
+        """Take one of the account's places for proxies. Raises LIMIT_EXCEEDED if none is left."""
         self._all = broker.parts[Proxies]
         if not self._all.places.has_room(client.account.name):
             raise error("LIMIT_EXCEEDED", reason="agents and calls of other agent protocols")
@@ -176,14 +176,14 @@ class Proxy:
             self.close()
 
     async def sleep(self, seconds: float) -> None:
-        await Queue[None](self.broker).get(seconds)
+        await CoroutineQueue[None](self.broker).get(seconds)
 
     # --- Commands -------------------------------------------------------------------------------------------------
 
     async def call(self, command: str, body: Json | bytes, header: bytes = b"") -> Json:
         """The reply to a command, which is repeated while its mailbox has no leader. Raises an Mq9Error."""
         payload = body if isinstance(body, bytes) else msgspec.json.encode(body)
-        replies: Queue[bytes] = Queue(self.broker)
+        replies: CoroutineQueue[bytes] = CoroutineQueue(self.broker)
         tries = itertools.count(1)
         while True:
             self.port.relay(
@@ -283,5 +283,5 @@ def hand_to(broker: Broker, client: Client, message: Publish) -> bool:
 
 
 def as_text(value: object) -> str:
-    """Both protocols carry text, so other values travel as JSON."""
+    """Return a text unchanged and any other value as JSON, because both protocols carry text."""
     return value if isinstance(value, str) else msgspec.json.encode(value).decode()

@@ -8,7 +8,7 @@ from typing import Final
 
 from broker_node.core import Broker, Client
 from broker_node.features.agent_protocols.attempt import GROUP, LEASE_MS, WAIT_MS, Attempt
-from broker_node.features.agent_protocols.proxy import Json, Proxy, Queue, log, tell
+from broker_node.features.agent_protocols.proxy import CoroutineQueue, Json, Proxy, log, tell
 from mq9.errors import Mq9Error
 from mq9.limits import FOREIGN_AGENT_ATTEMPTS_MAX, FOREIGN_AGENT_KEEP_S, FOREIGN_AGENT_TASKS_MAX
 from mq9.protocol.agent_names import address_of, dead_letter_address
@@ -28,8 +28,10 @@ class Worker(Proxy, ABC):
         super().__init__(broker, client)
         self.name = self.address = ""
         self.attempts: dict[Attempt, None] = {}
-        self.room: Queue[None] = Queue(broker)  # wakes when an attempt ends, or asks
-        self._changes: Queue[None] = Queue(broker)
+        self.room: CoroutineQueue[None] = CoroutineQueue(
+            broker
+        )  # wakes when an attempt ends, or asks
+        self._changes: CoroutineQueue[None] = CoroutineQueue(broker)
         self._body: Json = {}
         self._registered: Json | None = None
         self._is_online = False

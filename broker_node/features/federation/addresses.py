@@ -82,7 +82,10 @@ def _normalized_item(names: ClusterNames, item: SendItem) -> SendItem:
 
 
 def _normalized_header(names: ClusterNames, header: bytes, peer: bytes) -> bytes:
-    """`peer`: the cluster that gets the message; empty for this one."""
+    """Return the header block without this cluster's name in the addresses of recipients.
+
+    `peer` is the cluster that gets the message, and is empty for this one.
+    """
 
     def normalize(_name: bytes, addresses: bytes) -> bytes:
         return b",".join([normalized(names, each.strip()) for each in addresses.split(b",")])

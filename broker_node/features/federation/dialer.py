@@ -65,7 +65,10 @@ class Dialer:
     """The link of this broker to one peer."""
 
     def __init__(self, federation: Federation, settings: Settings, name: str) -> None:
-        """Raises INVALID_REQUEST if the key or a certificate cannot be used."""
+        """Prepare the credentials for the peer `name`.
+
+        Raises INVALID_REQUEST if the key or a certificate cannot be used.
+        """
         self._federation = federation
         self._peer = federation.peers[name]
         self._endpoints, self._key = federation.settings[name]
@@ -274,7 +277,7 @@ class _Connection:
         self.inbox = b"_INBOX." + secrets.token_hex(16).encode()
 
     def on_frame(self, frame: replies.ServerFrame) -> None:
-        """Raises `_Refusal` if the connection must end."""
+        """Handle a frame from the peer's broker. Raises `_Refusal` if the connection must end."""
         match frame:
             case replies.Delivery(sid=sid) if sid == _LINK and self.link is not None:
                 self.link.feed(frame.payload)

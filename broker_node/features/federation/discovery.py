@@ -79,7 +79,10 @@ _replies: Final = msgspec.json.Decoder(_Reply)
 
 
 def handle(hooks: LoopHooks, peers: Collection[Peer], request: Request) -> None:
-    """Reply: that of DISCOVER. Agents of peers have `cluster`, and `partial` is true if a peer is missing."""
+    """Reply as DISCOVER does.
+
+    Agents of peers have `cluster`, and `partial` is true if a peer is missing.
+    """
     if (
         isinstance(request.client, Port)
         and (rules := decode(_from_peers, request.payload).within) is not None
@@ -92,7 +95,7 @@ def handle(hooks: LoopHooks, peers: Collection[Peer], request: Request) -> None:
 
 
 def _reply_to_peer(request: Request, rules: tuple[Rule, ...]) -> None:
-    """The peer sees only the agents to which it may send."""
+    """Answer the DISCOVER of a peer, which sees only the agents to which it may send."""
     access = request.client.access
     visibility = only_recipients(visibility_of(access), access)
     wildcards = sum(
@@ -251,7 +254,7 @@ class _Search:
 
 
 def _within_size(agents: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """As in the reply of one cluster, the last agents of a full reply have no body."""
+    """Drop the bodies of the agents beyond the size limit, as the reply of one cluster does."""
     free_bytes, shown = 2 * REPLY_BYTES_MAX, []
     for agent in agents:
         free_bytes -= len(msgspec.json.encode(agent))

@@ -58,7 +58,10 @@ class _Accepted:
         return self._client.queued_offset() - self._client.flushed_offset()
 
     def on_link_closed(self, reason: str) -> None:
-        """The next PEER.DATA gets an error, and then the peer closes its connection."""
+        """Report the end of the link.
+
+        The next PEER.DATA gets an error, and then the peer closes its connection.
+        """
         self._on_closed()
 
 
@@ -70,7 +73,10 @@ class Federation:
     """
 
     def __init__(self, broker: Broker, names: ClusterNames) -> None:
-        """Raises INVALID_REQUEST if a setting is not valid."""
+        """Create the peers that the settings name.
+
+        Raises INVALID_REQUEST for an invalid setting.
+        """
         settings = broker.settings
         self.names = names
         self.is_closed = False
@@ -185,7 +191,7 @@ class Federation:
     # --- Links ----------------------------------------------------------------------------------------------------
 
     def hello(self, peer: str) -> Hello:
-        """What this cluster says to a peer."""
+        """Return the hello that this cluster sends to a peer."""
         return Hello(self.names.own.decode(), peer, __version__)
 
     def open_link(self, pipe: Pipe, actor: Actor, release: str) -> FederationLink:
@@ -207,7 +213,10 @@ class Federation:
         return link
 
     def on_hello(self, request: Request) -> None:
-        """A client says that it is a peer. Raises an error that tells its operator what is wrong."""
+        """Handle the PEER.HELLO of a client that says that it is a peer.
+
+        A refusal raises an error that tells the peer's operator what is wrong.
+        """
         hello, client, own = read(_hellos, request.payload), request.client, self.names.own.decode()
         policy, user = (
             self._broker.access.policy,
@@ -263,14 +272,17 @@ class Federation:
         return [*self.peers.values(), *(peer for peer in self._former.values() if peer.backlogs)]
 
     def own_status(self) -> list[PeerStatus]:
-        """The state of each peer on this broker. It is at most a second old, because it needs all queues."""
+        """Return the state of each peer on this broker.
+
+        The result is cached for up to a second, because it needs all queues.
+        """
         self._status = self._status or [
             peer.status(self._broker.clock.wall_ms()) for peer in self._all_peers()
         ]
         return self._status
 
     def status(self) -> list[PeerStatus]:
-        """The sums of all brokers that reply."""
+        """Return the state of each peer, summed over all brokers that reply."""
         others = self._relay.statuses.values() if self._relay is not None else ()
         return totals(each for statuses in (self.own_status(), *others) for each in statuses)
 

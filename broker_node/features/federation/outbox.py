@@ -94,7 +94,10 @@ _receipts: Final = msgspec.msgpack.Decoder(Receipt)
 
 
 def random_stream() -> tuple[int, int]:
-    """A stream that no earlier life of this cluster, and no copy of it, has used; and a number below those of its messages."""
+    """Return a new stream id, and a number below the numbers of its messages.
+
+    The id is random, so that no earlier life of this cluster, and no copy of it, has used it.
+    """
     return secrets.randbits(63), 0
 
 
@@ -441,7 +444,10 @@ class _Queue:
     # --- Grants ---------------------------------------------------------------------------------------------------
 
     def _permitted(self, rows: list[_Row]) -> list[_Row]:
-        """The rows, if all their senders have the grant. Otherwise none, and the queue continues by itself."""
+        """Return the rows if all their senders have the grant.
+
+        Otherwise return no rows; the queue then continues by itself.
+        """
         messages, mailboxes = (
             {each.number: each.message for each in rows if each.message},
             self._partition.mailboxes,

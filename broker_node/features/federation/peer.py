@@ -103,7 +103,7 @@ class Peer:
             done(error("UNAVAILABLE", reason=f"there is no link to the cluster {self.name}"), b"")
 
     def call_for(self, account: str, call: Call, done: Answered) -> None:
-        """`call` for a client, within the share of its user."""
+        """Send a call for a client, unless its user has used up its share of open calls."""
         size = len(call.header) + len(call.body) + PEER_CALL_BYTES
         if not self._calls.has_room(account, size):
             done(
@@ -125,7 +125,10 @@ class Peer:
     # --- Batches --------------------------------------------------------------------------------------------------
 
     def wait_for_turn(self, backlog: Backlog, account: str) -> None:
-        """The backlog gets its turn when there is a way to the peer, and room on it. Users alternate."""
+        """Queue a backlog for its turn.
+
+        It gets the turn when there is a way to the peer, and room on that way. Users alternate.
+        """
         if backlog not in self._in_turns:
             self._in_turns.add(backlog)
             self._turns.add(account, backlog)

@@ -8,7 +8,7 @@ from mq9.errors import error
 
 
 def handle(request: Request) -> None:
-    """There is no reply, except an error."""
+    """Pass the bytes to the link. There is no reply, except an error."""
     if Federation not in request.broker.parts:
         raise error("FORBIDDEN", reason="this connection is no link of a peer")
     request.broker.parts[Federation].on_data(request)

@@ -59,7 +59,10 @@ class Relay:
         )
 
     def tick(self) -> None:
-        """Ask the other brokers. One that has not replied since the last tick is no way to a peer."""
+        """Ask the other brokers for the state of their peers.
+
+        A broker that has not replied since the last tick does not count as a way to a peer.
+        """
         nodes = set(self._router.linked_nodes)
         self.statuses = {
             node: each

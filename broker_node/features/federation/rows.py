@@ -41,7 +41,7 @@ _STAND_IN: Final = 1 << (SEQUENCE_BITS - 2)
 
 
 class Kind(IntEnum):
-    """The numbers are on disk: append, never renumber."""
+    """The kind in a PEER key. The numbers are on disk: append, never renumber."""
 
     QUEUE = 0
     WAITING = 1
@@ -124,7 +124,7 @@ def waiting_prefix(key_of_queue: bytes) -> bytes:
 
 
 def mark_key(backend: StorageBackend, peer: str, stream: int, address: bytes) -> bytes:
-    """`address` is that of the mailbox in this cluster."""
+    """Return the key of a `Mark`. `address` is the address of the mailbox in this cluster."""
     return (
         _START.pack(slot_of(address, backend.slots), Kind.MARK)
         + digest(peer.encode())
@@ -139,7 +139,10 @@ def peer_in(key_of_mark: bytes) -> bytes:
 
 
 def ranges(slots: Iterable[int] | None, kind: Kind) -> Iterator[tuple[bytes, bytes]]:
-    """(start, stop) of all rows of one kind in these slots; None: on a single broker."""
+    """Yield the key range (start, stop) of the rows of one kind in each slot.
+
+    `slots` is None on a single broker.
+    """
     for slot in slots or range(SLOTS):
         yield _START.pack(slot, kind), _START.pack(slot, kind + 1)
 

@@ -27,7 +27,10 @@ _objects: Final = msgspec.json.Decoder(dict[str, Any])
 
 
 class Visitor:
-    """`actor` names the peer, how it has proved this, and its IP address."""
+    """The peer at the other end of one link, as a client of this broker.
+
+    `actor` has the name of the peer, its login method, and its IP address.
+    """
 
     def __init__(
         self,
@@ -36,7 +39,7 @@ class Visitor:
         actor: Actor,
         ship: Callable[[Shipment, Answered], None],
     ) -> None:
-        """`ship` brings a batch to the leader of its mailbox."""
+        """Open a port for the peer. `ship` brings a batch to the leader of its mailbox."""
         self._port = Port(host, "peer", next(_ids), FROM_PEER)
         self._port.name = f"peer {actor.name}"
         self.actor = self._port.actor = actor

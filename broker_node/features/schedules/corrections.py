@@ -35,7 +35,7 @@ def corrected(schedule: Schedule, now_ms: int) -> Schedule:
 
 
 def _leaves_out(schedule: Schedule, after_ms: int) -> bool:
-    """Whether it has a time after `after_ms` at which it will not run."""
+    """Whether the schedule has a time after `after_ms` at which it will not run."""
     if 0 < schedule.next_ms <= after_ms:
         return False
     first_ms = schedule.times.after(after_ms, 0)

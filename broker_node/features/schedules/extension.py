@@ -29,7 +29,7 @@ from broker_node.features.schedules.store import entry_key_with
 
 
 class ScheduleExtension(Extension):
-    """Each partition runs the schedules of its mailboxes."""
+    """Adds the SCHEDULE commands, and lets each partition run the schedules of its mailboxes."""
 
     commands: ClassVar = {
         (b"SCHEDULE", b"SET"): Command(

@@ -14,7 +14,7 @@ _TIMERS_PER_USER_MAX: Final = 100  # their runs take about 10 ms
 
 @holds(for_partitions="schedules timers")
 class SchedulePlaces:
-    """What the partitions of a broker share."""
+    """Each user's share of the schedules and timers in all partitions of a broker."""
 
     def __init__(self) -> None:
         self.schedules = Shares(SCHEDULES_MAX)
@@ -22,7 +22,11 @@ class SchedulePlaces:
 
 
 class OwnTimers:
-    """Some schedules of each user have a timer, so that they need not wait in a queue behind thousands of another user."""
+    """The timers of single schedules.
+
+    Some schedules of each user have one, so that they need not wait in a queue behind thousands of
+    another user's schedules.
+    """
 
     def __init__(self, places: Shares, heap: TimerHeap) -> None:
         self._places, self._heap = places, heap

@@ -20,7 +20,7 @@ _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
 
 
 class NameRequest(msgspec.Struct):
-    """SCHEDULE.REMOVE and SCHEDULE.RUN."""
+    """The body of SCHEDULE.REMOVE and SCHEDULE.RUN."""
 
     name: str | None = None
 
@@ -49,7 +49,7 @@ def parse_name(request: Request, name: str | None) -> bytes:
 
 
 def name_in_body(request: Request) -> bytes:
-    """`parse_name` for a request without other fields."""
+    """Return the name of the schedule in a request that has no other fields."""
     return parse_name(request, decode(_decoder, request.payload).name)
 
 

@@ -21,7 +21,7 @@ _PAGE_MAX: Final = 250
 
 
 class ListRequest(msgspec.Struct):
-    """SCHEDULE.LIST."""
+    """The body of SCHEDULE.LIST."""
 
     after: str | None = None
     limit: int | None = None

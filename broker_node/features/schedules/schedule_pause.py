@@ -15,7 +15,7 @@ from mq9.protocol.requests import decode
 
 
 class PauseRequest(msgspec.Struct):
-    """SCHEDULE.PAUSE. `paused` is true if absent."""
+    """The body of SCHEDULE.PAUSE. `paused` is true if absent."""
 
     name: str | None = None
     paused: bool | None = None

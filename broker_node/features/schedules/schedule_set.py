@@ -80,7 +80,7 @@ class MessageItem(msgspec.Struct):
 
 
 class SetRequest(msgspec.Struct):
-    """SCHEDULE.SET. `every` is seconds, and `at` seconds since 1970."""
+    """The body of SCHEDULE.SET. `every` is in seconds, and `at` in seconds since 1970."""
 
     name: str | None = None
     cron: str | None = None
@@ -173,7 +173,10 @@ def _scheduled_message(request: Request, mailbox: Mailbox, item: MessageItem) ->
 
 
 def _parse_headers(headers: dict[str, str]) -> bytes:
-    """The header block. It has no mq9-msg-id, which would make each later run a duplicate of the first one."""
+    """Return the header block of a scheduled message.
+
+    It has no mq9-msg-id, which would make each later run a duplicate of the first one.
+    """
     for name in headers:
         if name.lower() in _REJECTED_HEADERS:
             raise error("INVALID_HEADER", name=name.lower(), reason="not possible in a schedule")

@@ -38,9 +38,9 @@ from broker_node.features.schedules.corrections import SET_BACK_MS_MAX, correcte
 from broker_node.features.schedules.places import OwnTimers, SchedulePlaces
 from broker_node.features.schedules.requests import describe
 from broker_node.features.schedules.store import (
-    Queue,
     Schedule,
     ScheduledMessage,
+    ScheduleQueue,
     ScheduleStore,
     entry_key,
     queue_of,
@@ -100,7 +100,7 @@ class Schedules(PartitionPart):
         self._owner = _FIRST_OWNER - (shard.start if shard else 0)
         self._correction_owner = self._owner + _FIRST_OWNER  # rounds do not wait for its scans
         # no entry of the queue is earlier. Empty queues are missing
-        self._earliest: dict[Queue, int] = {}
+        self._earliest: dict[ScheduleQueue, int] = {}
         self._timer: Timer | None = None
         self._timer_s = 0.0
         self._is_running = False  # a round has begun, and is not durable yet
@@ -301,7 +301,9 @@ class Schedules(PartitionPart):
             partial(self._overtake, queue, mailbox_id, name, schedule),
         )
 
-    def _overtake(self, queue: Queue, mailbox_id: int, name: bytes, schedule: Schedule) -> int:
+    def _overtake(
+        self, queue: ScheduleQueue, mailbox_id: int, name: bytes, schedule: Schedule
+    ) -> int:
         """Run a schedule that no round has reached in time, and return the amount of work.
 
         If only one user has schedules, nothing runs, so that they keep their order.
@@ -311,13 +313,13 @@ class Schedules(PartitionPart):
             queue.backend.commit.then(ignore_result)
         return _ROWS_PER_RUN
 
-    def _read_earliest(self, queue: Queue) -> None:
+    def _read_earliest(self, queue: ScheduleQueue) -> None:
         if keys := queue.keys(NEVER_MS, 1):
             self._earliest[queue] = unpack_entry(keys[0]).time_ms
         else:
             self._earliest.pop(queue, None)
 
-    def _waits_ms(self) -> dict[Queue, int]:
+    def _waits_ms(self) -> dict[ScheduleQueue, int]:
         """The time until the first entry of each queue."""
         real_ms, broker_ms = self._clock.real_ms(), self._clock.wall_ms()
         return {
@@ -360,7 +362,7 @@ class Schedules(PartitionPart):
 
     # --- Rounds ---------------------------------------------------------------------------------------------------
 
-    def _round(self, backend: StorageBackend, queues: list[Queue]) -> Scan:
+    def _round(self, backend: StorageBackend, queues: list[ScheduleQueue]) -> Scan:
         """Run the first entries of these queues. The one that has waited longest is first."""
         size_bytes = 0
         entries = (
@@ -376,7 +378,7 @@ class Schedules(PartitionPart):
                 break
         backend.commit.then(self._end_round, queues)
 
-    def _end_round(self, failure: Mq9Error | None, queues: list[Queue]) -> None:
+    def _end_round(self, failure: Mq9Error | None, queues: list[ScheduleQueue]) -> None:
         self._is_running = False
         if self._is_closed:
             return
@@ -399,7 +401,7 @@ class Schedules(PartitionPart):
         if isinstance(failure, StorageError) and failure.code == "DATA_DAMAGED":
             self._mailboxes.events.on_damaged(failure)
 
-    def _on_entry(self, queue: Queue, key: bytes) -> int:
+    def _on_entry(self, queue: ScheduleQueue, key: bytes) -> int:
         """Run the schedule of an entry, or delete an entry that is outdated. Returns the size of the message."""
         entry, backend = unpack_entry(key), queue.backend
         try:
@@ -521,7 +523,7 @@ class Schedules(PartitionPart):
         self._sends.send(mailbox, replace(new, header=header), done)
 
     def _resume(self, address: bytes, name: bytes) -> None:
-        """The author has its rights again: end the pause before the next attempt."""
+        """End a schedule's pause before its next attempt, as its author has the rights again."""
         mailbox = self._mailboxes.lookup(address)
         if mailbox is not None and (old := self.store.find(mailbox, name)) is not None:
             self.store.change(mailbox, name, old, replace(old, retry_ms=0, problem=""))

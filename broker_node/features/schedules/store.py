@@ -52,7 +52,11 @@ _ENTRY: Final = struct.Struct(">QQ")  # time_ms and mailbox in the key of a queu
 
 
 class Times(msgspec.Struct, array_like=True, frozen=True):
-    """When a schedule runs: it has one of the first three fields. Stored as a msgpack array: append fields with defaults."""
+    """The times at which a schedule runs.
+
+    Only one of the first three fields is set. Stored as a msgpack array: append fields with
+    defaults.
+    """
 
     cron: str = ""  # from `parse_cron`
     every_ms: int = 0
@@ -61,7 +65,7 @@ class Times(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def is_real(self) -> bool:
-        """Whether its times are real times. An interval is a duration, and has broker times."""
+        """Whether the times are real times. An interval is a duration, and has broker times."""
         return not self.every_ms
 
     def after(self, time_ms: int, known_ms: int) -> int:
@@ -100,7 +104,7 @@ class Schedule(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def wake_ms(self) -> int:
-        """Its time in the queue; 0: it is in none."""
+        """The time of the schedule in its queue, or 0 if it is in no queue."""
         return 0 if self.is_paused else self.retry_ms or self.next_ms
 
 
@@ -118,7 +122,7 @@ class ScheduledMessage(msgspec.Struct, array_like=True, frozen=True):
         return [Need(operation, mailbox.address, self.is_owner) for operation in operations]
 
 
-class Queue(NamedTuple):
+class ScheduleQueue(NamedTuple):
     """The schedules of one slot that follow the same clock, in the order of their times."""
 
     backend: StorageBackend
@@ -174,9 +178,9 @@ def entry_key_with(key: bytes, new_id: Callable[[int], int]) -> bytes:
     )
 
 
-def queue_of(backend: StorageBackend, mailbox: int, times: Times) -> Queue:
+def queue_of(backend: StorageBackend, mailbox: int, times: Times) -> ScheduleQueue:
     """The queue for a schedule of this mailbox."""
-    return Queue(backend, mailbox >> SEQUENCE_BITS, times.is_real)
+    return ScheduleQueue(backend, mailbox >> SEQUENCE_BITS, times.is_real)
 
 
 def entry_key(
@@ -192,12 +196,12 @@ def entry_key(
     )
 
 
-def stored_queues(backend: StorageBackend) -> Iterator[Queue]:
+def stored_queues(backend: StorageBackend) -> Iterator[ScheduleQueue]:
     """The queues of the slots that have schedules."""
     start, stop = shard_range(backend.shard)
     while keys := backend.store.keys(Table.SCHEDULE, start, stop, 1):
         slot = int.from_bytes(keys[0][:2])
-        yield from (Queue(backend, slot, is_real) for is_real in (False, True))
+        yield from (ScheduleQueue(backend, slot, is_real) for is_real in (False, True))
         start = slot_range(slot)[1]
 
 
@@ -210,7 +214,7 @@ class ScheduleStore:
     """Reads and stages the rows of the schedules of one partition. They count as bytes of their mailboxes."""
 
     def __init__(self, mailboxes: Mailboxes, places: Shares, on_changed: OnChanged) -> None:
-        """`places`: the schedules of the broker."""
+        """Create the store. `places` counts the schedules of the whole broker."""
         self._mailboxes = mailboxes
         self._places = places
         self._on_changed = on_changed
@@ -339,7 +343,10 @@ class ScheduleStore:
             self._on_changed(mailbox.backend, mailbox.id, name, new)
 
     def stage_removal(self, backend: StorageBackend, key: bytes) -> None:
-        """The reclaimer deletes this row of a removed mailbox: delete its row in the queue too, and return its places."""
+        """Clean up for a row of a removed mailbox, which the reclaimer deletes.
+
+        This deletes the schedule's row in its queue too, and gives its places back.
+        """
         mailbox_id, kind, name = unpack_u64(key[:8]), key[8:_PREFIX_BYTES], key[_PREFIX_BYTES:]
         if kind == _ACCOUNT:
             backend.commit.then(lambda _: self._recount(backend, key))
@@ -409,7 +416,11 @@ class ScheduleStore:
         return staged[-1] if staged else backend.store.get(Table.SCHEDULE, key)
 
     def _payload(self, mailbox: Mailbox, key: bytes, row: bytes | None) -> bytes | None:
-        """A damaged row counts as missing, so that a client can replace it. Raises DATA_DAMAGED if another broker has a copy."""
+        """Return the payload of a row, or None if the row is missing.
+
+        A damaged row counts as missing, so that a client can replace it. Raises DATA_DAMAGED
+        instead if another broker has an intact copy.
+        """
         try:
             return unseal(key, row) if row is not None else None
         except StorageError as failure:

@@ -13,7 +13,10 @@ from mq9.networks import parse_networks
 
 
 class WebhookExtension(Extension):
-    """Each partition decides when its mailboxes call. All share the limits of the HTTP calls."""
+    """Adds the WEBHOOK commands, and lets each partition decide when its mailboxes call.
+
+    All partitions share the limits of the HTTP calls.
+    """
 
     commands: ClassVar = {
         (b"WEBHOOK", b"SET"): Command(

@@ -17,7 +17,10 @@ log = logging.getLogger("mq9.webhooks")
 
 @holds(for_requests="_requests")
 class HttpSender:
-    """A `Sender`. Its public methods run on the thread of the broker."""
+    """The `Sender` that makes the HTTP requests on a thread of its own.
+
+    Its public methods run on the thread of the broker.
+    """
 
     def __init__(
         self, allowed: Networks, call_soon_threadsafe: Callable[[Callable[[], None]], object]

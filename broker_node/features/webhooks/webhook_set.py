@@ -17,7 +17,10 @@ from mq9.protocol.requests import decode
 
 
 class WebhookRequest(msgspec.Struct):
-    """WEBHOOK.SET. Without `secret`, the mailbox keeps its secret, or gets a new one."""
+    """The body of WEBHOOK.SET.
+
+    Without `secret`, the mailbox keeps its secret, or gets a new one.
+    """
 
     url: str | None = None
     secret: str | None = None

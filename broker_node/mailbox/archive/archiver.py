@@ -121,8 +121,8 @@ class Archiver:
         self.walk = MailboxWalk(self.backend, mailboxes.clock)
         self._is_busy = False  # A block is being made, or the archiver rests before the next.
         self._new_key = b""  # The key of the current block, until its commit returns.
-        # The messages that were deleted between `_begin` and `_make`.
-        self._deleted: set[int] | None = None
+        # The messages that were deleted between `_begin` and `_make`, as (mailbox id, msg_id).
+        self._deleted: set[tuple[int, int]] | None = None
         self._blocks_left = 0  # How many blocks the mailbox may fill before others have a turn.
         # The last id of each mailbox when it had no complete block. Only a new message changes
         # that.
@@ -238,7 +238,7 @@ class Archiver:
         messages: dict[bytes, MessageHead] = {}
         size, archives_all = 0, mailbox.definition.archive
         for key, row in rows:
-            if key not in existing or int.from_bytes(key[-8:]) in deleted:
+            if key not in existing or (mailbox.id, int.from_bytes(key[-8:])) in deleted:
                 continue
             try:
                 head = unpack_head(key, row)
@@ -323,7 +323,7 @@ class Archiver:
                 break
         else:
             if self._deleted is not None:
-                self._deleted.add(msg_id)
+                self._deleted.add((mailbox.id, msg_id))
             return False
 
         mailbox.counts[tier] -= 1

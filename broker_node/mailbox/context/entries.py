@@ -46,7 +46,10 @@ _ORIGIN: Final = Origin(
 
 
 class NewEntry(NamedTuple):
-    """`reference` is the value of mq9-object, and `link` that of its upload."""
+    """A conversation entry that a worker appends.
+
+    `reference` is the value of mq9-object, and `link` is the link of its upload.
+    """
 
     value: bytes
     key: str

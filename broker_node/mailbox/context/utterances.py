@@ -33,7 +33,7 @@ class Role(StrEnum):
 
 
 class Utterance(NamedTuple):
-    """`text` is valid UTF-8, and not blank."""
+    """What a message says, and in which role. `text` is valid UTF-8, and not blank."""
 
     role: Role
     text: bytes

@@ -222,6 +222,9 @@ class AckProcessor:
             raise self.fetcher.leases.loss_error(ack.fence, ack.msg_ids[0])
         if group.are_joined(ack.msg_ids, ack.fence):
             return group
+        # Only a stored delivery can be overdue, so a group without them needs no further check.
+        if not group.stored and group.are_fenced(ack.fence, ack.msg_ids):
+            return group
         lost_id = self.fetcher.leases.first_lost_id(mailbox, group, ack.fence, ack.msg_ids)
         if lost_id:
             raise self.fetcher.leases.loss_error(ack.fence, lost_id)

@@ -34,6 +34,7 @@ from broker_node.mailbox.reading.fetch_batch import Credit, FetchBatch, FetchDon
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import ALL_TIERS, FetchParams, GroupStore
 from broker_node.mailbox.reading.leases import Leases
+from broker_node.mailbox.reading.postponed_windows import PostponedWindows
 from broker_node.mailbox.reading.repeated_fetches import RepeatedFetches, client_key, is_same_client
 from broker_node.mailbox.reading.taker import FetchEvents, Taker
 from broker_node.mailbox.reading.waiting import share_of_reader
@@ -69,6 +70,7 @@ class Fetcher:
         self.leases = Leases(groups, self.wake, self._probe, events)
         self.taker = Taker(groups, self.leases, self.wake, events)
         self.repeated_polls: RepeatedFetches[LongPoll] = RepeatedFetches()
+        self.postponed = PostponedWindows(mailboxes, call_soon)
         # The requests that continue after a commit.
         self.deferred: dict[ConnectionId, set[LongPoll]] = {}
         self.to_wake: list[Mailbox] = []
@@ -627,12 +629,15 @@ class Fetcher:
 
     def end_waits(self, owner: ConnectionId) -> None:
         """Reject the waiting requests of a connection, so that its client retries."""
+        for fetch in self.postponed.pop_all_of(owner):
+            fetch.fail(_stopping_error())
         for poll in [*self.long_polls_of.get(owner, ()), *self.deferred.get(owner, ())]:
             self._finish(poll, _stopping_error(), [])
 
     def on_disconnected(self, owner: ConnectionId) -> None:
         """Drop the requests of a closed connection without a reply, and end its leases."""
         self.mailboxes.scans.drop(owner)
+        self.postponed.pop_all_of(owner)
         for poll in [*self.long_polls_of.get(owner, ()), *self.deferred.get(owner, ())]:
             self._drop(poll)
         self.leases.on_disconnected(owner)
@@ -645,6 +650,8 @@ class Fetcher:
     def close(self) -> None:
         """Reject all waiting requests because the partition closes, so that their clients retry."""
         self.is_closed = True
+        for fetch in self.postponed.pop_all():
+            fetch.fail(_stopping_error())
         for polls in list(self.long_polls_of.values()):
             for poll in list(polls):
                 self._finish(poll, _stopping_error(), [])

@@ -120,6 +120,9 @@ _maybe_delivered_id: Final = attrgetter("last_maybe_delivered_id")
 # Obsolete entries stay in the heaps and in `TierCursor.order`, because removing one from the middle
 # is slow. A collection is rebuilt when it exceeds a multiple of its live entries by this number.
 _OBSOLETE_SLACK: Final = 1024
+# Few cursors ever have an unread range, and a SortedList is the most expensive part of a cursor.
+# So they share this one, which must stay empty: `add_ahead` replaces it.
+_NO_RANGES: Final[SortedList] = SortedList()
 
 
 @dataclass(slots=True)
@@ -140,7 +143,7 @@ class TierCursor:
     range_starts_by_end: dict[int, int] = field(default_factory=dict)
     range_starts: list[int] = field(default_factory=list)
     # The ranges (low, high) after the position. They do not overlap.
-    unread_ranges: SortedList = field(default_factory=SortedList)
+    unread_ranges: SortedList = field(default_factory=lambda: _NO_RANGES)
     ahead_id: int = 0  # The highest id that the group has reached ahead of its position.
     continued_id: int = 0  # The group has read the rows of continued.py up to this id.
     holder_id: int = 0  # Like `continued_id`, for the tasks that hold a place of `key_limit`.
@@ -184,6 +187,8 @@ class TierCursor:
 
         Return the bounds of the merged range, and the starts of the stored ranges that it replaces.
         """
+        if self.unread_ranges is _NO_RANGES:
+            self.unread_ranges = SortedList()
         replaced: list[int] = []
         index = self.unread_ranges.bisect_left((high + 1,)) - 1
         while index >= 0 and self.unread_ranges[index][1] >= low:
@@ -593,7 +598,7 @@ class Group:
         joined = self._joined.get(msg_ids[-1])
         if joined is not None and joined.msg_ids == msg_ids:
             return [joined]
-        deliveries = (self.separate_by_id().get(msg_id) for msg_id in dict.fromkeys(msg_ids))
+        deliveries = map(self.separate_by_id().get, dict.fromkeys(msg_ids))
         return [
             each
             for each in deliveries
@@ -619,6 +624,15 @@ class Group:
         if lease is None or lease.fence != fence:
             return None
         return delivery
+
+    def are_fenced(self, fence: int, msg_ids: Iterable[int]) -> bool:
+        """Whether `fenced` would find all these messages. It saves two calls for each of them."""
+        for delivery in map(self.separate_by_id().get, msg_ids):
+            if delivery is None or delivery.state != LEASED:
+                return False
+            if delivery.lease is None or delivery.lease.fence != fence:
+                return False
+        return True
 
     def late(self, fence: int, msg_id: int) -> Delivery | None:
         """Return the delivery, if its lease with this token expired and no other lease followed."""

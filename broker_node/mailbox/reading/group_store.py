@@ -177,7 +177,8 @@ class GroupStore:
         for tier, low, high in self.recovered_receipts.get((mailbox.id, group.group_id), ()):
             ranges[tier][low] = max(high, ranges[tier].get(low, 0))
         for cursor, tier_ranges in zip(group.tiers, ranges, strict=True):
-            cursor.load_ranges(tier_ranges)
+            if tier_ranges:
+                cursor.load_ranges(tier_ranges)
 
     def create_group(self, mailbox: Mailbox, old: Group | None, params: FetchParams) -> Group:
         """Create the group of `params`, in place of `old` if given. Raises LIMIT_EXCEEDED."""

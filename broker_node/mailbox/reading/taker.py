@@ -125,7 +125,7 @@ class Taker:
         return batch
 
     def _is_wanted(self, mailbox: Mailbox, delivery: Delivery, batch: FetchBatch) -> bool:
-        """False if the message lacks a tag of the request."""
+        """Whether the message has all tags of the request. A message that is gone counts too."""
         if not batch.params.tags:
             return True
         message = self.reader.read(mailbox, delivery.tier, delivery.msg_id, batch.now_ms)

@@ -122,7 +122,10 @@ class TaskSearch:
     def __init__(
         self, partition: Partition, mailbox: Mailbox, wanted: TaskFilter, position: bytes
     ) -> None:
-        """Raises INVALID_REQUEST, and UNAVAILABLE while the index is not complete."""
+        """Validate the filter.
+
+        Raises INVALID_REQUEST, and UNAVAILABLE while the index is not complete.
+        """
         self.position = position[:_POSITION_BYTES_MAX]
         self.has_ended = False
         self.states = parse_states(wanted.state)

@@ -8,8 +8,8 @@ lag_reporter.py reports groups that have stopped. These mailboxes are not report
 - hidden mailboxes.
 
 A round visits the mailboxes that have changed, and those with messages but no group (watchlist.py).
-It also finds the mailboxes that begin with a dead letter, because the broker of the original
-mailbox may have no replica of them.
+It looks at the oldest message of each priority. It also finds the mailboxes in which one of these
+is a dead letter, because the broker of the original mailbox may have no replica of them.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from typing import Final
 from broker_node.mailbox.model import HIDDEN_PREFIX, INTERNAL_PREFIX, STREAM_PREFIX
 from broker_node.mailbox.reports.watchlist import SEEK_ROWS, Watchlist
 from broker_node.storage.interface import Row, Store, Table
-from broker_node.storage.layout import mailbox_range, unpack_u64
-from broker_node.storage.records import MailboxState, unpack_head, unpack_state
+from broker_node.storage.layout import mailbox_range, tier_range, unpack_u64
+from broker_node.storage.records import MailboxState, MessageHead, unpack_head, unpack_state
 from mq9.clock import Clock
 from mq9.errors import StorageError
 from mq9.protocol.headers import has, value
@@ -109,15 +109,26 @@ class UnreadMailboxes:
 
         # The mailbox can become old without a change, so the next round must visit it again.
         self.watchlist.add((start,))
-        for key, row in self._store.scan(Table.MESSAGE, start, stop, 1):
-            head = unpack_head(key, row)
-            reason = dead_letter_reason(head.header)
-            if reason and len(letters) < MAILBOXES_MAX:
-                letters[mailbox] = reason == b"policy"
-            is_old = head.create_ms < self._clock.wall_ms() - UNREAD_MS
-            if not is_old or len(found) >= MAILBOXES_MAX:
-                return
-            if not has(head.header, *_COPY_HEADERS) and not self._has_archive(
-                mailbox, state.address
-            ):
-                found[mailbox] = sum(state.counts)
+        heads = self._first_of_each_tier(mailbox, state)
+        reasons = [reason for head in heads if (reason := dead_letter_reason(head.header))]
+        if reasons and len(letters) < MAILBOXES_MAX:
+            letters[mailbox] = reasons[0] == b"policy"
+        is_unread = any(map(self._has_waited_for_reader, heads))
+        if not is_unread or len(found) >= MAILBOXES_MAX:
+            return
+        if not self._has_archive(mailbox, state.address):
+            found[mailbox] = sum(state.counts)
+
+    def _first_of_each_tier(self, mailbox: int, state: MailboxState) -> list[MessageHead]:
+        """Return the oldest message of each priority. Rows are sorted by priority, not by age."""
+        heads: list[MessageHead] = []
+        for tier, count in enumerate(state.counts):
+            if count:
+                start, stop = tier_range(mailbox, tier, 0, state.last_id)
+                rows = self._store.scan(Table.MESSAGE, start, stop, 1)
+                heads += [unpack_head(key, row) for key, row in rows]
+        return heads
+
+    def _has_waited_for_reader(self, head: MessageHead) -> bool:
+        is_old = head.create_ms < self._clock.wall_ms() - UNREAD_MS
+        return is_old and not has(head.header, *_COPY_HEADERS)

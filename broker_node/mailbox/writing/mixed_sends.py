@@ -71,7 +71,7 @@ class MixedSends:
     """Stores messages in the durable mailboxes of all partitions of a broker."""
 
     def __init__(self, host: PartitionHost, commit: Commit) -> None:
-        """The atomic blocks of `commit` apply to all partitions."""
+        """Create the sender. The atomic blocks of `commit` apply to all partitions."""
         self._commit = commit
         self._active: Mapping[bytes, Mailbox] = host.active
         self._clock = host.clock

@@ -12,8 +12,8 @@ reflect the user's earlier messages for the session, so the message waits for it
 
     send -> _on_turn -> _on_context -> _check_session -> _end_turn -> _store -> _stage
 
-A message that needs no turn goes straight to `_check_session`, and only `_store` looks for its
-duplicate. So a full session also rejects the retry of such a message.
+A message that needs no turn goes straight to `_check_session`. Every way ends in `_store`, also
+after a failure, because a failure does not count for a message that was stored before.
 
 While a request waits, its mailbox can be removed and the partition can close. The later steps
 therefore look up the mailbox again.
@@ -133,7 +133,7 @@ class AtomicSends:
     ) -> None:
         """Store a message that belongs to a task or a session.
 
-        Raises LIMIT_EXCEEDED if too many messages wait for a context.
+        `done` gets LIMIT_EXCEEDED if too many messages wait for a context.
         """
         options = message.options
         if options.delay_ms:
@@ -145,7 +145,11 @@ class AtomicSends:
             size = len(message.header) + len(message.payload) + options.context_bytes
             account = message.account or mailbox.definition.account
             on_turn = self._with_audit(partial(self._on_turn, send))
-            self._turns.add(send.turn_key, Turn(on_turn, partial(self._store, send), account, size))
+            turn = Turn(on_turn, partial(self._store, send), account, size)
+            try:
+                self._turns.add(send.turn_key, turn)
+            except Mq9Error as failure:
+                self._store(send, failure)
         else:
             self._check_session(send, partial(self._store, send))
 
@@ -293,20 +297,24 @@ class AtomicSends:
         send.mailbox = mailbox
 
     def _store(self, send: _Send, failure: Mq9Error | None) -> None:
-        """Stage the SEND in one atomic block, unless it has failed or is a duplicate."""
+        """Stage the SEND in one atomic block, unless it is a duplicate or has failed.
+
+        A duplicate succeeds despite `failure`. It needs nothing from its session, and an error
+        would tell the sender that the stored message does not exist.
+        """
         fields: dict[str, object] = {}
+        try:
+            if send.message.options.session:
+                self._find_again(send)
+            if self._reply_if_duplicate(send):
+                return
+            if failure is None:
+                with send.mailbox.backend.commit.atomic():
+                    self._stage(send, partial(self._on_stored, send, fields), fields)
+        except Mq9Error as raised:
+            failure = failure or raised
         if failure is not None:
             send.done(failure, fields)
-            return
-        options, on_stored = send.message.options, partial(self._on_stored, send, fields)
-        try:
-            if options.session:
-                self._find_again(send)
-            if not self._reply_if_duplicate(send):
-                with send.mailbox.backend.commit.atomic():
-                    self._stage(send, on_stored, fields)
-        except Mq9Error as raised:
-            send.done(raised, fields)
 
     def _reply_if_duplicate(self, send: _Send) -> bool:
         """If the message was stored before, reply as to a duplicate, and return True.

@@ -12,7 +12,7 @@ from mq9.settings import Settings
 
 
 class AmqpExtension(RoutingExtension, ServerExtension):
-    """The port. Its connections have the same limits as those of NATS clients."""
+    """Opens the AMQP port, whose connections have the same limits as those of NATS clients."""
 
     connections = 0  # of clients that have logged in
 

@@ -48,7 +48,7 @@ def answer_queue(connection: AmqpConnection, asked: TaskQuestion) -> str:
 
 
 def asked_in(connection: AmqpConnection, queue: str) -> TaskQuestion | None:
-    """The inverse of `answer_queue`; None for any other name."""
+    """Return the question in a name from `answer_queue`, or None for any other name."""
     if (found := _ANSWER.fullmatch(queue)) is None:
         return None
     address = connection.names.full(found["address"]).encode(errors="replace")
@@ -69,7 +69,10 @@ def _subject_of(connection: AmqpConnection, queue: str) -> bytes:
 
 
 def permitted_reply(connection: AmqpConnection, values: Values) -> bytes:
-    """The reply subject of a publication. It proves that the publisher does not borrow the rights of the consumer."""
+    """Return the reply subject for a publication's `reply_to`, if its publisher may name it.
+
+    The subject proves that the publisher does not borrow the rights of the consumer.
+    """
     if connection.broker.access.policy is None or not values.get(b"reply-to"):
         return b""
     subject = _subject_of(connection, values[b"reply-to"].decode(errors="replace"))
@@ -90,7 +93,10 @@ def check_reply(connection: AmqpConnection, values: Values, subject: bytes) -> N
 
 
 def send_direct(connection: AmqpConnection, queue: str, message: Publish, done: Routed) -> None:
-    """A reply to another channel needs the same grant as one to a NATS client."""
+    """Publish a direct reply to another channel.
+
+    This needs the same grant as a reply to a NATS client.
+    """
     if not _DIRECT.fullmatch(queue):
         done(False)
         return

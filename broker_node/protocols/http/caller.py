@@ -65,7 +65,10 @@ class HttpCaller:
         return failure
 
     async def on_mailbox(self, command: str, payload: bytes, header: bytes = b"") -> bytes:
-        """`run` for the mailbox and the task in the path. Names of agents work as in docs/design/routing.md#names."""
+        """Run a command for the mailbox and the task in the path, and return its reply.
+
+        Names of agents work as in docs/design/routing.md#names.
+        """
         if not (self._is_address or _looks_like_address(self.address)):
             await self._resolve()
         task = quote_msg_id(self.task).encode() if command.startswith("TASK.") else b""

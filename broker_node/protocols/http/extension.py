@@ -15,7 +15,11 @@ if TYPE_CHECKING:
 
 
 class HttpExtension(ServerExtension):
-    """Only a broker with --http-port loads the server. Each broker can lead the mailbox of a token."""
+    """Opens the HTTP port, and adds the command TASK.TOKEN.
+
+    Only a broker with --http-port loads the server, but each broker can lead the mailbox of a
+    token.
+    """
 
     commands: ClassVar = {(b"TASK", b"TOKEN"): task_token.ISSUE}
     _server: HttpServer | None = None

@@ -71,7 +71,10 @@ def description() -> bytes:
 
 
 def _with_items(schema: Any) -> Any:
-    """Generators of clients need `items` in each array, also if they can be any value."""
+    """Return the schema with `items` in each array.
+
+    Generators of clients need this field, also if the items can be any value.
+    """
     if isinstance(schema, list):
         return [_with_items(each) for each in schema]
     if not isinstance(schema, dict):

@@ -66,7 +66,10 @@ def try_again() -> web.Response:
 
 
 async def log_in(server: ServerHost, request: web.Request, memory: Shares) -> PageCaller:
-    """Raises FORBIDDEN, or an error of the broker that has the mailbox."""
+    """Return the caller for the task token in the path.
+
+    Raises FORBIDDEN, or an error of the broker that has the mailbox.
+    """
     replies: asyncio.Queue[bytes] = asyncio.Queue()
     try:
         address, message = opening_request(request.match_info["token"])

@@ -1,4 +1,7 @@
-"""The fields of requests and replies, with their names in the wire protocol. openapi.py publishes them with their docstrings."""
+"""The fields of HTTP requests and replies, with their names in the wire protocol.
+
+openapi.py publishes these classes with their docstrings.
+"""
 # ruff: noqa: D101  # a docstring that repeats the name would be noise in the description
 
 from __future__ import annotations
@@ -21,15 +24,25 @@ Encoding = Literal["text", "base64"]
 
 
 class Strict(Struct, forbid_unknown_fields=True):
-    """People type these requests, so a misspelled name is an error."""
+    """A request without unknown fields.
+
+    People type these requests, so a misspelled name is an error.
+    """
 
 
 class Create(CreateRequest, forbid_unknown_fields=True):
-    """Times are seconds. Without a name, the mailbox is private."""
+    """The request to create a mailbox.
+
+    Times are in seconds. Without a name, the mailbox is private.
+    """
 
 
 class Fetch(Strict):
-    """`ack_wait_ms` is the length of the lease. `deliver`, `from_id` and `from_time` say where a new consumer group starts."""
+    """The request to lease the next messages.
+
+    `ack_wait_ms` is the length of the lease. `deliver`, `from_id` and `from_time` say where a new
+    consumer group starts.
+    """
 
     group_name: Text
     num_msgs: int = 1
@@ -44,7 +57,10 @@ class Fetch(Strict):
 
 
 class Ack(Strict):
-    """It needs `msg_id` or `msg_ids`. The outcome `working` extends the lease. `delay` is seconds."""
+    """The request to acknowledge or return messages.
+
+    It needs `msg_id` or `msg_ids`. The outcome `working` extends the lease. `delay` is in seconds.
+    """
 
     group_name: Text
     fence: Text
@@ -58,7 +74,11 @@ class Ack(Strict):
 
 
 class NewStep(Strict):
-    """`value` is the result. If the task ends without a result, a row of the kind `cleanup` causes a clean-up task."""
+    """A step for the journal of a task.
+
+    `value` is the result. If the task ends without a result, a row of the kind `cleanup` causes a
+    clean-up task.
+    """
 
     name: Text
     kind: Literal[
@@ -85,8 +105,12 @@ class NewStep(Strict):
 
 
 class WaitFor(Strict):
-    """The first of these things continues the task. `children` has the `node` of subtasks. `signals_after` is the `next` of the
-    signals that the worker has read. `name` says for people why the task waits for a time."""
+    """The things that a task waits for.
+
+    The first one that happens continues the task. `children` has the `node` of subtasks.
+    `signals_after` is the `next` of the signals that the worker has read. `name` tells people why
+    the task waits for a time.
+    """
 
     delay_ms: Count | None = None
     until_ms: Count | None = None
@@ -97,7 +121,9 @@ class WaitFor(Strict):
 
 
 class Update(Strict):
-    """It needs `state`, `steps` or `wait`. `event` is the progress, or the question.
+    """The request with which a worker changes its task.
+
+    It needs `state`, `steps` or `wait`. `event` is the progress, or the question.
 
     `wait`, and each state except `working`, also acknowledge the message.
     """
@@ -119,7 +145,11 @@ class Update(Strict):
 
 
 class Output(Strict):
-    """`number` is that of the first part. The parts of each attempt count from 1. Those before `first` are withdrawn."""
+    """The request to add live output to a task.
+
+    `number` is the number of the first part. The parts of each attempt count from 1. The parts
+    before `first` are withdrawn.
+    """
 
     fence: Text
     number: int
@@ -144,7 +174,11 @@ class Capability(Strict):
 
 
 class Subtask(Strict):
-    """`to` is an address, the name of an agent, or a capability. The same `key` and `to` give the same subtask in each run."""
+    """The request to start a subtask.
+
+    `to` is an address, the name of an agent, or a capability. The same `key` and `to` give the same
+    subtask in each run.
+    """
 
     fence: Text
     key: Text
@@ -154,13 +188,20 @@ class Subtask(Strict):
 
 
 class Retry(Strict):
-    """The task keeps its steps. `from_step` drops the step with this name or number and all later ones; an empty text, all."""
+    """The request to run a task again.
+
+    The task keeps its steps. `from_step` drops the step with this name or number and all later
+    ones; an empty text drops all steps.
+    """
 
     from_step: str | int | None = None
 
 
 class Correct(Strict):
-    """If the task has recorded work, exactly one of these must say which steps stay."""
+    """The options for running a task again with a new input.
+
+    If the task has recorded work, exactly one of these options must say which steps stay.
+    """
 
     from_step: (
         Annotated[str, Meta(description="Repeat this step and the later ones; if empty, all.")]
@@ -173,27 +214,30 @@ class Correct(Strict):
 
 
 class Decide(Strict):
-    """`if_generation` is the `generation` of the reply that showed the pause."""
+    """The request to decide what a paused call does.
+
+    `if_generation` is the `generation` of the reply that showed the pause.
+    """
 
     decision: Decision
     if_generation: int
 
 
 class Search(TaskCountRequest):
-    """`after` is the `next` of the previous page."""
+    """The request to list tasks. `after` is the `next` of the previous page."""
 
     limit: Annotated[int, Meta(ge=1, le=1000)] = 100
 
 
 class Answer(Strict):
-    """Without `id`, it answers the oldest open question."""
+    """The answer to a question of a task. Without `id`, it answers the oldest open question."""
 
     answer: Any
     id: str | None = None
 
 
 class NewToken(Strict):
-    """By default, the token only reads, and expires after an hour."""
+    """The request for a task token. By default, the token only reads, and expires after an hour."""
 
     ttl_ms: int | None = None
     may_answer: bool = False
@@ -242,11 +286,14 @@ class SignalsAfter(Strict):
 
 
 class Reply(Struct):
-    """Each reply can have more fields than its schema."""
+    """A JSON reply, which can have more fields than its schema."""
 
 
 class Failure(Reply):
-    """`code` is stable, and `error` is for people. `candidates` explains why no agent has got a task."""
+    """The reply to a request that has failed.
+
+    `code` is stable, and `error` is for people. `candidates` explains why no agent has got a task.
+    """
 
     error: str
     code: str
@@ -286,7 +333,11 @@ class Signal(Reply):
 
 
 class Signals(Reply):
-    """`next` is `after` for the next request. Only a client that may receive from the mailbox gets the values."""
+    """One page of a task's signals.
+
+    Pass `next` as `after` in the next request. Only a client that may receive from the mailbox gets
+    the values.
+    """
 
     signals: list[Signal]
     next: int
@@ -308,7 +359,10 @@ class Step(Reply):
 
 
 class Steps(Reply):
-    """The last page has no `next`. Only a client that may receive from the mailbox gets the values."""
+    """One page of a task's steps.
+
+    The last page has no `next`. Only a client that may receive from the mailbox gets the values.
+    """
 
     steps: list[Step] = []
     count: int = 0
@@ -346,7 +400,11 @@ class Question(Reply):
 
 
 class Waiting(Reply):
-    """Of a paused task, receivers also get the two calls, and the decisions that are possible."""
+    """The reason why a task waits.
+
+    For a paused task, receivers also get the expected call, the actual call, and the possible
+    decisions.
+    """
 
     code: str
     text: str
@@ -357,7 +415,11 @@ class Waiting(Reply):
 
 
 class PageTask(Reply, kw_only=True):
-    """`questions` and `usage` also have those of its subtasks. `trimmed`: its steps, signals and live output were evicted."""
+    """A task as a web page with a token sees it.
+
+    `questions` and `usage` include its subtasks. `trimmed` says that its steps, signals and live
+    output were evicted.
+    """
 
     state: str
     generation: int
@@ -370,7 +432,11 @@ class PageTask(Reply, kw_only=True):
 
 
 class Task(PageTask, kw_only=True):
-    """`mail_address` changes if another agent gets the task. `questions` and `usage` also have those of its subtasks."""
+    """The state and the result of a task.
+
+    `mail_address` changes if another agent gets the task. `questions` and `usage` include its
+    subtasks.
+    """
 
     mail_address: str
     task: str
@@ -396,7 +462,10 @@ class Listed(Reply):
 
 
 class Found(Reply):
-    """The last page has no `next`. An earlier one can be empty."""
+    """One page of the tasks that match a filter.
+
+    The last page has no `next`. An earlier page can be empty.
+    """
 
     tasks: list[Listed]
     next: str = ""
@@ -408,7 +477,10 @@ class ErrorGroup(Reply):
 
 
 class Totals(Reply):
-    """Repeat the request with `after` until there is no `next`. The last reply has the result."""
+    """The numbers of the tasks that match a filter.
+
+    Repeat the request with `after` until there is no `next`. The last reply has the result.
+    """
 
     total: int
     states: dict[str, int]
@@ -417,7 +489,11 @@ class Totals(Reply):
 
 
 class Progress(Reply):
-    """Wait for `pause_ms`, and repeat the request with `after` until there is no `next`. The first request only counts."""
+    """The progress of a bulk operation.
+
+    Wait for `pause_ms`, and repeat the request with `after` until there is no `next`. The first
+    request only counts.
+    """
 
     total: int
     done: int
@@ -434,5 +510,5 @@ class Token(Reply):
 
 
 def error_body(failure: Mq9Error) -> bytes:
-    """A `Failure`."""
+    """Encode an error as the JSON of a `Failure`."""
     return msgspec.json.encode({"error": failure.text, "code": failure.code, **failure.fields})

@@ -51,7 +51,10 @@ def _wait_fields(caller: HttpCaller, wait: shapes.WaitFor) -> dict[str, object]:
 
 
 async def start_subtask(caller: HttpCaller, body: shapes.Subtask) -> bytes:
-    """A text stays a text, so that the worker of the subtask gets the same as from `POST .../tasks`."""
+    """Start a subtask, or find that of an earlier run.
+
+    A text stays a text, so that the worker of the subtask gets the same as from `POST .../tasks`.
+    """
     is_text = bytes(body.input).startswith(b'"')
     payload = msgspec.json.decode(body.input, type=str) if is_text else bytes(body.input).decode()
     headers = {"mq9-type": "text" if is_text else "json", **body.headers}
@@ -77,7 +80,10 @@ async def read_signals(caller: HttpCaller, query: shapes.SignalsAfter) -> bytes:
 
 
 async def send_signal(caller: HttpCaller, _: object) -> bytes:
-    """The body is the value. The URL of a webhook cannot change, so the signal follows the task to its next agent."""
+    """Send a signal whose value is the body of the request.
+
+    The URL of a webhook cannot change, so the signal follows the task to its next agent.
+    """
     value = decode(_value, caller.body) if caller.body.strip() else True
     payload = encode(
         {

@@ -41,7 +41,10 @@ class _Output(msgspec.Struct):
 
 
 class _Item(msgspec.Struct):
-    """An event has the first field, and an item of the output has the others."""
+    """An item of the stream.
+
+    An event has `generation`, and an item of the output has the other fields.
+    """
 
     generation: int = 0
     kind: str = ""
@@ -49,7 +52,7 @@ class _Item(msgspec.Struct):
 
 
 def with_address(caller: HttpCaller, reply: bytes) -> bytes:
-    """Add where the task is."""
+    """Add the task's current `mail_address` to a JSON reply."""
     return b'%b,"mail_address":%b}' % (reply[:-1], encode(public_address(caller.address)))
 
 
@@ -118,7 +121,11 @@ async def follow(caller: HttpCaller, query: Follow) -> web.StreamResponse:
 
 
 class _Stream:
-    """Two commands wait at the same time: for the events of the task, and for its output and questions."""
+    """The server-sent events of one task.
+
+    Two commands wait at the same time: one for the events of the task, and one for its output and
+    questions.
+    """
 
     def __init__(
         self, caller: HttpCaller, moves: int, generation: int, cursor: str, *, typed: bool

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 
 class JetStreamExtension(ClusterExtension, ServerExtension):
-    """Each partition has its streams. The broker knows the subjects of all streams."""
+    """Gives each partition its streams, and the broker the subjects of all streams."""
 
     info: ClassVar = {"jetstream": True, "api_lvl": API_LEVEL}
     pages: ClassVar = {

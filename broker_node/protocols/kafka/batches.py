@@ -113,7 +113,10 @@ def _decompress(kind: int, data: bytes, bytes_max: int) -> bytes:
 
 
 def _snappy(block: _Decompress, data: bytes, output: Any) -> int:
-    """librdkafka sends one plain block, and the other clients the format of snappy-java."""
+    """Decompress snappy data into `output`, and return the size.
+
+    librdkafka sends one plain block, and the other clients the format of snappy-java.
+    """
     if not data.startswith(_SNAPPY_BLOCKS):
         return block(data, output)
     end, size = len(_SNAPPY_BLOCKS) + 8, 0

@@ -58,7 +58,10 @@ class Brokers:
     """All brokers that serve Kafka clients."""
 
     def __init__(self, broker: Broker, node: ClusterNode | None, address: str) -> None:
-        """`address` is the host:port of this broker if it is not in a cluster."""
+        """Create the list of brokers.
+
+        `address` is the host:port of this broker if it is not in a cluster.
+        """
         self._broker = broker
         self._node = node
         self._address = address

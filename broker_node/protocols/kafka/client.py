@@ -20,6 +20,7 @@ from broker_node.core import (
     Request,
     Route,
     Scan,
+    identity_for_relay,
     wait,
 )
 from broker_node.core.listeners import Usage
@@ -93,8 +94,9 @@ class KafkaClient:
         `broker` is the number of this broker.
         """
         tokens = {group: self._tokens[group]} if group in self._tokens else {}
+        identity = identity_for_relay(self.identity)
         return ClientState(
-            broker << 32 ^ self.id, self.address, self.identity, tokens, self.has_read_audit
+            broker << 32 ^ self.id, self.address, identity, tokens, self.has_read_audit
         )
 
     def resume(self, state: ClientState) -> None:
@@ -116,7 +118,10 @@ class KafkaClient:
 
     @property
     def user(self) -> str:
-        """To whom the consumer groups of the client belong; empty without access control: then everybody can use them."""
+        """The user to whom the consumer groups of the client belong.
+
+        It is empty without access control, and then everybody can use the groups.
+        """
         return self.identity.principal.name if self.port.access is not None else ""
 
     def on_join(self, group: str, protocols: Sequence[GroupProtocol]) -> None:
@@ -130,9 +135,12 @@ class KafkaClient:
         self._tokens[group] = hashlib.sha256(b" ".join(tokens)).hexdigest() if tokens else ""
 
     def circle(self, group: str) -> str:
-        """Who can be in the same group: the clients of a user or, without users, those with the same owner tokens.
+        """Return a text that is equal for the clients that can be in the same group.
 
-        One member of a group sees the complete addresses of all topics, and assigns them to the others.
+        These are the clients of a user or, without users, the clients with the same owner tokens.
+
+        One member of a group sees the complete addresses of all topics, and assigns them to the
+        others.
         """
         return (
             self.user if self.user and self.identity != ANONYMOUS else self._tokens.get(group, "")
@@ -186,14 +194,20 @@ class KafkaClient:
     # --- Mailboxes ------------------------------------------------------------------------------------------------
 
     async def resolve_topics(self, body: object) -> None:
-        """Call it with each request, before `address_of` gets its topics. Raises ProtocolError."""
+        """Find out which topics of a request are full names.
+
+        Raises ProtocolError. Call this for each request, before `address_of` gets its topics.
+        """
         topics = getattr(body, "topics", None) or ()
         await self.topic_names.resolve(
             self.names, (each if isinstance(each, str) else each.name for each in topics)
         )
 
     def address_of(self, topic: str) -> bytes:
-        """The full address of its mailbox. Streams have their full names in a tenant too."""
+        """Return the full address of a topic's mailbox.
+
+        Streams have their full names in a tenant too.
+        """
         is_full = topic.startswith("$") or self.topic_names.is_full(topic)
         return (topic if is_full else self.names.full(topic)).encode()
 
@@ -218,7 +232,7 @@ class KafkaClient:
         await self.port.result_of(_QUERY + self.address_of(topic), _NOTHING, object)
 
     async def find_to_write(self, topic: str) -> None:
-        """`find` for a client that `may_write`."""
+        """Check that a topic exists, as `find` does, but for a client that `may_write`."""
         if not topic.encode().startswith(STREAM_PREFIX):
             await self.port.find_recipient(self.address_of(topic))
         elif self.may_read(topic):

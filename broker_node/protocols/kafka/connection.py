@@ -168,7 +168,7 @@ class Connection:
         return identity
 
     async def _verify(self, options: ConnectOptions) -> Identity | None:
-        """Who the client is. None: its credentials are wrong."""
+        """Return the identity of the client, or None if its credentials are wrong."""
         result = self._server.auth.authenticate(
             options, "", self._writer.get_extra_info("peercert")
         )

@@ -11,7 +11,7 @@ from broker_node.protocols.kafka.batches import NO_TRANSACTIONS
 from broker_node.protocols.kafka.brokers import NO_BROKER, Brokers
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.codec import Input, ProtocolError, decode
-from broker_node.protocols.kafka.groups import Group, Groups, Owner
+from broker_node.protocols.kafka.groups import Group, Groups, MemberOwner
 from broker_node.protocols.kafka.messages import (
     CommittedTopic,
     ErrorCode,
@@ -68,7 +68,10 @@ class GroupRequests:
         self._grace_end_s = self._now_s() + KAFKA_OFFSETS_GRACE_S
 
     def tick(self) -> None:
-        """Called a few times a second: ends the sessions of silent members, and deletes the unused offsets of one slot."""
+        """End the sessions of silent members, and delete the unused offsets of one slot.
+
+        The server calls this a few times a second.
+        """
         self._groups.expire(
             lambda partition: (
                 self._brokers.partition(partition.shard.start if partition.shard else 0)
@@ -114,7 +117,7 @@ class GroupRequests:
             return JoinGroupResponse(_error_code(failure), member=request.member)
         name, is_first = (client.circle(request.group), request.group), not group.members
         reply = self._groups.join(
-            name, group, request, Owner(client.connection, client.port.account.name)
+            name, group, request, MemberOwner(client.connection, client.port.account.name)
         )
         if (
             is_first

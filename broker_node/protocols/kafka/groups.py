@@ -47,7 +47,7 @@ GroupName = tuple[str, str]  # its user, and the name
 _NO_GENERATION: Final = -1  # in the OffsetCommit of a client that is no member
 
 
-class Owner(NamedTuple):
+class MemberOwner(NamedTuple):
     """The connection and the account to which a group member belongs."""
 
     connection: int
@@ -59,7 +59,7 @@ class Member:
     """One client in a group. While it waits for a reply, its session does not expire."""
 
     id: str
-    owner: Owner
+    owner: MemberOwner
     session_s: float
     rebalance_s: float
     protocols: dict[str, bytes]
@@ -87,7 +87,9 @@ class Group:
 
     # --- Requests -------------------------------------------------------------------------------------------------
 
-    def join(self, request: JoinGroupRequest, owner: Owner) -> asyncio.Future[JoinGroupResponse]:
+    def join(
+        self, request: JoinGroupRequest, owner: MemberOwner
+    ) -> asyncio.Future[JoinGroupResponse]:
         """The reply comes when all members have joined, or when the others have had enough time."""
         protocols = {protocol.name: protocol.metadata for protocol in request.protocols}
         member, former, leader = (
@@ -287,7 +289,7 @@ class Group:
             self._finish_join()
 
     def _finish_join(self) -> None:
-        """All members are there: begin a new generation."""
+        """Begin a new generation, now that all members have joined."""
         self.is_joining = self.is_new = self.is_assigned = False
         if not self.members:
             return
@@ -343,7 +345,7 @@ class Groups:
         return Group(partition, self._now_s)
 
     def join(
-        self, name: GroupName, group: Group, request: JoinGroupRequest, owner: Owner
+        self, name: GroupName, group: Group, request: JoinGroupRequest, owner: MemberOwner
     ) -> asyncio.Future[JoinGroupResponse]:
         """Join a group that `find` has returned, unless a limit forbids it."""
         failure = group.reject_join(request)

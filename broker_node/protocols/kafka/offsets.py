@@ -74,7 +74,7 @@ class StoredOffsets:
     def __init__(
         self, partition: Partition, slot: int, group: str, user: str, account: str = ""
     ) -> None:
-        """`account`: who pays for the group if it is new."""
+        """Open the offsets of a user's group. `account` pays for the group if it is new."""
         self._partition = partition
         self._slot = slot
         self._group = group.encode()

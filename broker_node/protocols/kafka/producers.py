@@ -468,7 +468,11 @@ def _with_ids(
 
 
 def _with_subject(record: Record, subjects: list[bytes]) -> tuple[bytes, Record]:
-    """The key is the subject if the stream has it. Otherwise it stays a key, under the first subject without a wildcard."""
+    """Return the subject under which a stream stores a record, and the record to store.
+
+    The key becomes the subject if the stream has that subject. Otherwise the record keeps its key,
+    and gets the stream's first subject without a wildcard.
+    """
     key = record.key or b""
     if (
         _is_subject(key)

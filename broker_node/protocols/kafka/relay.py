@@ -66,7 +66,7 @@ class _Answer(msgspec.Struct, array_like=True):
 
 
 class _Running(NamedTuple):
-    """Whose request a task processes. Also the payload of CANCEL."""
+    """The broker and the connection whose request a task processes; also the payload of CANCEL."""
 
     node: str
     connection: int

@@ -60,7 +60,11 @@ class Sequence:
     def __init__(
         self, partition: Partition, mailbox: Mailbox, owner: bytes, batch: Batch, gaps: SequenceGaps
     ) -> None:
-        """`owner` begins the idempotency ids of the user. Raises Refusal if an earlier batch is missing."""
+        """Find the position of the batch's producer.
+
+        Raises Refusal if an earlier batch is missing. `owner` is the prefix of the user's
+        idempotency ids.
+        """
         self._partition, self._mailbox, self._batch = partition, mailbox, batch
         # With the address, it has a row of its own. An entry of a full row could not change.
         self._id = b"%bkafka-producer.%x.%x.%b." % (

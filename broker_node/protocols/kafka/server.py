@@ -49,7 +49,10 @@ class KafkaServer:
         address: str,
         tls: Callable[[], ssl.SSLContext | None],
     ) -> None:
-        """`address`: where clients reach this broker. `tls` returns the certificate for a new connection."""
+        """Create the server, which clients reach at `address`.
+
+        `tls` returns the TLS context for a new connection.
+        """
         self.broker = broker
         self.auth = clients.auth
         brokers = Brokers(broker, node, address)

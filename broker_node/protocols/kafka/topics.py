@@ -74,7 +74,7 @@ class MailboxTopic:
     def __init__(
         self, client: KafkaClient, request: Request, partition: Partition, mailbox: Mailbox
     ) -> None:
-        """`request` is the QUERY that finds the mailbox."""
+        """Present a mailbox to one client. `request` is the QUERY that finds the mailbox."""
         self._client = client
         self._request = request
         self._partition = partition

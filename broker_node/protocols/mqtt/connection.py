@@ -44,7 +44,7 @@ from broker_node.protocols.mqtt.wire.packets import (
     Publish,
     Reason,
     SubAck,
-    Unfinished,
+    UnfinishedPacket,
 )
 from mq9.access.identities import API_KEY_PREFIX
 from mq9.access.principal import Identity
@@ -60,7 +60,7 @@ from mq9.protocol.address import HIDDEN, hide_owner_tokens
 
 log = logging.getLogger("mq9.mqtt")
 
-_Input = Incoming | Unfinished | deque[Publish] | list[Ack]
+_Input = Incoming | UnfinishedPacket | deque[Publish] | list[Ack]
 _SILENCE_MAX: Final = 1.5  # times the keep alive of the client, as the specification demands
 _NAME_CHARACTERS: Final = 256  # of a client id in monitoring, and of the text of a reason
 _PROBE_S: Final = 0.5  # a check of a load balancer ends its connection earlier
@@ -180,7 +180,7 @@ class MqttConnection(BaseSession[_Input]):
             self._conversation.on_packet(frame)
             self._last = frame
             self.end(None, "")
-        elif not isinstance(frame, Unfinished):
+        elif not isinstance(frame, UnfinishedPacket):
             self._conversation.on_packet(frame)
         return 0
 

@@ -68,7 +68,7 @@ class Hub:
 
 
 class Conversation:
-    """See `interfaces.Conversation`."""
+    """Handles everything after the login of one client: see `interfaces.Conversation`."""
 
     __slots__ = (
         "_filters",

@@ -55,7 +55,7 @@ _METRICS: Final = {
 
 
 class MqttExtension(ClusterExtension, ServerExtension):
-    """The sessions, their way to other brokers, and the ports."""
+    """Adds the MQTT sessions, their links to other brokers, and the ports for MQTT clients."""
 
     _brokers: SessionBrokers  # only in a cluster
 

@@ -98,7 +98,7 @@ class Filters:
         self._is_closed = False
 
     def start(self) -> None:
-        """After the CONNACK: continue with the filters of the session."""
+        """Restore the filters of the session, after the CONNACK."""
         self._link.pause()
         mailboxes: list[Filter] = []
         parts = portions(list(self._session.filters.values()), lambda wanted: wanted.pattern)

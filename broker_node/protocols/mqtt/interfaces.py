@@ -39,7 +39,7 @@ class ClientLink(Protocol):
 
     @property
     def keep_alive_s(self) -> int:
-        """As the broker has granted it."""
+        """The keep-alive interval that the broker has granted."""
 
     def add_subscription(self, sub: Subscription) -> bool:
         """Count a subscription. False: a limit is reached."""
@@ -47,7 +47,7 @@ class ClientLink(Protocol):
     def remove_subscription(self, sub: Subscription) -> None: ...
 
     def on_violation(self, command: str, subject: bytes) -> None:
-        """The client may not publish (PUB) or subscribe (SUB) to this subject."""
+        """Report that the client may not publish (PUB) or subscribe (SUB) to this subject."""
 
     def send(self, packet: Outgoing) -> None:
         """Queue a packet. If too many bytes wait, the connection closes."""
@@ -68,18 +68,21 @@ class Conversation(Protocol):
     """Everything after the login. It is created with the link and the CONNECT, and sends the CONNACK."""
 
     def on_publications(self, packets: Iterable[Publish]) -> None:
-        """Consecutive publications."""
+        """Handle consecutive publications of the client."""
 
     def on_confirmations(self, acks: Iterable[Ack]) -> None:
-        """Consecutive PUBACKs."""
+        """Handle consecutive PUBACKs of the client."""
 
     def on_packet(self, packet: Any) -> None:
-        """An Ack, Subscribe, Unsubscribe or Disconnect. Raises MqttError, as `on_publications` does."""
+        """Handle an Ack, Subscribe, Unsubscribe or Disconnect.
+
+        Raises MqttError, as `on_publications` does.
+        """
 
     def on_writable(self) -> None: ...
 
     def on_access_changed(self) -> None:
-        """`Port.access` is new."""
+        """Apply the client's new grants, which are in `Port.access`."""
 
     def on_closed(self, last: Disconnect | None) -> None:
         """The connection has ended: with this packet of the client, or without one.
@@ -108,13 +111,20 @@ class Session(Protocol):
     def unsubscribe(self, patterns: Sequence[str], done: Done) -> None: ...
 
     def once_id(self, packet: Publish) -> bytes:
-        """The same for each repetition of a publication with QoS 2, also after a crash. Empty if the session is not stored."""
+        """Return the idempotency id of a publication with QoS 2.
+
+        It is the same for each repetition, also after a crash, and empty if the session is not
+        stored.
+        """
 
     def save_packet_ids(self, done: Done) -> None:
         """Store `received` and `released` as they are now."""
 
     def close(self, *, keeps_will: bool, expiry_s: int | None) -> None:
-        """The connection has ended. `expiry_s` replaces that of `MqttSessions.open`."""
+        """Leave the session, because the connection has ended.
+
+        `expiry_s` replaces the expiry that `MqttSessions.open` has set.
+        """
 
 
 class Feeds(Protocol):
@@ -124,10 +134,10 @@ class Feeds(Protocol):
         """Whether the client may subscribe to this mailbox."""
 
     def start(self, filters: Sequence[Filter]) -> None:
-        """After the CONNACK: begin with the queue, and the mailboxes of these filters."""
+        """Begin to read the queue, and the mailboxes of these filters, after the CONNACK."""
 
     def add(self, wanted: Filter) -> None:
-        """After the SUBACK."""
+        """Begin to read the mailbox of a new filter, after the SUBACK."""
 
     def remove(self, pattern: str) -> None: ...
 
@@ -136,4 +146,4 @@ class Feeds(Protocol):
     def on_access_changed(self) -> None: ...
 
     def close(self) -> None:
-        """The connection has ended."""
+        """End all feeds, because the connection has ended."""

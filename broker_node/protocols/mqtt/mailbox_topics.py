@@ -211,7 +211,10 @@ def _on_sent(done: Done, result: Sent | Mq9Error) -> None:
 
 
 def _with_priority(message: Message, priority: bytes) -> Message:
-    """The priority of the topic counts more than a user property, because it is the first header."""
+    """Return the message with the priority of its topic.
+
+    This priority overrides a user property, because it is the first header.
+    """
     header = message.header.replace(b"\r\n", b"\r\nmq9-priority: %b\r\n" % priority, 1)
     return Message(message.subject, message.reply, header, message.payload)
 

@@ -100,7 +100,7 @@ class LiveMessageOrder:
     # --- Arrivals -------------------------------------------------------------------------------------------------
 
     def expect(self, packet: Publish, size_bytes: int = 0) -> int:
-        """This message is on its way to the queue. Returns the number of its place."""
+        """Keep a place for a message that is on its way to the queue, and return its number."""
         return self._add(hash((packet.topic, packet.payload)), _PLACE_BYTES + size_bytes, None)
 
     def send(self, packet: Publish) -> None:
@@ -134,7 +134,10 @@ class LiveMessageOrder:
     # --- The progress of the queue --------------------------------------------------------------------------------
 
     def on_stored(self, item: Fetched, packet: Publish) -> int:
-        """The client gets this message of the queue next. Returns the number of its place, or 0. `proceed` must follow."""
+        """Note the message of the queue that the client gets next.
+
+        Returns the number of its place, or 0. `proceed` must follow.
+        """
         if item.tier >= NORMAL and item.msg_id >= self._backlog_id:
             self._has_backlog = False
         numbers = self._numbers.get(hash((packet.topic, packet.payload)))

@@ -101,7 +101,11 @@ class Outbox:
         all_waiting: Shares,
         clock: Clock,
     ) -> None:
-        """`wishes` are the properties of the CONNECT. `all_waiting` counts the waiting bytes of all clients."""
+        """Create the outbox.
+
+        `wishes` are the properties of the CONNECT. `all_waiting` counts the waiting bytes of all
+        clients.
+        """
         self.on_room: Callable[[], None] = lambda: None
         self.receive_maximum = wishes.receive_maximum
         self._link, self._session, self._clock = link, session, clock
@@ -232,7 +236,10 @@ class Outbox:
         return packet_id
 
     def _with_alias(self, packet: Publish) -> Publish:
-        """The first topics of a connection get an alias, and keep it."""
+        """Return the packet with a topic alias, if possible.
+
+        The first topics of a connection get an alias, and keep it.
+        """
         alias, topic = self._aliases.get(packet.topic), ""
         if alias is None and len(self._aliases) >= self._aliases_max:
             return packet
@@ -252,7 +259,7 @@ class Outbox:
     # --- Confirmations --------------------------------------------------------------------------------------------
 
     def on_acks(self, acks: Iterable[Ack]) -> None:
-        """PUBACK, PUBREC or PUBCOMP. Raises MqttError."""
+        """Handle the client's PUBACKs, PUBRECs and PUBCOMPs. Raises MqttError."""
         in_flight, puback = self._in_flight, AckKind.PUBACK
         for ack in acks:
             if (

@@ -30,7 +30,7 @@ class MqttServer:
     def __init__(
         self, broker: Broker, clients: ConnectionManager, tls: Callable[[], ssl.SSLContext | None]
     ) -> None:
-        """`tls` returns the certificate for a new connection."""
+        """Create the server. `tls` returns the TLS context for a new connection."""
         self.hub = Hub(broker, broker.parts[MqttSessions])
         self.connections = 0  # of clients that have got their CONNACK
         self._clients = clients

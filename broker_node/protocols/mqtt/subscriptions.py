@@ -57,7 +57,7 @@ _qos_of: Final = attrgetter("qos")
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
-class _Live(Subscription):
+class _LiveSubscription(Subscription):
     """One of the subscriptions of a filter."""
 
     wanted: Filter
@@ -89,7 +89,10 @@ class Converter:
     def packet_of(
         self, subject: bytes, reply: bytes, header: bytes, payload: bytes
     ) -> Publish | None:
-        """`convert` for a live message. The caller must not change the packet."""
+        """Return the packet for a live message, as `convert` does.
+
+        The packet is cached for the next subscriber, so the caller must not change it.
+        """
         last = self._last
         if not (
             payload is last.payload
@@ -166,11 +169,13 @@ class Subscriptions:
         self._converter = converter
         self._link, self._session, self._outbox = link, session, outbox
         # without its grant, a filter has no subscriptions
-        self._by_pattern: dict[str, tuple[Filter, list[_Live]]] = {}
-        self._exact: dict[bytes, _Live] = {}  # this and `_wild`: all that are not shared
+        self._by_pattern: dict[str, tuple[Filter, list[_LiveSubscription]]] = {}
+        self._exact: dict[
+            bytes, _LiveSubscription
+        ] = {}  # this and `_wild`: all that are not shared
         self._wild: Sublist | None = None
         # each subscription that matches a message asks for it
-        self._last_match: tuple[bytes, list[_Live]] | None = None
+        self._last_match: tuple[bytes, list[_LiveSubscription]] | None = None
 
     # --- Filters --------------------------------------------------------------------------------------------------
 
@@ -179,14 +184,16 @@ class Subscriptions:
         known, subs = self._by_pattern.get(wanted.pattern, (None, None))
         return known == wanted and bool(subs) and self._checked is self._link.caller.access
 
-    def permitted(self, wanted: Filter) -> list[_Live]:
+    def permitted(self, wanted: Filter) -> list[_LiveSubscription]:
         """New subscriptions for a filter; none if the client has no grant for it. Raises MqttError."""
         group, pattern = split_share(wanted.pattern)
         queue = queue_of(group, pattern)
-        subs: list[_Live] = []
+        subs: list[_LiveSubscription] = []
         # of `a/#`, the grant for `a.>` is necessary, and that for `a` is not
         for subject in to_subjects(pattern):
-            sub = _Live(self._link.caller, subject, queue, b"%d" % next(_sids), wanted=wanted)
+            sub = _LiveSubscription(
+                self._link.caller, subject, queue, b"%d" % next(_sids), wanted=wanted
+            )
             if not self._link.permissions.may_subscribe(sub):
                 break
             if starts_with_wildcard(pattern):
@@ -194,12 +201,12 @@ class Subscriptions:
             subs.append(sub)
         return subs
 
-    def add(self, wanted: Filter, subs: list[_Live]) -> bool:
+    def add(self, wanted: Filter, subs: list[_LiveSubscription]) -> bool:
         """Add or replace a filter with its `permitted` subscriptions. False: a limit is reached, and the filter is gone."""
         self._unsubscribe(wanted.pattern)
         if wanted.no_local and self.own is None:
             self.own = OrderedDict()
-        added: list[_Live] = []
+        added: list[_LiveSubscription] = []
         self._by_pattern[wanted.pattern] = wanted, added
         for sub in subs:
             if not self._link.add_subscription(sub):
@@ -283,16 +290,16 @@ class Subscriptions:
             self._link.caller.account.name, portions(list(self._by_pattern)), act, then
         )
 
-    def _matching(self, subject: bytes) -> list[_Live]:
+    def _matching(self, subject: bytes) -> list[_LiveSubscription]:
         if self._last_match is None or self._last_match[0] != subject:
             self._last_match = subject, self._search(subject)
         return self._last_match[1]
 
-    def _search(self, subject: bytes) -> list[_Live]:
+    def _search(self, subject: bytes) -> list[_LiveSubscription]:
         subs = [exact] if (exact := self._exact.get(subject)) is not None else []
         if self._wild:
             found = self._wild.select(subject, lambda _: True)
-            subs += [sub for sub in found.plain if isinstance(sub, _Live)]
+            subs += [sub for sub in found.plain if isinstance(sub, _LiveSubscription)]
         return [sub for sub in subs if sub.may_receive is None or sub.may_receive(subject)]
 
     def _may_read(self, subject: bytes) -> bool:
@@ -318,8 +325,8 @@ class Subscriptions:
     def receive(
         self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes
     ) -> None:
-        """A live message, once for each subscription that matches."""
-        assert isinstance(sub, _Live)
+        """Deliver a live message. The router calls this once for each subscription that matches."""
+        assert isinstance(sub, _LiveSubscription)
         subs = [sub] if sub.queue or len(self._by_pattern) == 1 else self._matching(subject)
         if not subs or subs[0] is not sub:
             return  # the first subscription delivers the message for all
@@ -358,7 +365,7 @@ class Subscriptions:
 
     def _send_in_order(
         self,
-        sub: _Live,
+        sub: _LiveSubscription,
         packet: Publish,
         qos: int,
         filters: list[Filter],

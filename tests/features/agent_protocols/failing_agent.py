@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from broker_node.features.agent_protocols.attempt import Attempt
-from broker_node.features.agent_protocols.proxy import Queue
+from broker_node.features.agent_protocols.proxy import CoroutineQueue
 from broker_node.features.agent_protocols.worker import Worker
 from mq9.testing.broker import InProcessBroker
 
 
 class _Silent(Worker):
     async def perform(self, attempt: Attempt) -> None:
-        await Queue[None](self.broker).get()
+        await CoroutineQueue[None](self.broker).get()
 
     def is_listening(self) -> bool:
         return True

@@ -200,6 +200,24 @@ def test_dead_letter_during_archiving(
     assert client.command("MAILBOX.INFO.dead")["messages"] == 1
 
 
+@pytest.mark.parametrize(("address", "archived"), [("other", 2), ("box", 1)])
+def test_deletion_keeps_only_its_own_message_from_a_block(
+    broker: ArchivingBroker, address: str, archived: int
+) -> None:
+    """Both mailboxes have a message 1. One is deleted while the archiver waits for a commit."""
+    client = _box(broker)
+    client.command("MAILBOX.CREATE", {"name": "other", "storage": "archive"})
+    for name in ("box", "box", "other"):
+        client.send(name, b"m")
+    client.command("MSG.FETCH.box", ALL)
+    client.publish("MSG.ACK.box", {"group_name": "g", "msg_ids": [2]})
+    broker.begin_to_archive()
+    client.publish(f"MSG.DELETE.{address}.1")
+    broker.archive()
+    assert broker.broker.counters.archived == archived
+    assert len(_ids(client.command("MSG.QUERY.box"))) == archived
+
+
 def test_archived_messages_are_pushed(s3_broker: ArchivingBroker) -> None:
     client = _box(s3_broker)
     for number in range(5):

@@ -55,3 +55,31 @@ def test_dead_letters_are_found_without_their_original_mailbox(tmp_path: Path) -
     backlog = broker.broker.lag_reporter.backlog
     assert (list(backlog.dead_letters.values()), backlog.lag) == ([1], 0)
     broker.close()
+
+
+def test_young_urgent_message_hides_no_older_ones() -> None:
+    broker = InProcessBroker(embedding="none")
+    client = broker.client()
+    client.command("MAILBOX.CREATE", {"name": "unread"})
+    client.send("unread", b"old", priority="low")
+    broker.clock.advance(UNREAD_MS / 1000)
+    client.send("unread", b"young", priority="urgent")
+    for _ in range(3):
+        broker.advance(ROUND_S)
+    assert list(broker.broker.lag_reporter.backlog.unread.values()) == [2]
+    broker.close()
+
+
+def test_urgent_message_hides_no_dead_letters() -> None:
+    broker = InProcessBroker(embedding="none")
+    client = broker.client()
+    client.command("MAILBOX.CREATE", {"name": "jobs", "max_deliver": 1, "dead_letter": "dead"})
+    client.send("jobs", b"x")
+    client.command("MSG.FETCH.jobs", FETCH)
+    client.command("MSG.ACK.jobs", {"group_name": "g", "msg_id": 1, "outcome": "dead"})
+    client.command("MAILBOX.REMOVE.jobs")
+    client.send("dead", b"no dead letter", priority="urgent")
+    for _ in range(3):
+        broker.advance(ROUND_S)
+    assert len(broker.broker.lag_reporter.backlog.dead_letters) == 1
+    broker.close()

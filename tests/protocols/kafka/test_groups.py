@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from broker_node.protocols.kafka.groups import Group, Groups, Owner
+from broker_node.protocols.kafka.groups import Group, Groups, MemberOwner
 from broker_node.protocols.kafka.messages import (
     Assignment,
     ErrorCode,
@@ -52,7 +52,7 @@ class ScriptedGroup:
             "g", SESSION_S * 1000, REBALANCE_S * 1000, member, instance, "consumer", offered
         )
         return self.groups.join(
-            ("", "g"), self.group, request, Owner(connection or self.connections, account)
+            ("", "g"), self.group, request, MemberOwner(connection or self.connections, account)
         )
 
     def begin(self, *protocols: str, instance: str | None = None) -> JoinGroupResponse:

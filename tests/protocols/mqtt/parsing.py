@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import pairwise
 
 from broker_node.protocols.mqtt.wire.codec import Parser
-from broker_node.protocols.mqtt.wire.packets import Incoming, MqttError, Reason, Unfinished
+from broker_node.protocols.mqtt.wire.packets import Incoming, MqttError, Reason, UnfinishedPacket
 
 BYTES_MAX = 20_000
 
@@ -18,7 +18,9 @@ def parse_in_pieces(data: bytes, cuts: list[int] | range = range(0)) -> list[Inc
         for start, end in pairwise([0, *sorted(cuts), None]):
             parser.feed(data[start:end])
             found.extend(
-                each for each in iter(parser.next_packet, None) if not isinstance(each, Unfinished)
+                each
+                for each in iter(parser.next_packet, None)
+                if not isinstance(each, UnfinishedPacket)
             )
     except MqttError as failure:
         found.append(failure.reason)

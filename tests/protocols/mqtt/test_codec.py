@@ -30,7 +30,7 @@ from broker_node.protocols.mqtt.wire.packets import (
     Reason,
     SubAck,
     Subscribe,
-    Unfinished,
+    UnfinishedPacket,
     UnsubAck,
     Unsubscribe,
 )
@@ -266,7 +266,12 @@ def test_properties_have_the_bytes_of_paho(kind: int) -> None:
 def test_many_filters_are_read_in_steps() -> None:
     parser, packet = Parser(1 << 20), Subscribe(1, [Filter("a")] * 1500)
     parser.feed(b"".join(written(each, V5) for each in (Connect(V5, "", True, 0), packet, Ping())))
-    assert list(iter(parser.next_packet, None))[1:] == [Unfinished(), Unfinished(), packet, Ping()]
+    assert list(iter(parser.next_packet, None))[1:] == [
+        UnfinishedPacket(),
+        UnfinishedPacket(),
+        packet,
+        Ping(),
+    ]
     parser.feed(written(Unsubscribe(1, ["a"] * (2 * MQTT_FILTERS_MAX + 1)), V5))
     with pytest.raises(MqttError, match="filters"):
         list(iter(parser.next_packet, None))

@@ -12,7 +12,7 @@ import msgspec
 
 from broker_node.core import LIVE_START, UNAVAILABLE, Broker, Client, Sublist, Subscription
 from broker_node.features.agent_protocols.a2a_mqtt import wire
-from broker_node.features.agent_protocols.proxy import Json, Proxy, Queue
+from broker_node.features.agent_protocols.proxy import CoroutineQueue, Json, Proxy
 from mq9.errors import Mq9Error
 from mq9.limits import A2A_MQTT_CARDS_MAX
 from mq9.nats.frames import Publish
@@ -37,8 +37,8 @@ class CardFeed(Proxy):
         self._new: dict[bytes, Deliver] = {}
         # by subject: the hash of the card and its status
         self._known: dict[bytes, int] | None = None
-        self._changes: Queue[None] = Queue(broker)
-        self._pause: Queue[None] = Queue(broker)
+        self._changes: CoroutineQueue[None] = CoroutineQueue(broker)
+        self._pause: CoroutineQueue[None] = CoroutineQueue(broker)
         self.watch(CHANGED, lambda _: self._on_change())
         self.spawn(self._run())
 
@@ -125,7 +125,11 @@ class CardFeed(Proxy):
 
 
 def _card_of(agent: Json) -> bytes:
-    """A signed card as it was registered. Any other one gets what A2A requires."""
+    """Return an agent's card as JSON.
+
+    A signed card is returned as it was registered. Any other card gets the fields that A2A
+    requires.
+    """
     name, card = agent["name"], agent.get("agent_card")
     card = card if isinstance(card, dict) else {}
     if agent.get("signatures"):

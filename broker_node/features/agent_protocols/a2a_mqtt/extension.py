@@ -28,7 +28,7 @@ from mq9.protocol.agent_names import address_of
 
 
 class A2aMqttExtension(Extension):
-    """The `Profile` of the topics below `$a2a/`."""
+    """Handles the topics below `$a2a/`, as their `Profile`."""
 
     def __init__(self, broker: Broker) -> None:
         super().__init__(broker)

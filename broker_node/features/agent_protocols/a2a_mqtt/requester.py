@@ -14,7 +14,12 @@ import msgspec
 from broker_node.core import Broker, Client, Port, PublishOptions, card_of
 from broker_node.features.agent_protocols.a2a_mqtt import wire
 from broker_node.features.agent_protocols.attempt import Attempt, Failure
-from broker_node.features.agent_protocols.proxy import Json, Queue, as_text, subscription_of
+from broker_node.features.agent_protocols.proxy import (
+    CoroutineQueue,
+    Json,
+    as_text,
+    subscription_of,
+)
 from broker_node.features.agent_protocols.worker import Worker
 from mq9.errors import Mq9Error
 from mq9.nats.frames import Publish
@@ -38,7 +43,7 @@ class MqttWorker(Worker):
         self.calls: dict[bytes, A2aCall] = {}  # by reply subject
         self.method = ""  # empty while the agent is offline
         self._on_closed = on_closed
-        self._lookups: Queue[int] = Queue(broker)  # the seconds before each
+        self._lookups: CoroutineQueue[int] = CoroutineQueue(broker)  # the seconds before each
         self.watch(wire.DISCOVERY + place, self._on_card)
         self.spawn(self._look_up())
 
@@ -70,7 +75,7 @@ class MqttWorker(Worker):
             self.find_card(1)  # its publisher registers it meanwhile
 
     async def _look_up(self) -> None:
-        replies: Queue[Json | Mq9Error] = Queue(self.broker)
+        replies: CoroutineQueue[Json | Mq9Error] = CoroutineQueue(self.broker)
         while True:
             if delay_s := await self._lookups.get():
                 await self.sleep(delay_s)
@@ -137,7 +142,7 @@ class A2aCall:
         self._task = str(uuid4())
         conversation = attempt.headers.get("mq9-session") or attempt.task or self._task
         self._context = str(UUID(bytes=sha256(conversation.encode()).digest()[:16], version=4))
-        self._replies: Queue[Publish] = Queue(worker.broker)
+        self._replies: CoroutineQueue[Publish] = CoroutineQueue(worker.broker)
         self._turn = b""  # ends the correlation data of all requests since the last question
         self._artifacts: dict[str, list[Json]] = {}
         self._is_full = self._has_ended = False

@@ -50,7 +50,7 @@ class _Params(msgspec.Struct):
 
 
 class Responder(Caller):
-    """One request. Its task continues when the requester disconnects."""
+    """Serves one A2A request with a task. The task continues when the requester disconnects."""
 
     def __init__(self, broker: Broker, client: Client, request: Publish, done: Done) -> None:
         """`done` confirms the publication: with the first response, so after the task is durable."""

@@ -58,7 +58,10 @@ def topic_of(subject: bytes) -> str:
 
 
 def place_of(name: str) -> bytes:
-    """Where an agent of mq9 is offered. Empty if the profile does not permit its name."""
+    """Return the place at which an agent of mq9 is offered.
+
+    It is empty if the profile does not permit the agent's name.
+    """
     *scope, agent = name.split(".", 2)
     place = ".".join([*[*scope, _DEFAULT, _DEFAULT][:2], agent.replace(".", "//")]).encode()
     return place if _is_place(place) and "/" not in name else b""
@@ -92,7 +95,7 @@ def object_in(message: Publish) -> Json | None:
 
 
 def rpc(subject: bytes, correlation: bytes, fields: Json, reply: bytes = b"") -> Publish:
-    """A request or a response."""
+    """Build the message for a JSON-RPC request or response."""
     lines = b"%b: %b\r\n" % (CORRELATION, correlation) if correlation else b""
     return Publish(
         subject,
@@ -161,7 +164,10 @@ class Update(msgspec.Struct, rename="camel"):
 
 
 def update_in(result: Json) -> Update:
-    """The `result` of any response. A message without a task is a complete answer. Raises msgspec.ValidationError."""
+    """Convert the `result` of any response to an `Update`.
+
+    A message without a task is a complete answer. Raises msgspec.ValidationError.
+    """
     if "message" in result:
         return Update(Status("completed", msgspec.convert(result["message"], Content)))
     return msgspec.convert(
@@ -178,7 +184,7 @@ def value_of(parts: list[Json]) -> object:
 
 
 def parts_of(value: object) -> list[Json]:
-    """One part, with text or data."""
+    """Return a value as A2A parts: a single part, with text or data."""
     return [{"text" if isinstance(value, str) else "data": value}]
 
 

@@ -11,8 +11,8 @@ from broker_node.core import Broker, Client
 from broker_node.features.agent_protocols.nats_agents import services, wire
 from broker_node.features.agent_protocols.offers import Caller
 from broker_node.features.agent_protocols.proxy import (
+    CoroutineQueue,
     Json,
-    Queue,
     as_text,
     hand_to,
     subscription_of,
@@ -143,7 +143,7 @@ class ServiceCall(Caller):
 
         An answer has no reply, so a refused answer causes the question again, with the reason.
         """
-        answers: Queue[bytes] = Queue(self.broker)
+        answers: CoroutineQueue[bytes] = CoroutineQueue(self.broker)
         subject = self.listen(partial(_keep_first, answers), wire.INBOXES).decode()
         text = prompt = as_text(question.get("question"))
         if choices := question.get("choices"):
@@ -167,6 +167,6 @@ class ServiceCall(Caller):
         hand_to(self.broker, self.client, Publish(self._reply_to, b"", header, payload))
 
 
-def _keep_first(answers: Queue[bytes], message: Publish) -> None:
+def _keep_first(answers: CoroutineQueue[bytes], message: Publish) -> None:
     if answers.is_awaited:
         answers.put(message.payload)

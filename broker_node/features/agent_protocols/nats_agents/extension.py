@@ -22,7 +22,7 @@ _SERVICES: Final = (b"$SRV.PING", b"$SRV.INFO", b"$SRV.STATS")
 
 @holds(for_clients="_instances")
 class NatsAgents(Extension):
-    """The `SubjectObserver` for the subjects of the protocol."""
+    """Observes the subjects of the agent protocol for NATS, as their `SubjectObserver`."""
 
     subjects: tuple[bytes, ...] = (wire.HEARTBEAT_PREFIX, _PROMPT, _STATUS, *_SERVICES)
 

@@ -11,7 +11,12 @@ import msgspec
 from broker_node.core import Broker, Client, Subscription
 from broker_node.features.agent_protocols.attempt import Attempt, Failure
 from broker_node.features.agent_protocols.nats_agents import wire
-from broker_node.features.agent_protocols.proxy import Queue, hand_to, queue_groups, subscription_of
+from broker_node.features.agent_protocols.proxy import (
+    CoroutineQueue,
+    hand_to,
+    queue_groups,
+    subscription_of,
+)
 from broker_node.features.agent_protocols.worker import Worker
 from mq9.limits import FOREIGN_RESULT_BYTES_MAX
 from mq9.nats.frames import Publish
@@ -41,7 +46,7 @@ class Instance(Worker):
         self._beat_name = ""
         self._interval_s: float = wire.INTERVAL_S
         self._beat_s = broker.clock.monotonic_s()
-        self._events: Queue[None] = Queue(broker)
+        self._events: CoroutineQueue[None] = CoroutineQueue(broker)
         self._accepted: set[Attempt] = set()  # those to which the agent is replying
         self._free_s = 0.0  # when it has last finished one
         self.spawn(self._follow())
@@ -122,7 +127,7 @@ class Instance(Worker):
     # --- One prompt -----------------------------------------------------------------------------------------------
 
     async def perform(self, attempt: Attempt) -> object:
-        replies: Queue[Publish | Failure] = Queue(self.broker)
+        replies: CoroutineQueue[Publish | Failure] = CoroutineQueue(self.broker)
         inbox = attempt.listen(partial(self._on_reply, attempt, replies), wire.INBOXES)
         if not hand_to(
             self.broker,
@@ -160,7 +165,7 @@ class Instance(Worker):
         return payload
 
     def _on_reply(
-        self, attempt: Attempt, replies: Queue[Publish | Failure], message: Publish
+        self, attempt: Attempt, replies: CoroutineQueue[Publish | Failure], message: Publish
     ) -> None:
         if replies.items and isinstance(replies.items[-1], Failure):
             return
@@ -172,7 +177,7 @@ class Instance(Worker):
             if failure or not message.payload:
                 attempt.stop_asking()
 
-    async def _next(self, attempt: Attempt, replies: Queue[Publish | Failure]) -> bytes:
+    async def _next(self, attempt: Attempt, replies: CoroutineQueue[Publish | Failure]) -> bytes:
         """Return the next reply of the agent, or raise Failure if it is silent for too long.
 
         Many agents take one prompt after the other, so the time of a prompt does not run while the
@@ -190,7 +195,7 @@ class Instance(Worker):
         attempt.hold(-_CHUNK_BYTES)
         return reply.payload
 
-    async def _read(self, attempt: Attempt, replies: Queue[Publish | Failure]) -> object:
+    async def _read(self, attempt: Attempt, replies: CoroutineQueue[Publish | Failure]) -> object:
         text, attachments, unsent = bytearray(), list[Any](), list[str]()
         size_bytes = 0
         while payload := await self._next(attempt, replies):

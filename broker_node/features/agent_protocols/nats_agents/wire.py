@@ -96,7 +96,10 @@ def error_header(code: int, text: str) -> bytes:
 
 
 def envelope_of(text: str) -> dict[str, Any]:
-    """The request for an input or an answer. A JSON object with `prompt` is one already, and can have attachments."""
+    """Return the request envelope for an input or an answer.
+
+    A JSON object with `prompt` is an envelope already, and can have attachments.
+    """
     fields = decode(text.encode(), dict[str, Any])
     return fields if fields and isinstance(fields.get("prompt"), str) else {"prompt": text}
 

@@ -159,7 +159,7 @@ class Routing:
         exclusive: bool = False,
         number: int = -1,
     ) -> None:
-        """Open a queue, and call `done` with a `OpenedQueue`.
+        """Open a queue, and call `done` with an `OpenedQueue`.
 
         This is needed before a consumer begins, while it waits for its turn, and before each `get`.
         """

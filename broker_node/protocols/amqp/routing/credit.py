@@ -55,7 +55,10 @@ class Credit:
         return sum(each.messages for each in self._grants.values())
 
     def _expire(self, now_ms: int) -> None:
-        """A consumer that has failed must not suspend the limits. A consumer whose FETCH still waits is alive."""
+        """Drop expired credit, because a consumer that has failed must not suspend the limits.
+
+        A consumer whose FETCH still waits is alive, and its credit is renewed.
+        """
         fetching = {
             (poll.params.owner, poll.params.feed) for poll in self._mailbox.waiters.long_polls
         }

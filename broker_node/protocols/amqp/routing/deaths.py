@@ -78,7 +78,11 @@ def _read_history(encoded: str) -> tuple[Values, list[str], list[Values]]:
 
 
 def _with_latest(deaths: list[Values], new: Values) -> list[Values]:
-    """The latest death is the first entry. If its queue and its reason have an entry, only the count of that one grows."""
+    """Return the deaths with the new one as the first entry.
+
+    If its queue and its reason have an entry already, that entry moves to the front, and only its
+    count grows.
+    """
     same = (
         each
         for each in deaths

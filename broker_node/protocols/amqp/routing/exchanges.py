@@ -70,7 +70,7 @@ _Result = bool | tuple[str, str]
 async def check_queues(
     partition: Partition, source: Mailbox, queues: Iterable[bytes], account: str
 ) -> dict[bytes, Mq9Error]:
-    """Why some of these queues cannot take a message."""
+    """Return the error of each queue that cannot take a message, by its address."""
     check, addresses = (
         partial(partition.transfers.check, source, account=account),
         list(dict.fromkeys(queues)),

@@ -41,7 +41,7 @@ def _text_of(value: bytes) -> str:
 
 
 def texts_of_arguments(arguments: Mapping[str, Any]) -> Texts:
-    """Raises AmqpError."""
+    """Return the arguments of a binding as sorted pairs of texts. Raises AmqpError."""
     try:
         return texts_of_table(encode.field_table(dict(arguments))[4:])
     except (TypeError, ValueError):

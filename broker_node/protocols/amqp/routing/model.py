@@ -102,11 +102,11 @@ class Declared(msgspec.Struct, array_like=True):
 
     @property
     def max_priority(self) -> int:
-        """0 for the mailbox of another protocol."""
+        """The highest priority of the queue, or 0 for the mailbox of another protocol."""
         return 0 if self.options is None else self.get("x-max-priority") or WITHOUT_PRIORITIES
 
     def remove_consumers(self, connections: set[str]) -> None:
-        """These connections have no consumers any more."""
+        """Remove all consumers of these connections."""
         self.consumers = {
             each: count for each, count in self.consumers.items() if each not in connections
         }
@@ -143,7 +143,7 @@ class Binding(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def name(self) -> str:
-        """What tells it from the other bindings of its queue."""
+        """The text that distinguishes this binding from the other bindings of its queue."""
         return (
             f"{self.key}\0{sha256(msgspec.msgpack.encode(self.arguments)).hexdigest()}"
             if self.arguments
@@ -176,7 +176,7 @@ class Copies(msgspec.Struct, array_like=True):
 
 
 class Ask(msgspec.Struct, omit_defaults=True):
-    """The body of each request."""
+    """The body of each request to the leader of a queue or an exchange."""
 
     name: str = ""  # of the queue or the exchange, as its client writes it
     prefix: str = ""
@@ -287,7 +287,7 @@ def declared_in(definition: Definition) -> Declared:
 
 
 def with_declared(definition: Definition, declared: Declared) -> Definition:
-    """The inverse of `declared_in`."""
+    """Return a mailbox definition with this declaration: the inverse of `declared_in`."""
     attached = dict(definition.attached) | {"amqp": msgspec.msgpack.encode(declared)}
     return msgspec.structs.replace(definition, attached=tuple(attached.items()))
 

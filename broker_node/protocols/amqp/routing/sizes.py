@@ -30,7 +30,7 @@ class BodySizes:
         self._staged: dict[int, int] = {}  # by id
 
     def on_staged(self, size_bytes: int) -> None:
-        """The next message has this size."""
+        """Record the body size of the message that is staged next."""
         self._staged[self._mailbox.last_id + 1] = size_bytes
 
     def staged_bytes(self) -> int:

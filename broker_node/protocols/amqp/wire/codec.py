@@ -48,7 +48,7 @@ class Content(msgspec.Struct, gc=False):
 
 
 class Ack(msgspec.Struct, gc=False):
-    """basic.ack."""
+    """The method basic.ack."""
 
     channel: int
     tag: int
@@ -56,7 +56,7 @@ class Ack(msgspec.Struct, gc=False):
 
 
 class Method(msgspec.Struct):
-    """Any other method."""
+    """Any method other than basic.publish and basic.ack."""
 
     channel: int
     fields: base.Frame
@@ -223,14 +223,14 @@ def close_frame(channel: int, failure: AmqpError, index: int) -> bytes:
 
 
 def ack_frame(channel: int, tag: int, is_multiple: bool) -> bytes:
-    """basic.ack."""
+    """Encode the frame for basic.ack."""
     return _frame(FRAME_METHOD, channel, _ACK + _TAG.pack(tag, is_multiple))
 
 
 def deliver_frame(
     channel: int, consumer: str, tag: int, is_repeated: bool, target: PublishTarget
 ) -> bytes:
-    """basic.deliver."""
+    """Encode the frame for basic.deliver."""
     name, exchange, key = consumer.encode(), target.exchange.encode(), target.key.encode()
     fields = (
         _DELIVER,

@@ -55,7 +55,7 @@ def read_properties(data: bytes) -> Values:
 
 
 def write_properties(values: Mapping[bytes, bytes]) -> bytes:
-    """The inverse of `read_properties`."""
+    """Encode the properties of a message: the inverse of `read_properties`."""
     flags, parts = 0, []
     for name, flag, width in _FLAGS:
         if (value := values.get(name)) is not None:
@@ -107,7 +107,7 @@ def texts_in(value: bytes | None) -> list[str]:
 
 
 def write_table(entries: Mapping[bytes, bytes]) -> bytes:
-    """The inverse of `read_table`."""
+    """Encode the entries of a table: the inverse of `read_table`."""
     return b"".join([b"%c%b%b" % (len(name), name, value) for name, value in entries.items()])
 
 

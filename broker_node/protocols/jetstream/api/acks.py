@@ -31,7 +31,10 @@ class _Nak(msgspec.Struct):
 
 
 def on_ack(request: Request, call: ParsedSubject) -> None:
-    """The handler. With a reply subject, the client gets an empty message when the result is durable."""
+    """Handle an acknowledgement of any kind.
+
+    The handler. With a reply subject, the client gets an empty message when the result is durable.
+    """
     consumer = request.partition.parts[Streams].find(call.stream).consumers.find(call.consumer)
     if consumer.config.ack_policy == "none":
         raise bad_request("the consumer takes no acknowledgements")

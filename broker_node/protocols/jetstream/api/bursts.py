@@ -79,7 +79,10 @@ def process(broker: Host, client: Client, reply: ReplyToBurst, burst: list[Publi
 
 
 def store_published(broker: Host, client: Client, burst: list[Publish], name: bytes) -> int:
-    """`process` for permitted messages with one subject, which subscribers have got."""
+    """Store the first messages of a burst, and return how many.
+
+    The messages are permitted and have one subject, and its subscribers have got them.
+    """
 
     def reply(*parts: list[bytes]) -> None:
         for subject, header, payload in zip(*parts, strict=True):
@@ -111,7 +114,10 @@ def _is_odd(subject: bytes) -> bool:
 
 
 class _Burst:
-    """Each kind of burst is a function that returns how many messages it has processed."""
+    """Processes the bursts of one client.
+
+    Each kind of burst has a method, which returns how many messages it has processed.
+    """
 
     __slots__ = ("_broker", "_client", "_reply")
 

@@ -45,7 +45,7 @@ class _Operation(IntEnum):
     PING = 4  # has the number of the last message
 
 
-class _Order(NamedTuple):
+class _BatchReplySubject(NamedTuple):
     """A parsed reply subject."""
 
     id: bytes
@@ -79,7 +79,7 @@ def add(request: Request, stream: Stream, publication: Publication, reply: bytes
         raise
 
 
-def _parse(reply: bytes) -> _Order:
+def _parse(reply: bytes) -> _BatchReplySubject:
     tokens = reply.rsplit(b".", _TOKENS - 1)
     if len(tokens) == _TOKENS:
         _, batch_id, flow, gaps, number_text, operation_text, _ = tokens
@@ -87,7 +87,7 @@ def _parse(reply: bytes) -> _Order:
         lowest = 2 if operation in (_Operation.APPEND, _Operation.END) else 1
         is_number_valid = number == 1 if operation == _Operation.START else number >= lowest
         if gaps in (b"ok", b"fail") and 0 <= operation <= _Operation.PING and is_number_valid:
-            return _Order(
+            return _BatchReplySubject(
                 batch_id,
                 max(number_in(flow), 0) or _DEFAULT_FLOW,
                 gaps == b"ok",
@@ -97,7 +97,7 @@ def _parse(reply: bytes) -> _Order:
     raise JetStreamError(400, 10206, "batch publish pattern is invalid")
 
 
-def _batch_of(request: Request, stream: Stream, order: _Order) -> Batch:
+def _batch_of(request: Request, stream: Stream, order: _BatchReplySubject) -> Batch:
     if len(order.id) > STREAM_BATCH_ID_BYTES_MAX:
         raise JetStreamError(400, 10207, "batch publish ID is invalid")
     key = BatchKey(False, request.author.name if request.author is not None else "", order.id)
@@ -111,7 +111,7 @@ def _batch_of(request: Request, stream: Stream, order: _Order) -> Batch:
     return batch
 
 
-def _flow(stream: Stream, batch: Batch, order: _Order) -> int:
+def _flow(stream: Stream, batch: Batch, order: _BatchReplySubject) -> int:
     """Return how many messages of a fast batch one reply confirms.
 
     Each account has the same share, however many batches the others have.
@@ -121,7 +121,11 @@ def _flow(stream: Stream, batch: Batch, order: _Order) -> int:
 
 
 def _advance(
-    stream: Stream, batch: Batch, order: _Order, publication: Publication, replies: Replies
+    stream: Stream,
+    batch: Batch,
+    order: _BatchReplySubject,
+    publication: Publication,
+    replies: Replies,
 ) -> Draft | None:
     """Count the message in its batch, and add its replies. Returns what the stream must store."""
     operation, is_ping = order.operation, order.operation is _Operation.PING

@@ -60,7 +60,7 @@ def authorize(request: Request) -> None:
 
 
 def _check_subjects(request: Request, name: str) -> None:
-    """Some requests make the broker publish to subjects, or store them. The client needs the grants for these too."""
+    """Check the grants for the subjects that a request makes the broker publish to or store."""
     access = request.client.access
     if name == "CONSUMER.MSG.NEXT" or (name == "ACK" and request.payload.startswith(ACK_AND_PULL)):
         check_target(request, request.reply_to)
@@ -118,7 +118,7 @@ def _may_see(access: ClientAccess, address: bytes) -> bool:
 
 
 def _check_stream(access: ClientAccess, config: StreamConfig) -> None:
-    """A stream must not show or publish messages that its author may not read or publish."""
+    """Raise FORBIDDEN if a stream would show or publish messages that its author may not."""
     for source in config.origins:
         _check_name(source.name)
     if (refusal := access.refusal(needs_of(config))) is not None:
@@ -128,7 +128,10 @@ def _check_stream(access: ClientAccess, config: StreamConfig) -> None:
 
 
 def check_target(request: Request, to: bytes) -> None:
-    """A consumer or a snapshot sends messages in the name of the client."""
+    """Raise an error unless a consumer or a snapshot may deliver to the subject `to`.
+
+    Both send their messages in the name of the client.
+    """
     if to.startswith((COMMAND_PREFIX, JS_PREFIX)):
         raise bad_request(
             f"a consumer cannot deliver to {to.decode(errors='replace')}, which is a subject of the broker"

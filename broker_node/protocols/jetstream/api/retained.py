@@ -41,7 +41,10 @@ from mq9.nats.frames import Publish
 
 
 class Read(msgspec.Struct, array_like=True):
-    """Asks for one page. Append fields with defaults, never reorder or remove."""
+    """The request for one page of retained messages.
+
+    Append fields with defaults, never reorder or remove.
+    """
 
     patterns: list[bytes]
     position: bytes = b""  # no subject before it
@@ -202,7 +205,10 @@ def _candidates(stream: Stream, wanted: Filter, position: bytes) -> tuple[list[H
 
 
 def _next_possible(pattern: bytes, subject: bytes) -> bytes:
-    """The pattern matches nothing between `subject` and the result."""
+    """Return the position at which a search continues after `subject`.
+
+    The pattern matches nothing between `subject` and the result.
+    """
     branch = b""
     for wanted, token in zip([*pattern.split(b"."), _AFTER_ALL], subject.split(b"."), strict=False):
         if wanted == b">":

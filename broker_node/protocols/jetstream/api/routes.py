@@ -105,7 +105,10 @@ def _reject(request: Request, failure: Mq9Error) -> None:
 
 
 def _status(name: str, error: JetStreamError) -> bytes:
-    """An error as a header. Clients show 503 as "no responders", without its text."""
+    """Encode an error as a status header.
+
+    Clients show 503 as "no responders", without its text, so 500 replaces it.
+    """
     text = " ".join(error.text.split()).encode()
     if name == "CONSUMER.MSG.NEXT" and error.err_code == _UNAVAILABLE:
         # after this status, clients pull again

@@ -230,7 +230,10 @@ def _delete_message(request: Request, call: ParsedSubject) -> None:
 
 
 def publish_after_search(request: Request, call: ParsedSubject) -> None:
-    """`publish` for a message whose condition names a subject. The messages of a batch must keep their order."""
+    """Publish a message whose condition names a subject, after the search that this needs.
+
+    The messages of a batch do not wait here, because they must keep their order.
+    """
     options = options_in(request.header)
     if (
         not (pattern := pattern_in(options))

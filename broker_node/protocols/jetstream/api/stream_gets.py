@@ -67,14 +67,14 @@ class Get(msgspec.Struct, forbid_unknown_fields=True):
 
     @property
     def is_empty(self) -> bool:
-        """Whether it names no message."""
+        """Whether the request names no message."""
         return not (
             self.seq or self.last_by_subj or self.next_by_subj or self.multi_last or self.start_time
         )
 
     @property
     def is_contradictory(self) -> bool:
-        """Whether it has fields that exclude each other."""
+        """Whether the request has fields that exclude each other."""
         others = self.seq or self.start_time or self.next_by_subj or self.batch or self.multi_last
         pairs = (
             (self.seq, self.start_time),
@@ -224,7 +224,7 @@ def last_values(stream: Stream, subjects: list[bytes]) -> tuple[list[bytes], lis
 
 @lru_cache(maxsize=1024)
 def _second(time_s: int) -> bytes:
-    """A time, up to its decimal point."""
+    """Format a time in the form of RFC 3339, up to its decimal point."""
     return timestamp(time_s * 1000 + 1).partition(".")[0].encode()
 
 

@@ -32,7 +32,7 @@ _encode: Final = msgspec.msgpack.encode
 
 
 class _Reading:
-    """One `refresh`."""
+    """The state of one `refresh`: the missing slots, and the brokers that were asked."""
 
     def __init__(self, slots: int, deadline_s: float, done: Done) -> None:
         self.missing = set(range(slots))

@@ -48,7 +48,11 @@ def fill_all(backlog: Sequences, stream: Stream, wanted: Filter, after: int) -> 
 def _fill_from_index(
     backlog: Sequences, stream: Stream, wanted: Filter, after: int, last: int
 ) -> Generator[int, None, bool]:
-    """The index also has all earlier messages. The result is False as soon as reading the messages would have been faster."""
+    """Add the matching messages to the backlog through the index, and return whether all are in.
+
+    The index also has all earlier messages, so this gives up as soon as reading the messages would
+    have been faster.
+    """
     rows_left = _KEYS_PER_MESSAGE * (last - after)
     for keys in _index_keys(stream, wanted):
         backlog.add_all(

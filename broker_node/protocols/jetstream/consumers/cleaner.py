@@ -42,7 +42,11 @@ class Cleaner:
             self._timer.cancel()
 
     def release(self, seqs: list[int]) -> None:
-        """A consumer has finished these messages. Stage the removal of those that no other consumer needs, if that is quick."""
+        """Release messages that a consumer has finished.
+
+        If that is quick, stage the removal of those that no other consumer needs now. Otherwise
+        leave it to a later step.
+        """
         if (
             len(seqs) > STREAM_REMOVED_ROWS
             or not self._can_decide(max(seqs))
@@ -51,18 +55,21 @@ class Cleaner:
             self.release_soon(seqs)
 
     def release_soon(self, seqs: Iterable[int]) -> None:
-        """`release`, together with other messages."""
+        """Release finished messages in a later step, together with other messages."""
         self.unneeded.add_all(seqs)
         self.run_soon()
 
     def search(self) -> None:
-        """With the retention `interest`, examine all messages: some consumer may have needed them before."""
+        """Examine all messages if the retention is `interest`: some may not be needed any more."""
         if self._stream.config.retention == "interest":
             self._search = fill_all(self.unneeded, self._stream, ALL, 0)
         self.run_soon()
 
     def search_for(self, consumer: Consumer) -> Callable[[], None]:
-        """A `search` among the messages that a consumer needs now. Call it when the change of the consumer is durable."""
+        """Return a function that runs `search` among the messages that a consumer needs now.
+
+        Call that function when the change of the consumer is durable.
+        """
         if (
             self._stream.config.retention != "interest"
             or not consumer.is_filled

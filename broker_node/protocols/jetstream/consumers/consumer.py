@@ -282,7 +282,7 @@ class Consumer:
             self.wake()
 
     def on_removed(self, seq: int, *, is_reported: bool = True) -> None:
-        """The stream does not have this message any more."""
+        """Forget a message that the stream has removed."""
         if seq > self.unacked.after:
             self.backlog.discard(seq)
         elif (message := self.unacked.get(seq)) is not None:
@@ -298,7 +298,7 @@ class Consumer:
             self.wake()
 
     def drop_until(self, last: int, *, is_reported: bool) -> Work:
-        """`on_removed` for all messages up to a sequence."""
+        """Forget all messages up to a sequence, as `on_removed` does for one."""
         blocks = self.backlog.blocks
         self.backlog.discard_until(last)
         self._count_items()
@@ -329,7 +329,7 @@ class Consumer:
     # --- Steps ----------------------------------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """Something has changed: run a step soon."""
+        """Schedule a step of the consumer, because something has changed."""
         if not self._is_awake and not self.is_closed:
             self._is_awake = True
             self.owner.turns.add(self)
@@ -413,7 +413,10 @@ class Consumer:
         return True
 
     def _remove_if_inactive(self, now_s: float, pause_s: float) -> float:
-        """A worker that pulls is active while it may be working on a message. Returns when to look again."""
+        """Remove the consumer if it has been inactive for too long, and return when to look again.
+
+        A worker that pulls counts as active while it may be working on a message.
+        """
         threshold_s = self.config.inactive_threshold / SECOND_NS
         if not self.is_filled or self.sender.has_client():
             self.active_s = now_s
@@ -540,7 +543,7 @@ class Consumer:
         return message
 
     def acknowledge_all(self, seqs: list[int]) -> None:
-        """`acknowledge` for several messages."""
+        """Acknowledge several messages, as `acknowledge` does for one."""
         if self.config.ack_policy != "all":
             self._finish(seqs)
         elif self._acked_seq:

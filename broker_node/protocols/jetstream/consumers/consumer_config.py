@@ -195,7 +195,7 @@ def parse_config(
 
 
 def _set_ack_defaults(config: ConsumerConfig, stream_limits: dict[str, int]) -> None:
-    """The values are those of nats-server; -1 means no limit."""
+    """Fill in nats-server's defaults for acknowledgements. The value -1 means no limit."""
     has_acks = config.ack_policy != "none"
     if config.max_deliver <= 0:
         config.max_deliver = -1

@@ -64,7 +64,10 @@ class ConsumerStore:
         return None if row is None else msgspec.msgpack.decode(unseal(key, row), type=Head)
 
     def _head_key(self, name: str) -> bytes:
-        """A damaged key keeps its bytes, so that the checksum shows the damage."""
+        """Return the key of a consumer's `Head`.
+
+        A damaged key keeps its bytes, so that the checksum shows the damage.
+        """
         return _KIND.pack(self._id, _Kind.HEAD) + name.encode(errors="surrogateescape")
 
     def numbers(self) -> list[int]:

@@ -477,11 +477,17 @@ class Consumers:
             self.changes.on_removed(seq, subject)
 
     def on_purged(self, last: int, is_trimmed: bool = False) -> None:
-        """All messages up to this sequence are gone. `is_trimmed`: because of a limit."""
+        """Tell the consumers that all messages up to this sequence are gone.
+
+        `is_trimmed` says that a limit has removed them.
+        """
         self.changes.on_purged(last, is_trimmed=is_trimmed)
 
     def after_purge(self, pattern: bytes) -> None:
-        """A purge or a rollup has ended. `pattern` is its filter, or empty."""
+        """Tell the consumers that a purge or a rollup has ended.
+
+        `pattern` is its filter, or empty.
+        """
         if self.by_name:
             self.changes.after_purge(pattern)
 
@@ -540,7 +546,7 @@ class Consumers:
         return not (self._removing or self._is_damaged or self._unloaded or self.unfilled)
 
     def search_unneeded(self) -> None:
-        """The consumers may need fewer messages than before."""
+        """Search for messages to remove, because the consumers may need fewer than before."""
         self.cleaner.search()
 
 

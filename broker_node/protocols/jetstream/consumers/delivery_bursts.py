@@ -24,7 +24,7 @@ def deliver_burst(consumer: Consumer, room: int, bytes_max: int, now_s: float) -
 
 
 def _deliver(consumer: Consumer, room: int, bytes_max: int, now_s: float) -> tuple[int, int]:
-    """`deliver_burst` for one block of the backlog."""
+    """Send the messages of one block of the backlog, and return their number and size."""
     sender, unacked, backlog, config = (
         consumer.sender,
         consumer.unacked,

@@ -47,7 +47,10 @@ class IntoStreams:
         )
 
     def has_subscriber(self, to: bytes) -> bool:
-        """As for a subscription, a subject with a wildcard does not start a push consumer."""
+        """Whether a stream takes deliveries to this subject, and names it without a wildcard.
+
+        As for a subscription, a subject with a wildcard does not start a push consumer.
+        """
         return bool(self.stream_of(to)) and self._directory.has_literal(to)
 
     def refusal(self, to: bytes) -> str:

@@ -143,7 +143,10 @@ class Outlet:
         return is_here or (self.others is not None and self.others.has_interest(to))
 
     def has_subscriber(self, to: bytes, queue: bytes = b"") -> bool:
-        """`has_interest` without subscriptions with wildcards. With `queue`, only the members of this group count."""
+        """Whether a client or a stream names this subject without a wildcard.
+
+        With `queue`, only the members of this queue group count.
+        """
         match = self._match(to)
         if any(
             sub.subject == to and queue in (b"", sub.queue)
@@ -187,7 +190,10 @@ class Outlet:
     def _is_turn_here(
         self, others: OtherBrokers, to: bytes, members: tuple[Subscription, ...]
     ) -> bool:
-        """Every member of a queue group has the same chance, on whatever broker it is."""
+        """Decide at random whether a member of a queue group on this broker gets the message.
+
+        Every member has the same chance, on whatever broker it is.
+        """
         return self._random() * (len(members) + others.count_members(to, members[0].queue)) < len(
             members
         )
@@ -244,7 +250,7 @@ class Outlet:
         )
 
     def is_ready_here(self, to: bytes) -> bool:
-        """`is_ready` for the subscriptions of this broker."""
+        """Whether the subscribers on this broker can take more: the local part of `is_ready`."""
         match = self._match(to)
         for members in awaited(to, match.plain, match.queues):
             if members and not any(_client(sub).is_ready() for sub in members):

@@ -91,7 +91,7 @@ class Priorities:
         )
 
     def on_sent(self, claim: PriorityOptions, pin: str, now_s: float) -> None:
-        """A request has got a message with this id."""
+        """Record that a request has got a message with the id `pin`. A new id pins its client."""
         if pin != self.pin:
             self.pin = claim.pin = pin
             self._pulled_s, self._pinned_ms = now_s, self._consumer.partition.clock.wall_ms()

@@ -97,7 +97,7 @@ def status(text: str) -> bytes:
 
 
 def _parse(payload: bytes) -> _Body:
-    """Older clients send only a number, or nothing."""
+    """Parse the body of a pull request. Older clients send only a number, or nothing."""
     payload = payload.strip()
     if payload.startswith(b"{"):
         try:
@@ -165,7 +165,10 @@ class PullSender:
         return permit is None or permit.check()
 
     def _moved_status(self, request: _Request) -> bytes:
-        """The client asks again for what is missing. In a cluster, its broker does that."""
+        """Return the status that ends a request because its consumer moves.
+
+        The client then asks again for what is missing. In a cluster, its broker does that.
+        """
         consumer = self._consumer
         if consumer.partition.shard is None:
             return moved_status(request.messages, request.size)
@@ -447,7 +450,7 @@ class PullSender:
         ) and self._outlet.is_ready(request.to)
 
     def _choose(self) -> bool:
-        """`is_ready` with priorities."""
+        """Move the request with the best priority to the front, and return whether there is one."""
         best: tuple[int, _Request] | None = None
         for request in list(self._requests):
             if self.priorities.is_outdated(request.claim):
@@ -497,7 +500,10 @@ class PullSender:
         return True
 
     def only_request(self, now_s: float) -> tuple[bytes, int]:
-        """The only reply subject, and how many messages of any size its first request takes. Otherwise these are 0."""
+        """Return the only reply subject, and how many messages of any size its first request takes.
+
+        The number is 0 if no request can take a burst.
+        """
         if (
             len(self._subjects) != 1
             or self._consumer.config.priority_groups

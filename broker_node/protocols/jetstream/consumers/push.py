@@ -139,7 +139,7 @@ class PushSender:
             self._outlet.send(self._to, self._to, self._flow_subject, _FLOW_REQUEST, b"")
 
     def on_flow_answer(self, token: bytes) -> None:
-        """The client has processed the messages before a flow control request."""
+        """Record that the client has processed the messages before a flow control request."""
         if self._flow_subject.endswith(b"." + token):
             self._flow_bytes -= self._asked_bytes
             self._flow_subject = b""

@@ -16,7 +16,10 @@ if TYPE_CHECKING:
 
 
 def resume_after(stream: Stream, config: ConsumerConfig, reply_to: bytes) -> int | None:
-    """The sequence after which a new consumer begins, instead of the one that its client asks for. None: there is no other."""
+    """Return the sequence after which a new consumer of a restored stream must begin.
+
+    None means that it begins where its client asks.
+    """
     restore, position = stream.mailbox.definition.restore, config.opt_start_seq - 1
     if restore is None or config.ack_policy != "none" or config.durable_name:
         return None

@@ -18,7 +18,10 @@ PULL_REQUEST: Final = Activity("pull request")
 
 
 def delivery_needs(address: bytes, to: bytes) -> list[Need]:
-    """To read a stream, and to publish. An inbox needs no grant, because only its client knows the name."""
+    """Return the rights that a delivery needs: to read the stream, and to publish to `to`.
+
+    An inbox needs no grant, because only its client knows the name.
+    """
     to_read = Need("receive", address)
     return (
         [to_read]

@@ -30,7 +30,7 @@ def advance(steps: Work) -> bool:
 
 
 def as_scan(steps: Work) -> Work:
-    """The same work in larger steps."""
+    """Run the work as a scan, whose steps are larger."""
     while advance(steps):
         yield _STEP_ROWS
 

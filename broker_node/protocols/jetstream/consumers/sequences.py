@@ -105,7 +105,7 @@ class Sequences:
         return [seq for seq, bit in enumerate(reversed(f"{bits:b}"), first) if bit == "1"][:limit]
 
     def discard_until(self, last: int) -> None:
-        """Remove all up to this sequence."""
+        """Remove all sequences up to `last`."""
         order = self._order
         while order and order[0] < last >> _SHIFT:
             self.count -= self._blocks.pop(heappop(order), 0).bit_count()

@@ -28,11 +28,17 @@ _RECORD_BYTES_MAX: Final = PAYLOAD_BYTES_HARD_MAX + _FRAME_BYTES_MAX
 
 
 class _Record(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """Append fields with defaults, never reorder or remove."""
+    """The base of all records in an archive.
+
+    Append fields with defaults, never reorder or remove.
+    """
 
 
 class Start(_Record, tag=0):
-    """`positions` are those of a mirror or of sources: see `stored_positions`."""
+    """The first record of an archive.
+
+    `positions` are the positions of a mirror or of sources: see `stored_positions`.
+    """
 
     created_ms: Time  # broker time: copies recognise their origin by this number
     positions: Annotated[
@@ -50,7 +56,7 @@ class SavedConsumer(_Record, tag=1):
 
 
 class SavedMessage(_Record, tag=2):
-    """`due_ms` is the next run if it is a schedule."""
+    """A message in an archive. If the message is a schedule, `due_ms` is its next run."""
 
     seq: Count
     create_ms: Time

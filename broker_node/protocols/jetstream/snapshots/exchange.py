@@ -21,7 +21,7 @@ _BASE_BYTES: Final = 1024 * 1024
 
 
 class ArchiveTransfer(ABC):
-    """A listener of its stream, from `begin` to `end`."""
+    """The base of a snapshot and a restore. It listens to its stream from `begin` to `end`."""
 
     word: ClassVar[str]
 

@@ -92,7 +92,10 @@ def on_confirmed(request: Request, call: ParsedSubject) -> None:
 
 
 class Snapshot(ArchiveTransfer):
-    """Each step reads some records, or sends one chunk with the present rights of its user."""
+    """Sends the archive of one stream.
+
+    Each step reads some records, or sends one chunk with the present rights of its user.
+    """
 
     word = "snapshot"
 

@@ -19,7 +19,7 @@ Admit = Callable[[StoredMessage, int, int], bool]
 
 
 class BurstWriter:
-    """One burst: `stage`, and then `commit` if it has taken messages."""
+    """Writes one burst of messages. Call `stage`, and then `commit` if that has taken messages."""
 
     __slots__ = (
         "_added",

@@ -50,7 +50,7 @@ _EVENTS: Final = (b"$JS.EVENT.>", b"$SYS.ACCOUNT.>")
 
 
 class Mapping(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
-    """A subject that matches `src` becomes `dest`."""
+    """A mapping of subjects: a subject that matches `src` becomes `dest`."""
 
     src: str = ""
     dest: str = ""
@@ -61,7 +61,7 @@ class Mapping(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
 
 
 class Republish(Mapping):
-    """Stored messages go to the subscribers of the new subject."""
+    """The option `republish`: stored messages go to the subscribers of the mapped subject."""
 
     headers_only: bool = False
 
@@ -199,7 +199,7 @@ class StreamConfig(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def stored_config(text: str) -> StreamConfig:
-    """The inverse of `StreamConfig.as_json`."""
+    """Decode a stored configuration: the inverse of `StreamConfig.as_json`."""
     return msgspec.json.decode(text, type=StreamConfig)
 
 
@@ -324,7 +324,7 @@ def while_restoring(config: StreamConfig) -> StreamConfig:
 
 
 def parse_config(name: str, payload: bytes, *, is_clustered: bool) -> StreamConfig:
-    """`read_config` with all checks, except those of copy_config.py."""
+    """Read the configuration of a stream, and apply all checks except those of copy_config.py."""
     config = read_config(name, payload)
     if "/" in name or "\\" in name:
         raise JetStreamError(400, 10128, "Stream name can not contain path separators")
@@ -391,7 +391,10 @@ def _set_defaults(config: StreamConfig, *, is_pedantic: bool) -> None:
 
 
 def _allow_needed_features(config: StreamConfig, *, is_pedantic: bool) -> None:
-    """Schedules and delete markers need other features. The stream gets them, unless the client is pedantic."""
+    """Turn on the features that schedules and delete markers need.
+
+    A pedantic client gets an error instead.
+    """
     if config.allow_msg_schedules and not config.allow_rollup_hdrs:
         _require((is_pedantic, "message scheduling cannot be set if roll-ups are disabled"))
         config.allow_rollup_hdrs, config.deny_purge = True, False

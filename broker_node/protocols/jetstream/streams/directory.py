@@ -76,7 +76,7 @@ class OtherBrokers(Protocol):
         """The other replicas of a slot of this broker, for STREAM.INFO; the best first."""
 
     def on_changed(self, slot: int) -> None:
-        """The streams of a slot of this broker have changed."""
+        """Note that the streams of a slot of this broker have changed."""
 
     def when_known(self, then: Callable[[], None]) -> None:
         """Call `then` when the other brokers have the changes."""
@@ -347,7 +347,10 @@ class SlotDirectory:
         return not {*claim[1]}.issubset(self._own.streams.get(claim[0], ()))
 
     def _claim(self, wanted: _Reservation, rounds: int) -> None:
-        """Show the claim first, and look for others then: of two brokers that do this, at least one sees the other."""
+        """Claim the subjects of a reservation, and then look for competing claims.
+
+        Because of this order, at least one of two competing brokers sees the other.
+        """
         claim, account, size_bytes, done = wanted
         if self._is_closed or (
             size_bytes and not self._directory.sizes.has_room(account, size_bytes)

@@ -69,7 +69,10 @@ def store(stream: Stream, burst: list[Publish], done: Stored) -> int:
 
 
 def store_one(stream: Stream, publication: Publish, done: storing.Stored) -> bool:
-    """`store` for one message, which needs no lists. Raises an Mq9Error if the stream has no room for it."""
+    """Stage one message without the lists of `store`, and return whether it was taken.
+
+    Raises an Mq9Error if the stream has no room for it.
+    """
     config, header = stream.config, publication.header
     if (
         not _is_plain(stream)

@@ -34,7 +34,11 @@ _PAUSE_S: Final = 1.0
 
 
 class Goal(NamedTuple):
-    """Messages up to a sequence go, as long as the stream has more messages or more bytes than this."""
+    """What a cut should remove.
+
+    Messages up to the sequence `until` go, as long as the stream has more than `messages` or
+    `size_bytes`.
+    """
 
     until: int
     messages: int = 0
@@ -107,7 +111,10 @@ class PurgedRanges:
         )
 
     def _keep_last(self, goal: Goal) -> Cut | None:
-        """One cut for nearly all messages. The second attempt is for a stream with gaps, or with messages of different sizes."""
+        """Return one cut that removes nearly all messages, or None if that is not possible.
+
+        The second attempt is for a stream with gaps, or with messages of different sizes.
+        """
         writer, mailbox = self._writer, self._mailbox
         for count in (self._kept(goal), STREAM_CUT_ROWS - 1):
             last = min(goal.until, mailbox.last_id - count)

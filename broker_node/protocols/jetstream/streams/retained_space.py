@@ -32,7 +32,7 @@ def with_account(header: bytes, account: str) -> bytes:
 
 
 def without_account(header: bytes) -> bytes:
-    """The inverse of `with_account`."""
+    """Return the header block without its account: the inverse of `with_account`."""
     return _START + header[header.index(b"\r\n", len(_ACCOUNT)) + 2 :]
 
 

@@ -229,7 +229,7 @@ class Scheduler:
             raise error("LIMIT_EXCEEDED", reason="schedules in the streams of this broker")
 
     def on_staged(self, seq: int, options: Options, due_ms: int, author: Author | None) -> None:
-        """A checked message is staged: begin its schedule, and end the one that it cancels."""
+        """Begin the schedule of a checked and staged message, and end the one that it cancels."""
         if due_ms:
             self._set(seq, _Schedule(due_ms, author))
             if self._queue[0][1] == seq:

@@ -170,7 +170,7 @@ class Stream(StreamReader):
     def new_message(
         self, subject: bytes, header: bytes, payload: bytes, ttl_s: int = 0
     ) -> StoredMessage:
-        """`record_of` for a message that the broker writes itself."""
+        """Admit a message that the broker writes itself, and return its record (`record_of`)."""
         offer = Offer(BROKER, self.mailbox, self.mailbox.address, header, b"", payload)
         return self.record_of(subject, admit(self.partition.mailboxes, offer), ttl_s)
 

@@ -76,7 +76,7 @@ class StreamReader:
             on_step(step)
 
     def settle_cut(self, cut: Cut) -> None:
-        """`settle` for a cut."""
+        """Show a cut whose commit has returned."""
         self.writer.settle_cut(cut)
         self.messages -= cut.messages
         self.size_bytes -= cut.size_bytes
@@ -137,7 +137,10 @@ class StreamReader:
         return self.writer.removed.get(seq) or self.writer.stored_message(seq)
 
     def read_many(self, seqs: list[int], bytes_max: int) -> list[StoredMessage]:
-        """`read` for durable messages. They can end early: before an absent one, or at about `bytes_max`."""
+        """Read several durable messages.
+
+        The result can end early: before an absent message, or at about `bytes_max`.
+        """
         if len(seqs) == 1:
             return [message] if (message := self.read(seqs[0])) is not None else []
         found: list[StoredMessage] = []
@@ -275,7 +278,10 @@ class StreamReader:
         return self.writer.stored_head(subject) if changing is None else changing.durable
 
     def stored_heads(self, subjects: list[bytes]) -> list[tuple[int, int]]:
-        """`head` for subjects without staged changes. They end before a damaged row."""
+        """Return the last sequence and the message count of subjects without staged changes.
+
+        The result ends before a damaged row.
+        """
         return self.writer.stored_heads(subjects)
 
     def last_of(self, subject: bytes) -> int:

@@ -82,7 +82,10 @@ class Trimmer:
         self._stream.host.steps.run(self._stream.account, call)
 
     def run_in_turn(self, job: Job, done: Done) -> None:
-        """`run` for a job that may read the whole stream. Many of them at once would delay all other clients."""
+        """Run a job that may read the whole stream, after the earlier jobs of this kind.
+
+        Many such jobs at once would delay all other clients.
+        """
         self.waiting.append((job, done))
         if len(self.waiting) == 1:
             self._run_first()
@@ -113,7 +116,7 @@ class Trimmer:
     # --- Limits ---------------------------------------------------------------------------------------------------
 
     def excess(self, messages: int = 0, size: int = 0) -> Iterator[Entry]:
-        """The first message, as long as the stream has no room for so many more messages and bytes."""
+        """Yield the first message, while the stream has no room for more `messages` and bytes."""
         config, writer = self._stream.config, self._writer
         while (
             0 < config.max_msgs < writer.mailbox.messages + messages
@@ -219,7 +222,10 @@ class Trimmer:
         self.end_purge(b"" if purge.wanted.is_all else purge.wanted.patterns[0])
 
     def end_purge(self, pattern: bytes) -> None:
-        """All removals of a purge or a rollup are staged. Consumers move their positions when these are durable."""
+        """End a purge or a rollup whose removals are all staged.
+
+        Consumers move their positions when the removals are durable.
+        """
         self._writer.commit(self._on_purge_ended, pattern)
 
     def _on_purge_ended(self, failure: Mq9Error | None, pattern: bytes) -> None:
@@ -372,7 +378,7 @@ class Trimmer:
             self.watch_age(max(self._left_s(entry), _AGE_PAUSE_S))
 
     def start(self) -> None:
-        """The stream is loaded: continue what a crash may have interrupted."""
+        """Continue the removals that a crash may have interrupted. The stream is loaded now."""
         self.watch_age()
         self.ranges.delete_later()
         if next(self.excess(), None) is not None:

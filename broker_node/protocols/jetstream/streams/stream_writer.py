@@ -56,7 +56,10 @@ class Entry(NamedTuple):
 
 
 class Step(msgspec.Struct, frozen=True, gc=False):
-    """A message is added or removed. Then its subject has this last sequence and so many messages."""
+    """The addition or removal of a message.
+
+    Afterwards, its subject has the last sequence `last`, and `total` messages.
+    """
 
     seq: int
     message: StoredMessage
@@ -73,12 +76,15 @@ class Step(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def difference(self) -> int:
-        """How many more messages the stream has after it."""
+        """How many more messages the stream has after this step."""
         return self.last - self.seq + 1 if self.is_added else -1
 
 
 class Cut(NamedTuple):
-    """All messages up to a sequence are removed: see purged_ranges.py. The numbers are what the stream loses."""
+    """The removal of all messages up to the sequence `last`: see purged_ranges.py.
+
+    The other numbers are what the stream loses.
+    """
 
     last: int
     messages: int
@@ -91,7 +97,7 @@ class Cut(NamedTuple):
 
 
 class Removal(NamedTuple):
-    """Many messages are removed. A subject loses its last one only after all others."""
+    """The removal of many messages. A subject loses its last message only after all others."""
 
     messages: dict[int, StoredMessage]
     size_bytes: int
@@ -156,7 +162,11 @@ class StreamWriter:
         return size + _FILE_BYTES + (_FILE_HEADER_BYTES if message.header else 0)
 
     def size_of_records(self, count: int, size: int, headers: int) -> int:
-        """`size_of` for plain messages whose records have this size together. `headers`: how many have them."""
+        """Return the bytes that JetStream counts for `count` plain messages.
+
+        `size` is the total size of their records, and `headers` is the number of messages with
+        headers.
+        """
         added = (
             count * _MEMORY_BYTES
             if self.mailbox.backend.is_memory
@@ -175,7 +185,10 @@ class StreamWriter:
         return head if head[0] > self.mailbox.purged_id else (0, 0)
 
     def stored_heads(self, subjects: list[bytes]) -> list[tuple[int, int]]:
-        """`stored_head` for many subjects. They end before a damaged row."""
+        """Return the last sequence and the message count of subjects without staged changes.
+
+        The result ends before a damaged row.
+        """
         form, purged_id = self._head_form, self.mailbox.purged_id
         keys = [form % subject for subject in subjects]
         heads = read_heads(keys, self.store.get_many(zip(repeat(_SUBJECT), keys)))
@@ -370,7 +383,10 @@ class StreamWriter:
         self._steps.append(Step(seq, message, False, changing.last, changing.total, counted))
 
     def remove_all(self, messages: dict[int, StoredMessage]) -> None:
-        """`remove` for many messages, in a fraction of the time. Those of each subject ascend."""
+        """Stage the removal of many messages, in a fraction of the time that `remove` needs.
+
+        The messages of each subject must be in ascending order.
+        """
         counts = Counter(map(_subject_of, messages.values()))
         states = self.states_of(counts)
         if not states or [
@@ -417,7 +433,7 @@ class StreamWriter:
         return counted
 
     def delete_expiries(self, messages: dict[int, StoredMessage]) -> None:
-        """Stage the removal of their EXPIRY rows."""
+        """Stage the removal of the EXPIRY rows of these messages."""
         for seq, message in messages.items():
             if message.expires_ms:
                 row_key = message_key(self.mailbox.id, NORMAL, seq)
@@ -487,7 +503,7 @@ class StreamWriter:
             changing.removed.discard(seq)
 
     def settle_cut(self, cut: Cut) -> None:
-        """`settle` for a cut."""
+        """Make a cut a part of the durable state."""
         self.mailbox.hide_until(cut.last)
         for subject, head in cut.heads.items():
             self._settle_head(subject, head)

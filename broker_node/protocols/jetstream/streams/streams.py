@@ -313,7 +313,10 @@ class Streams(PartitionPart):
     def change(
         self, stream: Stream, config: StreamConfig, author: Author | None, done: Done
     ) -> None:
-        """`update`, also for a hidden stream. `done` gets all errors."""
+        """Change the configuration as `update` does, also for a hidden stream.
+
+        `done` gets all errors.
+        """
         self._reserve(
             config,
             stream.mailbox.definition.account,

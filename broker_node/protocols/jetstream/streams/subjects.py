@@ -79,7 +79,7 @@ class PatternSet:
         return self.at_end(among, len(tokens), tokens[-1])
 
     def after(self, found: int, position: int, token: bytes) -> int:
-        """One step of `overlapping`: those of `found` that agree with this token."""
+        """Return the patterns in `found` that agree with this token: one step of `overlapping`."""
         if token not in _WILDCARDS:
             return found & (self.tokens_at(position).get(token, 0) | self.wild_at(position))
         if not position:
@@ -87,7 +87,10 @@ class PatternSet:
         return found & (~self._by_length.get(position, 0) | self._open_at(position))
 
     def at_end(self, found: int, count: int, last: bytes) -> int:
-        """The last step of `overlapping`, after `count` tokens."""
+        """Return the patterns in `found` that fit a pattern of `count` tokens.
+
+        This is the last step of `overlapping`.
+        """
         return (
             found
             if last == b">"

@@ -359,7 +359,10 @@ class SessionBrokers:
             )
 
     def _in_turn(self, call: Callable[..., None], *args: object) -> None:
-        """The requests for all slots of a shard arrive together, and so do their replies."""
+        """Run a call in turns with other work.
+
+        The requests for all slots of a shard arrive together, and so do their replies.
+        """
         self._host.turns.run("", partial(call, *args))
 
     def _on_read(self, slot: int, body: bytes, done: _Encoded) -> None:

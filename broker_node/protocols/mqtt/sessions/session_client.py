@@ -28,7 +28,7 @@ from mq9.limits import MQTT_RECEIVE_MAX, MQTT_SESSION_EXPIRY_S_MAX
 _ROUNDS: Final = MQTT_RECEIVE_MAX
 
 
-class Owner(Protocol):
+class SessionOwner(Protocol):
     """What a session needs of `MqttSessions`."""
 
     def send(self, change: Change, done: Replied) -> None:
@@ -65,7 +65,9 @@ class ConnectedSession:
         "stop_reason",
     )
 
-    def __init__(self, owner: Owner, request: Open, on_lost: Callable[[Reason], None]) -> None:
+    def __init__(
+        self, owner: SessionOwner, request: Open, on_lost: Callable[[Reason], None]
+    ) -> None:
         self.address = request.address
         self.holder = request.holder
         self.expiry_s = request.expiry_s
@@ -177,7 +179,10 @@ class ConnectedSession:
         self._request({}, done)
 
     def once_id(self, packet: Publish) -> bytes:
-        """The same for each repetition of a message with QoS 2, and another one when its packet id is used again."""
+        """Return the idempotency id of a message with QoS 2.
+
+        It is the same for each repetition, and changes when the packet id is used again.
+        """
         if self._saved is None:
             return b""
         count = self._saved.rounds.get(packet.packet_id % _ROUNDS, 0)

@@ -92,7 +92,11 @@ class CopySender:
         slowed: dict[int, list[Callable[[], None]]],
         groups_of: Callable[[bytes], set[bytes]],
     ) -> None:
-        """`slowed`: see `Publisher`. `groups_of`: the queue groups with a connected member for a subject."""
+        """Create the sender.
+
+        `slowed` is described in `Publisher`. `groups_of` returns the queue groups that have a
+        connected member for a subject.
+        """
         self.waiting_bytes = 0
         self._host = host
         self._turns = host.turns

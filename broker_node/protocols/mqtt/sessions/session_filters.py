@@ -164,7 +164,7 @@ class FilterDirectory:
         self.on_changed(self.count > 0)
 
     def replace(self, slot: int, version: Version, entries: list[Entry]) -> None:
-        """The slot has exactly these filters."""
+        """Replace all filters of a slot with these entries."""
         known = self.slot(slot)
         removed = known.routes.keys() - {entry[:2] for entry in entries} if known.routes else ()
         self.apply(

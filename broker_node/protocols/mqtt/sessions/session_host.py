@@ -65,10 +65,10 @@ class Brokers(Protocol):
         """Send the update to the other brokers, and call `then` when they have it."""
 
     def on_opened(self, slot: int) -> None:
-        """This broker serves the slot from now on."""
+        """Note that this broker serves the slot from now on."""
 
     def watch_holders(self) -> None:
-        """A connection of another broker has a session of this one."""
+        """Note that a connection of another broker holds a session of this broker."""
 
 
 @holds(for_partitions="filter_bytes")

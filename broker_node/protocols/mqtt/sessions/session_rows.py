@@ -125,7 +125,7 @@ class PacketIds(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Open(msgspec.Struct, array_like=True, tag=0):
-    """A client has connected."""
+    """The request to open the session of a client that has connected."""
 
     address: bytes
     holder: Holder
@@ -139,7 +139,7 @@ class Open(msgspec.Struct, array_like=True, tag=0):
 
 
 class End(NamedTuple):
-    """How a connection has ended."""
+    """The end of a connection: whether its will stays, and when its session expires."""
 
     keeps_will: bool
     expiry_s: int
@@ -156,7 +156,7 @@ class Change(msgspec.Struct, array_like=True, tag=1):
 
 
 class Check(msgspec.Struct, array_like=True, tag=2):
-    """Which of these connections have lost their sessions?"""
+    """The request that asks which of these connections have lost their sessions."""
 
     connections: list[tuple[bytes, Holder]]
 

@@ -127,7 +127,7 @@ class SlotSessions:
         self._wills.close()
 
     def run(self, request: SessionRequest, done: Replied) -> None:
-        """Calls `done` once, also with an error."""
+        """Process a request, and call `done` exactly once, also after an error."""
         if not self.is_loaded:
             done(_moved(), NO_RESULT)
             return
@@ -493,7 +493,7 @@ class SlotSessions:
             self._commit.then(self._on_durable, step)
 
     def _expire(self, address: bytes) -> int:
-        """Returns the amount of work."""
+        """End a session that has expired, and return the amount of work."""
         work = _SESSION_WORK + _FILTER_WORK * len(self._sessions[address].filters)
         self._stage(address, self._end)
         return work
@@ -514,7 +514,7 @@ class SlotSessions:
                 )
 
     def on_removed(self, mailbox: Mailbox) -> None:
-        """If an operator has removed a queue, its session ends too."""
+        """End the session whose queue an operator has removed."""
         if not self.is_loaded and mailbox.address not in self._sessions:
             self._removed.append(mailbox)
         elif (head := self._head_of(mailbox.address)) is not None and head.has_queue:

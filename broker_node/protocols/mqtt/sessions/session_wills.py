@@ -40,7 +40,7 @@ _WORK: Final = 20  # for the timers: the commit of a will needs time later
 
 
 @dataclass(slots=True, eq=False)
-class _Due:
+class _DueWill:
     """A will whose connection has ended."""
 
     address: bytes
@@ -67,7 +67,7 @@ class Wills:
         self._partition = partition
         self._host = host
         self._rows = rows
-        self._due: dict[bytes, dict[bytes, _Due]] = {}  # by session and connection
+        self._due: dict[bytes, dict[bytes, _DueWill]] = {}  # by session and connection
         self._is_closed = False
 
     def load(self, address: bytes = b"") -> None:
@@ -92,22 +92,22 @@ class Wills:
             is_owned = row is not None and self._is_known(due) and tenant.has_user(row[2].author)
             yield TenantItem("wills", partial(self._remove, due)) if is_owned else None
 
-    def _remove(self, due: _Due, done: Done) -> None:
+    def _remove(self, due: _DueWill, done: Done) -> None:
         self.discard(due.address, due.key)
         self._partition.durable.commit.then(done)
         self._forget(due)
 
-    def _of(self, address: bytes) -> list[_Due]:
+    def _of(self, address: bytes) -> list[_DueWill]:
         return list(self._due.get(address, {}).values())
 
-    def _add(self, address: bytes, key: bytes, due_ms: int) -> _Due:
-        due = self._due.setdefault(address, {})[key] = _Due(address, key, due_ms)
+    def _add(self, address: bytes, key: bytes, due_ms: int) -> _DueWill:
+        due = self._due.setdefault(address, {})[key] = _DueWill(address, key, due_ms)
         return due
 
-    def _is_known(self, due: _Due) -> bool:
+    def _is_known(self, due: _DueWill) -> bool:
         return self._due.get(due.address, {}).get(due.key) is due
 
-    def _forget(self, due: _Due) -> None:
+    def _forget(self, due: _DueWill) -> None:
         if due.timer is not None:
             due.timer.cancel()
         if self._is_known(due):
@@ -159,18 +159,18 @@ class Wills:
 
     # --- Publishing -----------------------------------------------------------------------------------------------
 
-    def _on_scheduled(self, failure: Mq9Error | None, due: _Due) -> None:
+    def _on_scheduled(self, failure: Mq9Error | None, due: _DueWill) -> None:
         if failure is None and self._is_known(due):
             self._start(due, 0.0)
 
-    def _start(self, due: _Due, wait_s: float) -> None:
+    def _start(self, due: _DueWill, wait_s: float) -> None:
         if due.timer is not None:
             due.timer.cancel()
         clock = self._partition.clock
         wait_s = max(wait_s, (due.due_ms - clock.wall_ms()) / 1000)
         due.timer = self._partition.timers.at(clock.monotonic_s() + wait_s, self._publish, due)
 
-    def _publish(self, due: _Due) -> int:
+    def _publish(self, due: _DueWill) -> int:
         row = next(self._rows.read(Kind.WILL, Will, due.address, due.key), None)
         left_s = _STOPPED_S_MAX + (due.due_ms - self._partition.clock.wall_ms()) / 1000
         if row is None:
@@ -183,7 +183,7 @@ class Wills:
             self._host.publish_will(row[2], due.address, partial(self._on_published, due))
         return _WORK
 
-    def _is_stopped(self, due: _Due, will: Will) -> bool:
+    def _is_stopped(self, due: _DueWill, will: Will) -> bool:
         try:
             needs = needs_of(will.packet)
         except Mq9Error:
@@ -192,7 +192,7 @@ class Wills:
             *due.stop, will.author, needs, partial(self._start, due, 0.0)
         )
 
-    def _on_published(self, due: _Due, failure: Mq9Error | None) -> None:
+    def _on_published(self, due: _DueWill, failure: Mq9Error | None) -> None:
         if not self._is_known(due):
             return
         if (

@@ -131,7 +131,10 @@ class MqttSessions:
         self._unsaved_ends: dict[int, list[Change]] = {}  # by slot
 
     def stats(self) -> dict[str, int]:
-        """For monitoring. `stored` and `offline`: the persistent sessions in the slots of this broker."""
+        """Return the counters for monitoring.
+
+        `stored` and `offline` count the persistent sessions in the slots of this broker.
+        """
         host, served = self.host, self.host.served.values()
         return {
             "stored": sum(each.stored for each in served),
@@ -208,7 +211,10 @@ class MqttSessions:
             session.on_taken(stamp)
 
     def check_connections(self) -> None:
-        """This broker may have missed that its connections have lost their sessions: ask the leaders."""
+        """Ask the leaders whether the connections of this broker still have their sessions.
+
+        This broker may have missed that they have lost them.
+        """
         by_slot: dict[int, list[ConnectedSession]] = {}
         for address, sessions in self._connections.items():
             for session in sessions:

@@ -40,7 +40,7 @@ from broker_node.protocols.mqtt.wire.packets import (
     Reason,
     SubAck,
     Subscribe,
-    Unfinished,
+    UnfinishedPacket,
     UnsubAck,
     Unsubscribe,
 )
@@ -127,7 +127,7 @@ class Parser:
     )
 
     def __init__(self, bytes_max: int) -> None:
-        """`bytes_max`: the size of the largest packet after the CONNECT."""
+        """Create the parser. `bytes_max` is the size of the largest packet after the CONNECT."""
         self.version = 0  # until the CONNECT names it
         self._bytes_max = bytes_max
         self._data = b""
@@ -136,7 +136,7 @@ class Parser:
         self._later = bytearray()
         self._missing = 0  # the size that `_later` needs for this
         # read the rest of a packet with filters
-        self._steps: Iterator[Incoming | Unfinished] | None = None
+        self._steps: Iterator[Incoming | UnfinishedPacket] | None = None
         self._is_bridge = False
         self._topic = "", b"\0\0"  # of the last PUBLISH, and its field
 
@@ -152,7 +152,7 @@ class Parser:
         else:
             self._data = data
 
-    def next_packet(self) -> Incoming | Unfinished | None:
+    def next_packet(self) -> Incoming | UnfinishedPacket | None:
         """The next packet, or None if it is not complete. Raises MqttError."""
         if self._steps is not None:
             return self._step(self._steps)
@@ -231,12 +231,12 @@ class Parser:
             raise malformed("a length has more than four bytes")
         return len(data) + 1, len(data) + 1
 
-    def _step(self, steps: Iterator[Incoming | Unfinished]) -> Incoming | Unfinished:
+    def _step(self, steps: Iterator[Incoming | UnfinishedPacket]) -> Incoming | UnfinishedPacket:
         packet = next(steps)
-        self._steps = steps if isinstance(packet, Unfinished) else None
+        self._steps = steps if isinstance(packet, UnfinishedPacket) else None
         return packet
 
-    def _read(self, first: int, body: Reader) -> Incoming | Unfinished:
+    def _read(self, first: int, body: Reader) -> Incoming | UnfinishedPacket:
         if first & 0xF0 == _PUBLISH:
             return self._publish(first, body)
         if first in (_SUBSCRIBE, _UNSUBSCRIBE):
@@ -328,7 +328,7 @@ class Parser:
         packet.password = body.binary() if has_password else None
         return packet
 
-    def _subscribe(self, body: Reader) -> Iterator[Subscribe | Unfinished]:
+    def _subscribe(self, body: Reader) -> Iterator[Subscribe | UnfinishedPacket]:
         packet = Subscribe(body.packet_id(), [])
         (subscription_id,) = self._properties(body, _OF_SUBSCRIBE).subscription_ids or (0,)
         while body.has_more:
@@ -353,19 +353,19 @@ class Parser:
             )
             check_count(len(packet.filters), _FILTERS_MAX, "filters")
             if not len(packet.filters) % _STEP_FILTERS:
-                yield Unfinished()
+                yield UnfinishedPacket()
         if not packet.filters:
             raise protocol_error("a SUBSCRIBE has no filter")
         yield packet
 
-    def _unsubscribe(self, body: Reader) -> Iterator[Unsubscribe | Unfinished]:
+    def _unsubscribe(self, body: Reader) -> Iterator[Unsubscribe | UnfinishedPacket]:
         packet = Unsubscribe(body.packet_id(), [])
         self._properties(body, frozenset())
         while body.has_more:
             packet.patterns.append(body.text())
             check_count(len(packet.patterns), _FILTERS_MAX, "filters")
             if not len(packet.patterns) % _STEP_FILTERS:
-                yield Unfinished()
+                yield UnfinishedPacket()
         if not packet.patterns:
             raise protocol_error("an UNSUBSCRIBE has no filter")
         yield packet

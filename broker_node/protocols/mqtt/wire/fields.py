@@ -63,7 +63,7 @@ class Reader:
         return int.from_bytes(self.take(4), "big")
 
     def varint(self) -> int:
-        """Seven bits in each byte, the lowest first."""
+        """Read a variable-length integer: seven bits in each byte, the lowest first."""
         value = 0
         for index in range(VARINT_BYTES_MAX):
             byte = self.byte()
@@ -94,7 +94,11 @@ class Reader:
         return number
 
     def properties(self, permitted: frozenset[str]) -> Properties:
-        """`permitted`: the fields of `Properties` that this packet can have, besides user properties."""
+        """Read the properties of a packet.
+
+        `permitted` names the fields of `Properties` that this packet can have, besides user
+        properties.
+        """
         size = self.varint()
         if not size:
             return NO_PROPERTIES
@@ -130,7 +134,7 @@ def write_u16(value: int) -> bytes:
 
 
 def write_varint(value: int) -> bytes:
-    """See `Reader.varint`."""
+    """Encode a variable-length integer: see `Reader.varint`."""
     return (
         _ONE_BYTE[value]
         if value < 0x80
@@ -139,7 +143,7 @@ def write_varint(value: int) -> bytes:
 
 
 def write_binary(value: bytes) -> bytes:
-    """Up to 65,535 bytes, after their number."""
+    """Encode binary data of up to 65,535 bytes, preceded by its length."""
     return len(value).to_bytes(2, "big") + value
 
 
@@ -166,7 +170,10 @@ def write_properties(properties: Properties) -> bytes:
 
 @lru_cache(maxsize=1)
 def _write_all(number: int, values: tuple[object, ...]) -> bytes:
-    """All subscribers of a message get the same user properties, which can be a thousand."""
+    """Encode all values of a property that can repeat.
+
+    All subscribers of a message get the same user properties, which can be a thousand.
+    """
     return b"".join([_ONE_BYTE[number] + _PROPERTIES[number].kind.write(each) for each in values])
 
 

@@ -42,7 +42,7 @@ class Reason(IntEnum):
 
 
 class MqttError(Exception):
-    """The connection must end for this reason."""
+    """An error that ends the connection with an MQTT reason code."""
 
     def __init__(self, reason: Reason, text: str) -> None:
         super().__init__(text)
@@ -186,8 +186,11 @@ class Disconnect(msgspec.Struct):
     properties: Properties = NO_PROPERTIES
 
 
-class Unfinished(msgspec.Struct):
-    """The parser has read a part of a packet with many filters. Other clients can have their turn."""
+class UnfinishedPacket(msgspec.Struct):
+    """A marker that the parser has read only a part of a packet with many filters.
+
+    Other clients can have their turn before it continues.
+    """
 
 
 Incoming = Connect | Publish | Ack | Subscribe | Unsubscribe | Ping | Disconnect
