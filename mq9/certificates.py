@@ -48,7 +48,10 @@ class Files(NamedTuple):
         return Contents(*(_read(path) if path else b"" for path in self))
 
     def load_into(self, context: ssl.SSLContext) -> None:
-        """Raises INVALID_REQUEST with the reason if the files cannot be used."""
+        """Load the files into a TLS context.
+
+        Raises INVALID_REQUEST with the reason if the files cannot be used.
+        """
         if self.cert:
             _load_chain(context, self.cert, self.key or self.cert)
         if self.ca:
@@ -124,7 +127,7 @@ class Renewed(Generic[T]):
     """Caches the result of `make`, and rebuilds it when the files change. It is thread-safe."""
 
     def __init__(self, files: Files, make: Callable[[Files, Contents], T]) -> None:
-        """Raises INVALID_REQUEST, as `make` does, if a file cannot be used."""
+        """Load the files. Raises INVALID_REQUEST, as `make` does, if a file cannot be used."""
         self.files = files
         self._make = make
         self._lock = threading.Lock()
@@ -207,7 +210,7 @@ class Rejections:
         self._logged_s: dict[tuple[str, str], float] = {}
 
     def report(self, peer: str, failure: Exception) -> None:
-        """`failure` ended an attempt to connect to `peer`."""
+        """Log a failed attempt to connect to `peer`, if a certificate or a name is the cause."""
         reason = str(failure)
         if not (isinstance(failure, ssl.SSLError | socket.gaierror) or "certificate" in reason):
             return

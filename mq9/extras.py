@@ -28,7 +28,11 @@ def install_command(extra: str) -> str:
 
 
 def _arguments(extra: str) -> list[str]:
-    """mq9 from the place where it came from (PEP 610). If that is unknown or gone, the packages of the extra."""
+    """Return the arguments with which an installer adds the extra.
+
+    They name mq9 at the place where it came from (PEP 610). If that place is unknown or gone, they
+    name the packages of the extra.
+    """
     from importlib.metadata import distributions  # noqa: PLC0415  # slow to import, and only errors need it
     from urllib.request import url2pathname  # noqa: PLC0415  # the same
 

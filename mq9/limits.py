@@ -231,6 +231,12 @@ WAITERS_PER_MAILBOX_MAX: Final = 1000
 WAITERS_PER_CONNECTION_MAX: Final = 1000
 #: waiting FETCH requests of all mailboxes, about 1 kB each: 100 MB
 WAITERS_MAX: Final = 100_000
+# mailboxes that a partition loads in one round only to open their windows: about 10 ms of work
+POSTPONED_WINDOWS_PER_ROUND: Final = 50
+# the time of such a round; a busy broker takes longer, and serves other requests in between
+POSTPONED_WINDOWS_ROUND_S: Final = 0.02
+# a larger request is not postponed, so that WAITERS_MAX of them need little memory
+POSTPONED_WINDOW_BYTES_MAX: Final = 2048
 #: requests that wait for tasks, about 2 kB each: three for each of 60,000 callers of one user
 TASK_WAITERS_MAX: Final = 200_000
 # replies to such requests before the other clients have their turn: 3 to 5 ms

@@ -118,7 +118,7 @@ class ClusterNames:
 
     @classmethod
     def of(cls, own: str, peers: str) -> ClusterNames | None:
-        """From --cluster-name and --peers; None without them."""
+        """Return the names in --cluster-name and --peers, or None if this cluster has no name."""
         return (
             cls(own.encode(), frozenset(name.encode() for name, _ in _pairs(peers)))
             if own

@@ -15,6 +15,9 @@ def is_service_link(name: str, value: str) -> bool:
 
 
 def remove_service_links() -> None:
-    """Call this before the command line reads its options from the environment."""
+    """Remove the service links from the environment.
+
+    Call this before the command line reads its options from the environment.
+    """
     for name in [name for name, value in os.environ.items() if is_service_link(name, value)]:
         del os.environ[name]

@@ -39,6 +39,8 @@ _AS_JSON: Final = {  # records that other modules store as text
 }
 _KEY_FUNCTION: Final = re.compile(r"(^|_)key$")
 _KEY_CONSTANT: Final = re.compile(r"_(KEY|PREFIX)$")
+# A constant of one byte counts as a part of a key, except for these, which no row contains.
+_NOT_STORED: Final = frozenset({"patterns._INCOMPLETE", "retained._AFTER_ALL"})
 _HEADER: Final = re.compile(r'b"(mq9-[a-z-]+)')
 
 
@@ -85,6 +87,8 @@ def forms_in(source: str, names: dict[str, Any]) -> Iterator[str]:
         ):
             yield from _type_forms(names.get(node.value.id))
     for name in _defined_names(tree):
+        if f"{module}.{name}" in _NOT_STORED:
+            continue
         value = names.get(name)
         owner = getattr(value, "__self__", value)  # of a method such as `pack` or `decode`
         if isinstance(owner, struct.Struct):

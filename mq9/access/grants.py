@@ -367,8 +367,11 @@ class Grants:
         )
 
     def shape(self, grantees: Iterable[str], where: bytes) -> Hashable:
-        """Addresses have the same shape if they differ only in tokens that no line of these grantees contains, such as
-        `orders.17` and `orders.18`. `decide` has the same result for all of them."""
+        """Return a key under which the decisions for an address can be cached.
+
+        Addresses have the same shape if they differ only in tokens that no line of these grantees
+        contains, such as `orders.17` and `orders.18`. `decide` has the same result for all of them.
+        """
         tokens = where.split(b".")
         shape: list[object] = [where[:1] if where.startswith((b"$", b"*", b">")) else None]
         if shape[0] == b"$" and len(tokens) > 1:

@@ -6,7 +6,6 @@ the file, so that an operator of this machine needs no other credentials.
 
 from __future__ import annotations
 
-import hmac
 import os
 import secrets
 from contextlib import suppress
@@ -19,7 +18,6 @@ from mq9.settings import WILDCARDS
 FILE: Final = "operator.key"
 MONITOR_FILE: Final = "monitor.url"
 PREFIX: Final = "mq9operator_"  # the broker reads the file only for tokens that begin like this
-_BYTES_MAX: Final = 256
 
 
 def read_or_create(data_dir: Path) -> str:
@@ -48,16 +46,3 @@ def monitor_of(data_dir: Path) -> str:
     with suppress(OSError):
         return (data_dir / MONITOR_FILE).read_text().strip()
     return ""
-
-
-def is_valid(token: str, data_dir: Path) -> bool:
-    """Whether `token` is the key of this broker."""
-    if not token.startswith(PREFIX):
-        return False
-    try:
-        with (data_dir / FILE).open("rb") as file:
-            return hmac.compare_digest(
-                file.read(_BYTES_MAX), token.encode("utf-8", "surrogatepass")
-            )
-    except OSError:
-        return False  # there is no key

@@ -63,7 +63,7 @@ class Policy:
     """One version of the document. A change creates a new object."""
 
     def __init__(self, text: str, tokens: AccessTokens | None = None) -> None:
-        """Raises INVALID_REQUEST with the number of a wrong line."""
+        """Parse the document. Raises INVALID_REQUEST with the number of a wrong line."""
         if len(text.encode()) > ACCESS_DOCUMENT_BYTES_MAX:
             raise error(
                 "PAYLOAD_TOO_LARGE", size=len(text.encode()), limit=ACCESS_DOCUMENT_BYTES_MAX

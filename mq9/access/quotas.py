@@ -97,7 +97,7 @@ class Quotas:
     """All `limit` lines of one version of the access document."""
 
     def __init__(self, lines: list[str]) -> None:
-        """Ignores all other lines. Raises INVALID_REQUEST with the number of a wrong line."""
+        """Read the `limit` lines. Raises INVALID_REQUEST with the number of a wrong line."""
         self._quotas: dict[str, Quota] = {}
         for line in lines_of_kind(lines, "limit"):
             try:

@@ -51,7 +51,10 @@ class Signers:
     """All `trust` and `require` lines of one version of the access document."""
 
     def __init__(self, lines: Iterable[str]) -> None:
-        """Ignores all other lines. Raises INVALID_REQUEST with the number of a wrong line."""
+        """Read the `trust` and `require` lines, and ignore all others.
+
+        Raises INVALID_REQUEST with the number of a wrong line.
+        """
         self.trusted: list[Trust] = []
         self.requirements: list[Requirement] = []
         # lines of which only a part counts, each with the explanation

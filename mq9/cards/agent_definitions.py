@@ -240,7 +240,10 @@ def _wrapped(inner: object, objects: list[dict[str, Any]]) -> list[dict[str, Any
 
 
 def _is_team_of_other_name(key: str, inner: Any, objects: list[dict[str, Any]]) -> bool:
-    """A field with an unknown name contains agents only if one of them has a system prompt or a goal."""
+    """Whether a field with an unknown name contains agents.
+
+    It does only if one of its objects has a system prompt or a goal.
+    """
     has_other_meaning = key in PUBLIC or key in ("tasks", "command", "commands")
     if has_other_meaning or _is_single(inner):
         return False
@@ -415,7 +418,10 @@ def _is_card(value: dict[str, Any], *, is_registered: bool) -> bool:
 
 
 def _is_for_publication(value: dict[str, Any], *, is_card: bool, is_json: bool) -> bool:
-    """A card, or the body of a registration, is published with all its fields, unless it contains settings of a program."""
+    """Whether an object is published with all its fields.
+
+    A card or the body of a registration is, unless it contains settings of a program.
+    """
     is_body = is_json and bool(value.keys() & _REGISTER_FIELDS)
     return (is_card or is_body) and not has_settings(value)
 

@@ -58,7 +58,10 @@ def _different(forms: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 def canonical(value: object) -> bytes:
-    """RFC 8785. msgspec writes texts as it demands, so only the order of fields and the numbers need work."""
+    """Encode a value as canonical JSON (RFC 8785).
+
+    msgspec writes texts as the RFC demands, so only the order of fields and the numbers need work.
+    """
     return msgspec.json.encode(_ordered(value))
 
 

@@ -31,7 +31,10 @@ class Security(NamedTuple):
 
 
 def security_of(card: dict[str, Any]) -> Security:
-    """A field that repeats another one in an older form counts once."""
+    """Return the security requirements of a card.
+
+    A field that repeats another one in an older form counts once.
+    """
     skills = card["skills"] if isinstance(card.get("skills"), list) else []
     owners = [
         (None, card),

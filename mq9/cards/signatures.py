@@ -67,7 +67,7 @@ class _Signature(NamedTuple):
     value: bytes
 
     def names(self, key: PublicKey) -> bool:
-        """A DID can be in front of the id of a key."""
+        """Whether the signature names this key. A DID can be in front of the id of a key."""
         return bool(key.kid) and self.header.kid.rpartition("#")[2] == key.kid.rpartition("#")[2]
 
     def is_valid(self, key: PublicKey, payload: bytes) -> bool:

@@ -458,7 +458,10 @@ def _principal(name: str, users: Users) -> Principal:
 
 
 def _check_subject(where: str) -> None:
-    """Tell the operator if he has probably written an MQTT topic. In the subject of a topic, `/` marks special characters."""
+    """Warn if the subject of a grant looks like an MQTT topic.
+
+    In the subject of a topic, `/` marks special characters.
+    """
     has_levels = any(
         slash and after[:1].isalnum()
         for _, slash, after in (each.partition("/") for each in where.split("."))

@@ -191,7 +191,11 @@ def _serve_part(directory: Path, target: str) -> None:
 
 
 def _copy_cluster(directory: Path, folder: Path) -> int:
-    """All meta nodes get the data of one of them, because they may not lose what they have acknowledged to each other."""
+    """Copy the data of a local cluster to `folder`.
+
+    All meta nodes get the data of one of them, because they may not lose what they have
+    acknowledged to each other.
+    """
     from mq9.cli.backup_moment import back_up_parts  # noqa: PLC0415  # as the next ones: --help does not need it
     from mq9.cli.backup_part import LocalPart  # noqa: PLC0415  # needs the server packages
     from mq9.cli.cluster_files import FILE, load  # noqa: PLC0415  # needs a Unix system

@@ -13,7 +13,10 @@ from mq9.errors import Mq9Error, error
 
 
 class Bulk:
-    """Collects the outcomes. With `is_single`, the failure of the only item is that of the command."""
+    """Collects the outcomes of a command that acts on several items.
+
+    With `is_single`, the failure of the only item is the failure of the command.
+    """
 
     def __init__(self, *, as_json: bool, is_single: bool = False) -> None:
         self.done: list[str | int] = []

@@ -9,7 +9,7 @@ from mq9.cli import output
 from mq9.cli.cluster_session import ClusterSession
 from mq9.cli.command import command
 from mq9.cli.parameters import Verbs, argument, option
-from mq9.errors import error
+from mq9.errors import Mq9Error, error
 
 if TYPE_CHECKING:
     from mq9.meta.client import MetaClient
@@ -99,6 +99,36 @@ async def _change(
     count = len(reply.members)
     if count % 2 == 0 and not session.json:
         output.note(f"{count} nodes survive no more failures than {count - 1}: add or remove one")
+    if added and reply.is_complete:
+        async with session.client() as client:
+            await _warn_of_unusable_members(client, reply)
+
+
+async def _warn_of_unusable_members(client: MetaClient, reply: meta.MembersReply) -> None:
+    """Name each member that does not answer at its API address, or rejects the token.
+
+    A node needs only its Raft port and the secret to join, but brokers need its API as soon as it
+    leads. This is no error: the change is complete, and brokers may reach what this machine cannot.
+    """
+    for name, address in zip(reply.members, reply.api_addresses, strict=True):
+        if problem := await _api_problem(client, name, address):
+            output.note(f"warning: brokers may be unable to use {name} at {address}: {problem}")
+
+
+async def _api_problem(client: MetaClient, name: str, address: str) -> str:
+    """Return why the node `name` is not usable at this API address; empty if it is."""
+    correction = (
+        f"stop it, and run `mq9 cluster meta replace {name} {name}=HOST:RAFT_PORT:API_PORT`"
+    )
+    try:
+        status = await client.status(address)
+    except Mq9Error as failure:
+        if failure.code == "FORBIDDEN":
+            return "it rejects the token. Correct its MQ9_META_TOKEN"
+        return f"it does not answer. Check its --host and --port; for another address, {correction}"
+    if status.node != name:
+        return f"{status.node} answers there. For another address of {name}, {correction}"
+    return ""
 
 
 async def complete_change(

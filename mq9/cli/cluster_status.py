@@ -70,7 +70,7 @@ class ClusterStatus:
                 answered = {node["node"] for node in nodes}
                 nodes = [node for node in nodes if node["role"] != UNREACHABLE]
                 missing = sorted(roster.keys() - answered)
-                nodes += [await _meta_node(client, roster[name], known) for name in missing]
+                nodes += [await _meta_node(client, roster[name], known, name) for name in missing]
             waits = [f"{each['node']} {each['waits_for']}" for each in nodes if "waits_for" in each]
             view = await _view(client, waits)
         if roster:  # --meta may still name removed nodes
@@ -439,14 +439,27 @@ async def _view(client: MetaClient, waits: list[str]) -> meta.Delta:
         raise error("UNAVAILABLE", reason=reason) from failure
 
 
-async def _meta_node(client: MetaClient, address: str, known: meta.StatusReply) -> dict[str, Any]:
-    """The status of one meta node. The leader also adds heartbeats, wrong clocks, jobs and levels to `known`."""
+async def _meta_node(
+    client: MetaClient, address: str, known: meta.StatusReply, member: str = ""
+) -> dict[str, Any]:
+    """The status of one meta node.
+
+    The leader also adds heartbeats, wrong clocks, jobs and levels to `known`. `member` is the name
+    that the roster has for this address. The reply of another node says nothing about that member.
+    """
+    unreachable = {"node": "", "address": address, "role": UNREACHABLE}
     try:
         status = await client.status(address)
     except Mq9Error as failure:
-        if failure.code == "FORBIDDEN":
-            raise
-        return {"node": "", "address": address, "role": UNREACHABLE}
+        if failure.code != "FORBIDDEN":
+            return unreachable
+        reason = (
+            f"{failure.text.removeprefix('not allowed: ')}. The node at {address} has rejected it; "
+            "if the others accept it, correct MQ9_META_TOKEN there"
+        )
+        raise error("FORBIDDEN", reason=reason) from failure
+    if member and status.node != member:
+        return unreachable
     if status.role != "leader":  # only what the leader knows decides
         status.ClearField("peer_levels")
         status.ClearField("connected")

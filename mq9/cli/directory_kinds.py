@@ -103,7 +103,10 @@ def way_out(root: Path) -> str:
 
 
 def prepare_for_server(root: Path, workers: int) -> bool:
-    """Returns whether the directory needs workers. Raises INVALID_REQUEST for that of `mq9 cluster up`."""
+    """Prepare a directory for `mq9 server`, and return whether it needs workers.
+
+    Raises INVALID_REQUEST for the directory of `mq9 cluster up`.
+    """
     if (root / MERGING_FOLDER / FILE).exists() or (root / CONVERTING_FILE).exists():
         with cluster_files.lock(root):
             finish_merge(root)

@@ -101,7 +101,7 @@ class FunctionSource:
         return {file for file in files | self._failed if file and not file.startswith(_INSTALLED)}
 
     async def wait_for_change(self) -> str:
-        """Returns the file."""
+        """Wait until a source file changes, and return that file."""
         while True:
             await asyncio.sleep(POLL_S)  # Python has no portable notification of changes
             for file in self.files():

@@ -51,7 +51,10 @@ _libc = ctypes.CDLL(None) if sys.platform == "linux" else None
 
 
 def _stop_with_parent(parent: int) -> None:
-    """Runs in the new process before its program: the kernel sends SIGTERM when the parent ends."""
+    """Ask the kernel to send SIGTERM when the parent ends.
+
+    This runs in the new process, before its program.
+    """
     if _libc is not None:
         _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)
         if os.getppid() != parent:  # it has already ended
@@ -177,7 +180,7 @@ Brokers = dict[str, SupervisedProcess]  # by name
 
 
 async def _do_nothing() -> None:
-    """The default of `on_meta_ready`."""
+    """Do nothing. This is the default of `on_meta_ready`."""
 
 
 async def run(
@@ -237,7 +240,11 @@ async def wait_until_created(client: MetaClient) -> None:
 
 
 async def _rebuild_if_lost(files: ClusterFiles) -> None:
-    """The user cannot run `mq9 cluster rebuild` between the two starts. It is safe, because this directory has the brokers."""
+    """Rebuild the meta service from the brokers if it has lost its data.
+
+    The user cannot run `mq9 cluster rebuild` between the two starts. The rebuild is safe, because
+    this directory has the brokers.
+    """
     directories = [
         files.root / name for name in files.brokers if (files.root / name / DATA_FILE).exists()
     ]

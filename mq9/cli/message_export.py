@@ -32,7 +32,11 @@ class Export:
         self._references = 0
 
     async def run(self) -> None:
-        """The delayed messages follow the others, so that an import replaces messages with the same key in the right order."""
+        """Print all messages of the mailbox.
+
+        The delayed messages follow the others, so that an import replaces messages with the same
+        key in the right order.
+        """
         info = await self._client.mailbox_info(self._address)
         await self._print_until(info.last_msg_id)  # newer messages might never end
         if info.delayed:

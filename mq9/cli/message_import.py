@@ -46,7 +46,10 @@ class Import:
         directory: str | None,
         without: Iterable[str],
     ) -> None:
-        """`directory` has the files of the messages. `without` names headers, without `mq9-`."""
+        """Prepare an import.
+
+        `directory` has the files of the messages. `without` names headers, without `mq9-`.
+        """
         self.sent = 0
         self.known = 0
         self._client = client

@@ -31,7 +31,10 @@ OPTION_HEADERS: Final = _NOT_FOR_COPIES | {
 
 
 class _Line(msgspec.Struct):
-    """Only the payload is required. A `Raw` value keeps the digits of a number, which is sent as text."""
+    """The JSON line of one message.
+
+    Only the payload is required. A `Raw` value keeps the digits of a number, which is sent as text.
+    """
 
     payload: str
     payload_encoding: Literal["text", "base64"] = "text"

@@ -314,7 +314,10 @@ async def _line_to_try(
 
 
 def _rule_lines(rules: tuple[str, ...]) -> Lines:
-    """Words such as `card=reject` become one line for all addresses."""
+    """Return the policy lines for these rules.
+
+    Words such as `card=reject` become one line for all addresses.
+    """
     lines = [line.strip() for rule in rules for line in lines_of(rule) if read_line(line).kind]
     actions = [line for line in lines if read_line(line).kind not in _KINDS]
     return ([" ".join(["check >", *actions])] if actions else []) + _policy_lines(lines)
@@ -356,7 +359,7 @@ async def _items(session: Session, files: tuple[str, ...], mailbox: str) -> Asyn
 
 
 def _paths(names: tuple[str, ...]) -> Iterator[str]:
-    """A folder stands for all files below it."""
+    """Yield the paths of the named files. A folder stands for all files below it."""
     for name in names:
         if Path(name).is_dir():
             yield from (str(path) for path in sorted(Path(name).rglob("*")) if path.is_file())

@@ -42,7 +42,10 @@ class Redrive:
     """Reads one dead-letter mailbox as a consumer group."""
 
     def __init__(self, client: Client, address: str, *, allows_new: bool = False) -> None:
-        """`allows_new`: a task that cannot be resumed starts as a new one."""
+        """Prepare a redrive.
+
+        With `allows_new`, a task that cannot be resumed starts as a new one.
+        """
         self._client = client
         self._address = address
         self._allows_new = allows_new

@@ -77,7 +77,10 @@ def sources_in_file(file: Path) -> list[str]:
 
 
 def _as_one_line(text: str) -> list[str]:
-    """A JWK or a key set stays whole if a line has room for it, so that its file finds the line again."""
+    """Return a JWK or a key set as the only source, if a line has room for it; else nothing.
+
+    The keys stay together, so that their file finds the line again.
+    """
     with suppress(ValueError):
         keys_in_line(text)
         if (

@@ -32,7 +32,7 @@ class StepReader:
     """Reads the new steps and signals of a task. Those of a sealed task have only kinds and times."""
 
     def __init__(self, client: Client, task: Task, details: dict[str, Any]) -> None:
-        """`details`: the reply of a TASK.GET with this field."""
+        """Create the reader. `details` is the reply to a TASK.GET with the field `details`."""
         self._client, self._task = client, task
         self._is_sealed = any(
             name.lower() == "mq9-sealed" for name in details.get("input", {}).get("headers") or ()
@@ -119,7 +119,7 @@ class StepLines:
     """Formats the steps of a task. It needs all of them in order, because it counts attempts."""
 
     def __init__(self, *, is_complete: bool = False) -> None:
-        """`is_complete`: long results are not shortened."""
+        """Create the formatter. With `is_complete`, long results are not shortened."""
         self.has_shortened = False
         self._names: set[str] = set()
         self._is_complete = is_complete

@@ -52,7 +52,7 @@ def as_text(value: object) -> str:
 
 
 def one_line(value: object) -> str:
-    """`as_text` without line breaks."""
+    """Format a value for people, on one line."""
     return " ".join(as_text(value).split())
 
 

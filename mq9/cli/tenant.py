@@ -162,7 +162,10 @@ def _check_unused(name: str, lines: Lines, state: _TenantState | None, *, may_ad
 
 
 def _note_other_lines(name: str, lines: Lines) -> None:
-    """The operator has written these lines, so they are neither removed nor refused."""
+    """Name the other lines of the access document that apply to a tenant with this name.
+
+    The operator has written these lines, so they are neither removed nor refused.
+    """
     starts = (f"{name}.", f"$agents.{name}.", f"$js.{name}_")
     for line in lines_of_kind(lines, "grant", "check", "trust", "require"):
         words = line.text.replace(",", " ").replace("=", " ").split()

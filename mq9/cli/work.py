@@ -142,7 +142,7 @@ def work(
 
 
 async def _work_until_change(worker: Consumer, source: FunctionSource | None) -> bool:
-    """Returns whether the work has ended because a file has changed."""
+    """Wait until the worker ends, and return whether a changed source file has ended it."""
     import asyncio  # noqa: PLC0415  # --help does not need it
 
     async def watch(source: FunctionSource) -> None:

@@ -107,7 +107,10 @@ class Client(
         )
 
     def __exit__(self, *_: object) -> None:
-        """Python looks for this method before it calls `__enter__`."""
+        """Do nothing.
+
+        This method exists because Python looks for it before it calls `__enter__`.
+        """
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.__aenter__().__await__()

@@ -34,7 +34,11 @@ _VALUE_BYTES_MAX: Final = 32 * 1024
 
 @dataclass(frozen=True, slots=True)
 class AgentOutput:
-    """Any thread can use it. Output is a preview, so a value that is too large or is no JSON becomes a short text."""
+    """The live output of one agent in a task.
+
+    Any thread can use it. Output is a preview, so a value that is too large or is no JSON becomes a
+    short text.
+    """
 
     task: RunningTask
     source: str = ""

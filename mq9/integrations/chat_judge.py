@@ -56,7 +56,10 @@ class ChatJudge:
     """Asks a chat model to choose an agent. `decide` is the worker function, and thread-safe."""
 
     def __init__(self, endpoint: str, model: str, key: str = "") -> None:
-        """`endpoint` is the URL up to /v1. Raises ValueError if it is no HTTP URL."""
+        """Create the judge.
+
+        `endpoint` is the URL up to /v1; raises ValueError if it is no HTTP URL.
+        """
         url = urlsplit(endpoint.strip())
         if url.scheme not in ("http", "https") or not url.hostname:
             raise ValueError("needs a URL such as http://127.0.0.1:8080/v1")

@@ -87,7 +87,10 @@ class Inbox:
         return [message for message in messages if not _refusal(message)]
 
     async def _return_unread(self, request: asyncio.Future[list[Message]]) -> None:
-        """The model has stopped waiting. Messages that arrive nevertheless are for its next call."""
+        """Release the messages of a read for which the model has stopped waiting.
+
+        Its next call gets them.
+        """
         try:
             await self._release(await request)
         except Mq9Error as failure:
@@ -107,7 +110,7 @@ class Inbox:
         self.forget(msg_id)
 
     def forget(self, msg_id: int) -> None:
-        """The message is finished, or somebody else has it."""
+        """Stop tracking a message, because it is finished or somebody else has it."""
         self.unfinished.pop(msg_id, None)
         if lease := self._leases.pop(msg_id, None):
             lease.unfinished.pop(msg_id, None)

@@ -109,7 +109,7 @@ class MetaNodes:
         return await self._book.find(host_of(address))
 
     def find_blocking(self, address: str) -> Route | None:
-        """`find` for a thread without an event loop."""
+        """Return the route as `find` does, but block, for a thread without an event loop."""
         if self._book is None or not _has_host_name(address):
             return None
         return self._book.find_blocking(host_of(address))

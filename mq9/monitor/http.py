@@ -107,8 +107,11 @@ class MonitorServer:
     def __init__(
         self, routes: Iterable[web.RouteDef], request_s: float = MONITOR_REQUEST_S
     ) -> None:
-        """`request_s`: maximum time from the start of the connection, or from the last request, to the next
-        request."""
+        """Create the server.
+
+        `request_s` is the maximum time from the start of a connection, or from its last request, to
+        the next request.
+        """
         self._routes = list(routes)
         self.request_s = request_s
         self._runner: web.AppRunner | None = None
@@ -171,7 +174,10 @@ class MonitorServer:
         return response
 
     def _refuse(self, name: str) -> web.Response:
-        """Prometheus shows only the status line, so this line names the setting too."""
+        """Refuse a request for a host name that is not permitted.
+
+        Prometheus shows only the status line, so this line names the setting too.
+        """
         if name not in self._logged_hosts and len(self._logged_hosts) < _LOGGED_HOSTS_MAX:
             self._logged_hosts.add(name)
             log.warning(

@@ -16,27 +16,28 @@ NO_RESPONDERS: Final = b"NATS/1.0 503\r\n\r\n"
 
 
 def info(document: bytes) -> bytes:
-    """INFO. `document` is a JSON object."""
+    """Encode an INFO frame. `document` is a JSON object."""
     return b"INFO %b\r\n" % document
 
 
 def error(text: str) -> bytes:
-    """-ERR.
+    """Encode an -ERR frame.
 
-    Control characters in `text` (it may quote a subject) become spaces, because the frame must be one line.
+    Control characters in `text` (it may quote a subject) become spaces, because the frame must be
+    one line.
     """
     return b"-ERR '%b'\r\n" % "".join(char if char.isprintable() else " " for char in text).encode()
 
 
 def msg(subject: bytes, sid: bytes, reply: bytes, payload: bytes) -> bytes:
-    """MSG. `reply` may be empty."""
+    """Encode a MSG frame. `reply` may be empty."""
     if reply:
         return b"MSG %b %b %b %d\r\n%b\r\n" % (subject, sid, reply, len(payload), payload)
     return b"MSG %b %b %d\r\n%b\r\n" % (subject, sid, len(payload), payload)
 
 
 def hmsg(subject: bytes, sid: bytes, reply: bytes, header: bytes, payload: bytes) -> bytes:
-    """HMSG. `header` is a complete header block, `reply` may be empty."""
+    """Encode an HMSG frame. `header` is a complete header block, and `reply` may be empty."""
     size = len(header)
     total = size + len(payload)
     if reply:

@@ -37,7 +37,7 @@ class Delivery(msgspec.Struct, frozen=True, gc=False):
 
 
 class Info(msgspec.Struct, frozen=True):
-    """INFO."""
+    """The INFO frame of a server."""
 
     fields: dict[str, Any]
 
@@ -52,12 +52,12 @@ ServerFrame = Delivery | Info | ServerError | Ping | Pong
 
 
 def connect(options: Mapping[str, object]) -> bytes:
-    """CONNECT."""
+    """Encode a CONNECT frame."""
     return b"CONNECT %b\r\n" % msgspec.json.encode(options)
 
 
 def publish(subject: bytes, reply: bytes, header: bytes, payload: bytes) -> bytes:
-    """PUB, or HPUB if there is a header block. `reply` may be empty."""
+    """Encode a PUB frame, or an HPUB frame if there is a header block. `reply` may be empty."""
     reply = reply and reply + b" "
     if header:
         return b"HPUB %b %b%d %d\r\n%b%b\r\n" % (
@@ -72,12 +72,12 @@ def publish(subject: bytes, reply: bytes, header: bytes, payload: bytes) -> byte
 
 
 def subscribe(subject: bytes, queue: bytes, sid: bytes) -> bytes:
-    """SUB. `queue` may be empty."""
+    """Encode a SUB frame. `queue` may be empty."""
     return b"SUB %b %b%b\r\n" % (subject, queue and queue + b" ", sid)
 
 
 def unsubscribe(sid: bytes) -> bytes:
-    """UNSUB."""
+    """Encode an UNSUB frame."""
     return b"UNSUB %b\r\n" % sid
 
 
@@ -85,7 +85,9 @@ def header_block(headers: Mapping[str, str]) -> bytes:
     """The headers as a block; empty without headers. The names and values must not contain line breaks."""
     if not headers:
         return b""
-    lines = "".join([f"{name.strip()}: {value.strip()}\r\n" for name, value in headers.items()])
+    lines = ""  # For the usual one or two headers, a loop takes less time than `join`.
+    for name, value in headers.items():
+        lines += f"{name.strip()}: {value.strip()}\r\n"
     return f"NATS/1.0\r\n{lines}\r\n".encode()
 
 

@@ -255,7 +255,10 @@ class Checks:
     """The content policy in one version of the access document; false without a `check` line."""
 
     def __init__(self, lines: Iterable[str]) -> None:
-        """Ignores all other lines. Raises INVALID_REQUEST with the number of a wrong line."""
+        """Read the `check`, `pattern` and `example` lines, and ignore all others.
+
+        Raises INVALID_REQUEST with the number of a wrong line.
+        """
         self._patterns: dict[str, str] = {}
         self._checks: dict[tuple[bytes, ...], Check] = {}
         self._topics_by_text: dict[str, set[str]] = {}

@@ -59,7 +59,10 @@ _HYPHEN: Final = r"[\-\x{2010}-\x{2013}]"
 
 
 def _is_ssn(candidate: Candidate) -> bool:
-    """No part is zero, and the areas 666 and 900 to 999 are never assigned."""
+    """Whether the digits can be a social security number.
+
+    No part is zero, and the areas 666 and 900 to 999 are never assigned.
+    """
     digits = candidate.compact
     area, group, serial = int(digits[:3]), int(digits[3:5]), int(digits[5:])
     return 0 < area < 900 and area != 666 and group > 0 and serial > 0

@@ -36,7 +36,10 @@ def _opened(line: re.Match[bytes]) -> bytes:
 
 
 def _entries(table: bytes) -> Iterator[bytes]:
-    """Nested values follow their names, in the order of the bytes."""
+    """Yield a header line for each value in an AMQP table.
+
+    Nested values follow their names, in the order of the bytes.
+    """
     # the end of each open table or array, and whether its values have names
     at, levels = 0, [(len(table), True)]
     while at < len(table):

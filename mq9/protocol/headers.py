@@ -359,7 +359,10 @@ USUAL_DELIVERY: Final = re.compile(
 def dead_letter_header(
     stored: bytes, origin: bytes, reason: str, deliveries: int, msg_id: int, extra: bytes = b""
 ) -> bytes:
-    """The header block of a dead letter: the sender's headers, then its origin and the reason. `extra` as above."""
+    """Return the header block of a dead letter: the sender's headers, its origin and the reason.
+
+    `extra` contains additional header lines.
+    """
     reasons = (
         f"mq9-dead-letter-from: {origin.decode('utf-8', 'replace')}\r\nmq9-dead-letter-reason: {reason}\r\n"
         f"mq9-dead-letter-deliveries: {deliveries}\r\nmq9-dead-letter-original-id: {msg_id}\r\n"

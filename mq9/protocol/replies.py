@@ -9,7 +9,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from mq9.errors import error
-from mq9.protocol.headers import delivery_header, header_dict, task_in
+from mq9.protocol.headers import ONLY_MSG_ID, delivery_header, header_dict, task_in
 from mq9.protocol.message import Fetched, StoredMessage
 from mq9.protocol.priority import NAMES
 from mq9.protocol.requests import FetchRequest, QueryRequest
@@ -78,7 +78,10 @@ def message_reply(
         _NO_HEADERS,
         deliveries,
     )
-    if header:
+    if only_id := ONLY_MSG_ID.fullmatch(header):
+        # Most messages have no other header. This shortcut saves parsing the block line by line.
+        out.headers = {"mq9-msg-id": only_id[1].decode()}
+    elif header:
         out.headers = header_dict(header)
         task = task_in(header)
         if task:
@@ -104,7 +107,10 @@ def messages_reply(
 ) -> bytes:
     """The JSON reply with these messages. An item is (tier, msg_id, message, deliveries). `fence` is the fencing token of
     their lease, and `lease_ms` its length, if the client did not request one."""
-    replies = [message_reply(*item, encoding) for item in messages]
+    replies = [
+        message_reply(tier, msg_id, message, deliveries, encoding)
+        for tier, msg_id, message, deliveries in messages
+    ]
     if fence:
         for reply in replies:
             reply.fence = fence

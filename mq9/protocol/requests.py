@@ -39,7 +39,10 @@ class DeliveryOptions(msgspec.Struct):
 
 
 class CreateRequest(DeliveryOptions):
-    """MAILBOX.CREATE. `ttl` is seconds; 0, null or absent means the default of the broker."""
+    """The body of MAILBOX.CREATE.
+
+    `ttl` is in seconds; 0, null or absent means the default of the broker.
+    """
 
     name: str | None = None
     ttl: int | None = None
@@ -55,7 +58,10 @@ class CreateRequest(DeliveryOptions):
 
 
 class UpdateRequest(DeliveryOptions):
-    """MAILBOX.UPDATE. Of the further fields, `task_keep` and `retention` can change. A client may repeat the others."""
+    """The body of MAILBOX.UPDATE.
+
+    Of the fields below, `task_keep` and `retention` can change. A client may repeat the others.
+    """
 
     ttl: Any = None
     desc: Any = None
@@ -67,7 +73,7 @@ class UpdateRequest(DeliveryOptions):
 
 
 class GroupRequest(msgspec.Struct):
-    """GROUP.REMOVE."""
+    """The body of GROUP.REMOVE."""
 
     group_name: str | None = None
 
@@ -95,7 +101,7 @@ class FetchConfig(msgspec.Struct):
 
 
 class FetchRequest(msgspec.Struct):
-    """MSG.FETCH."""
+    """The body of MSG.FETCH."""
 
     group_name: str | None = None
     deliver: str | None = None
@@ -123,7 +129,7 @@ class SendsRequest(msgspec.Struct):
 
 
 class AckRequest(msgspec.Struct):
-    """MSG.ACK. `delay` is seconds, for messages that the group gets again."""
+    """The body of MSG.ACK. `delay` is in seconds, for messages that the group gets again."""
 
     group_name: str | None = None
     mail_address: str | None = None
@@ -154,7 +160,7 @@ class SingleAckRequest(msgspec.Struct, forbid_unknown_fields=True, gc=False):
 
 
 class TaskGetRequest(msgspec.Struct):
-    """TASK.GET."""
+    """The body of TASK.GET."""
 
     after: int | None = None
     limit: int | None = None
@@ -248,7 +254,7 @@ class TaskUpdateRequest(msgspec.Struct):
 
 
 class TaskCancelRequest(msgspec.Struct):
-    """TASK.CANCEL."""
+    """The body of TASK.CANCEL."""
 
     reason: str | None = None
 
@@ -271,7 +277,7 @@ class TaskFilter(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class TaskListRequest(TaskFilter, forbid_unknown_fields=False):
-    """TASK.LIST."""
+    """The body of TASK.LIST."""
 
     why: bool | None = None
     limit: int | None = None
@@ -279,14 +285,14 @@ class TaskListRequest(TaskFilter, forbid_unknown_fields=False):
 
 
 class TaskCountRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """TASK.COUNT."""
+    """The body of TASK.COUNT."""
 
     filter: TaskFilter = msgspec.field(default_factory=TaskFilter)
     after: str | None = None
 
 
 class TaskBulkRequest(TaskCountRequest, kw_only=True):
-    """TASK.BULK. `rate` is in tasks per second."""
+    """The body of TASK.BULK. `rate` is in tasks per second."""
 
     action: Literal["retry", "cancel", "resume", "delete", "accept", "run"]
     dry_run: bool | None = None
@@ -296,7 +302,7 @@ class TaskBulkRequest(TaskCountRequest, kw_only=True):
 
 
 class QueryRequest(msgspec.Struct):
-    """MSG.QUERY."""
+    """The body of MSG.QUERY."""
 
     key: str | UnsetType | None = UNSET
     tags: list[str] | str | UnsetType | None = UNSET
@@ -307,7 +313,7 @@ class QueryRequest(msgspec.Struct):
 
 
 class ListRequest(msgspec.Struct):
-    """MAILBOX.LS."""
+    """The body of MAILBOX.LS."""
 
     prefix: str | None = None
     limit: int | None = None
@@ -319,7 +325,7 @@ class ListRequest(msgspec.Struct):
 
 
 class AccessRequest(msgspec.Struct):
-    """ACCESS.SET."""
+    """The body of ACCESS.SET."""
 
     document: str
     previous: str
@@ -406,7 +412,7 @@ def parse_fence(token: str | None) -> int:
 
 
 def format_fence(fence: int) -> str:
-    """The inverse of `parse_fence`."""
+    """Format a number as a fencing token: the inverse of `parse_fence`."""
     return f"{fence:x}" if fence else ""
 
 

@@ -194,5 +194,5 @@ def simulate_crashes_sync(
     effects: Effects | None = None,
     **script: Unpack[ScriptOptions],
 ) -> CrashReport:
-    """`simulate_crashes` for a test without `async`."""
+    """Run `simulate_crashes` in a test without `async`."""
     return run_to_end(simulate_crashes(function, payload, effects=effects, **script))

@@ -75,7 +75,10 @@ class Outcome:
 
 
 async def outcome_of(stand_in: StandIn, task: Task) -> Outcome:
-    """`task` is the root of the stand-in, as its caller has it."""
+    """Collect the outcome of a simulation.
+
+    `task` is the stand-in's root task, as its caller has it.
+    """
     root, clock = stand_in.root, stand_in.tasks
     subtasks = [
         SubtaskRecord(

@@ -65,7 +65,7 @@ class OutsideCalls:
 
     @contextmanager
     def recording(self) -> Iterator[None]:
-        """In this block, the hook is set for this thread and for new ones."""
+        """Set the profiler hook for this thread and for new threads during the block."""
         here, elsewhere = sys.getprofile(), threading.getprofile()
         sys.setprofile(_on_event)
         threading.setprofile(_on_event)

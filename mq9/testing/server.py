@@ -110,9 +110,13 @@ class MemoryServer:
     """One server. It has started when the constructor returns, and listens on a free port of 127.0.0.1."""
 
     def __init__(self, **settings: Any) -> None:
-        """`settings` replace those of docs/reference/settings.md, for example `access_file` or `max_payload`.
+        """Start the server.
 
-        Agents are found by keywords, so that no test downloads a language model; `embedding="minilm"` changes that.
+        `settings` replace those of docs/reference/settings.md, for example `access_file` or
+        `max_payload`.
+
+        Agents are found by keywords, so that no test downloads a language model;
+        `embedding="minilm"` changes that.
         """
         defaults = {
             "host": HOST,
@@ -179,7 +183,7 @@ class MemoryServer:
         self.advance(left_s)
 
     def elapse_sync(self, task: SyncTask, duration: Duration, *, timeout_s: float = 30.0) -> None:
-        """`elapse` for a task of a synchronous client."""
+        """Let time pass for the task of a synchronous client; see `elapse`."""
         # on the loop of its client
         task.run(lambda async_task: self.elapse(async_task, duration, timeout_s=timeout_s))
 

@@ -26,7 +26,10 @@ from mq9.testing.stored_tasks import StoredTask
 
 ADDRESS: Final = "simulation"
 RUNS_MAX: Final = 1000  # of one task; an endless loop around a wait reaches this in seconds
-QUIET_S: Final = 0.1  # a run that can end while it waits for a subtask does this earlier
+# A run that waits for a subtask suspends within this time if it can, and so within several turns
+# of the event loop. It counts in slices, because one stall of the process would use it up at once.
+QUIET_S: Final = 0.1
+QUIET_SLICES: Final = 10
 
 Result = TypeVar("Result")
 
@@ -44,7 +47,7 @@ async def simulate(
 def simulate_sync(
     function: Callable[..., Any], payload: Payload = None, **script: Unpack[ScriptOptions]
 ) -> Outcome:
-    """`simulate` for a test without `async`. The function can have `async` or not."""
+    """Run `simulate` in a test without `async`. The function can have `async` or not."""
     return run_to_end(simulate(function, payload, **script))
 
 
@@ -136,12 +139,13 @@ class Simulation:
         That is so if nothing has changed and all runs wait for subtasks.
         """
         changed = self._changed
-        with suppress(TimeoutError):
-            async with asyncio.timeout(QUIET_S):
-                await changed.wait()
-        return not changed.is_set() and all(
-            self._waiting_for_child[run] for run in self.runs.values()
-        )
+        for _ in range(QUIET_SLICES):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(QUIET_S / QUIET_SLICES):
+                    await changed.wait()
+            if changed.is_set():
+                return False
+        return all(self._waiting_for_child[run] for run in self.runs.values())
 
     async def _stop_runs(self) -> None:
         for run in self.runs.values():

@@ -59,7 +59,7 @@ class StandIn:
     # --- Messages and objects ---------------------------------------------------------------------------------
 
     def open_root(self, address: str, letter: Letter) -> Fields:
-        """MSG.SEND"""
+        """Answer MSG.SEND: open the task of the test, and schedule its scripted signals."""
         self.root = self.tasks.open(address, self._function, letter)
         for name, signal in self._script.signals():
             self._signal_later(name, signal)
@@ -83,12 +83,12 @@ class StandIn:
         return {"mail_address": address}
 
     def put_part(self, part: bytes, headers: dict[str, str]) -> Fields:
-        """OBJECT.PUT"""
+        """Answer OBJECT.PUT: store one part of an object."""
         self._objects.setdefault(headers[OBJECT], {})[int(headers["mq9-part"])] = part
         return {}
 
     def get_part(self, request: Fields) -> Fields:
-        """OBJECT.GET"""
+        """Answer OBJECT.GET with one part of an object."""
         return {"data": base64.b64encode(self._objects[request["id"]][request["part"]]).decode()}
 
     def loaded(self, value: Any, *, is_object: bool) -> Any:
@@ -101,7 +101,7 @@ class StandIn:
     # --- Changes of a task ------------------------------------------------------------------------------------
 
     def update(self, task: StoredTask, request: Fields, headers: dict[str, str]) -> Fields:
-        """TASK.UPDATE"""
+        """Answer TASK.UPDATE: apply a worker's change to its task."""
         rows, state, is_object = (
             request.get("steps", []),
             request.get("state", "working"),
@@ -156,7 +156,7 @@ class StandIn:
             self.tasks.end(task, "canceled", "the test has canceled the task")
 
     def submit(self, task: StoredTask, request: Fields) -> Fields:
-        """TASK.SUBMIT"""
+        """Answer TASK.SUBMIT: open a subtask as the script says, or find that of an earlier run."""
         [item], key = request["sends"], request["key"]
         written, letter = self._written(item), _letter(item)
         address = item["to"] or self.resolve(written)["mail_address"]
@@ -185,7 +185,7 @@ class StandIn:
         }
 
     def emit(self, task: StoredTask, request: Fields) -> Fields:
-        """TASK.EMIT"""
+        """Answer TASK.EMIT: store the parts of live output that a reader of text gets."""
         task.withdraw_parts(request.get("first", 0))
         labels = request.get("labels") or [None] * len(request["parts"])
         for number, (part, label) in enumerate(
@@ -251,7 +251,10 @@ class StandIn:
     # --- Reading: None means that the request can wait --------------------------------------------------------
 
     def get(self, task: StoredTask, request: Fields, *, may_wait: bool) -> Fields | None:
-        """TASK.GET. With `backlog`, a run that only waits ends at once."""
+        """Answer TASK.GET, or return None if the request waits.
+
+        The reply has `backlog`, so that a run that only waits ends at once.
+        """
         if request.get("limit") != 0:
             raise ScriptError(
                 "a simulation has no events of subtasks: use `result` or `stream`, or the fixture `mq9_server`"
@@ -270,7 +273,7 @@ class StandIn:
         return {**status, **task.result, **task.snapshot, "steps": len(task.rows), "backlog": True}
 
     def steps(self, task: StoredTask, request: Fields) -> Fields:
-        """TASK.STEPS"""
+        """Answer TASK.STEPS with the rows of the task's journal."""
         return {
             "steps": task.rows[request.get("after", 0) :],
             "now_ms": self.tasks.now_ms,
@@ -278,14 +281,17 @@ class StandIn:
         }
 
     def signals(self, task: StoredTask, request: Fields, *, may_wait: bool) -> Fields | None:
-        """TASK.SIGNALS"""
+        """Answer TASK.SIGNALS, or return None if the request waits for a signal."""
         signals = task.signals[request.get("after", 0) :]
         if may_wait and not signals and not task.has_ended:
             return None
         return {"signals": signals, "next": len(task.signals), "now_ms": self.tasks.now_ms}
 
     def stream(self, task: StoredTask, request: Fields, *, may_wait: bool) -> Fields | None:
-        """TASK.STREAM. A cursor has the count of restarts, and the number of a part."""
+        """Answer TASK.STREAM, or return None if the request waits for output.
+
+        A cursor has the count of restarts, and the number of a part.
+        """
         restarts, after = map(int, request.get("after", "0.0").split("."))
         items: list[Fields] = []
         if restarts != task.restarts and after:

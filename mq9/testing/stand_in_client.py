@@ -278,7 +278,7 @@ class SimulatedRun:
         return self._lease if self.has_message else None
 
     def add_workers(self, _count: int) -> None:
-        """Each task has its own worker."""
+        """Do nothing, because each task has its own worker."""
 
     def on_reported(self, _message: Message) -> None:
         """Do nothing: the stand-in already has the outcome."""

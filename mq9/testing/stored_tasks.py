@@ -135,7 +135,7 @@ class StoredTasks:
         )
 
     def begin_wait(self, task: StoredTask, state: str, wait: Fields) -> None:
-        """The worker has given the task back. `wait` is the field of its request."""
+        """Suspend a task that its worker has given back. `wait` is the field of the request."""
         task.state, task.letter, task.wait, task.failures = state, None, wait, 0
         if len(task.signals) > wait.get("signals_after", 0) and wait.get("signals"):
             self._continue(task)

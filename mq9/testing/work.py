@@ -23,7 +23,10 @@ _STEP_CALLS: Final = 256  # the clock moves after so many
 
 
 class WorkCounter:
-    """`most` is the number of calls in the longest turn, and `total` in all of them."""
+    """Counts the calls in each turn of an event loop during a `with` block.
+
+    `most` is the number of calls in the longest turn, and `total` in all of them.
+    """
 
     def __init__(self, loop: ManualLoop) -> None:
         self.most = 0

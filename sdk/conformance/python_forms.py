@@ -51,6 +51,22 @@ class FormPrograms:
             "payments", lambda item: self._step(task, "pay", item), items, limit=2
         )
 
+    async def first_key(self, task: mq9.RunningTask, items: list[str]) -> Any:
+        """Pay one item at a time. Later attempts are like a release that adds a `key`."""
+        key = str.upper if task.message.attempt > 1 else None
+        return await task.map(
+            "payments", lambda item: self._step(task, "pay", item), items, limit=1, key=key
+        )
+
+    async def deferral(self, task: mq9.RunningTask, _items: list[str]) -> Any:
+        """Run a step and then defer the task for a week, both within a timeout of a day."""
+        try:
+            async with task.timeout("day", DAY_S):
+                await self._step(task, "poll", "poll")
+                raise mq9.RetryLater(7 * DAY_S, "pending")
+        except TimeoutError:
+            return "expired"
+
     async def deadline(self, task: mq9.RunningTask, items: list[str]) -> Any:
         """Wait a day for one signal for each item, and return the items that got theirs."""
         arrived = []

@@ -91,6 +91,32 @@ async def test_error_of_an_item(clocked: MemoryServer, client: Any) -> None:
     assert kinds.count("failure") == 1
 
 
+async def test_release_adds_the_first_key(clocked: MemoryServer, client: Any) -> None:
+    """S50: the next attempt recognizes the items, and repeats only the failed step."""
+    _, task, worker = await begin(client, "first_key", "a", "b")
+    await (await worker.event("try")).finish("A")
+    failed = await worker.event("try")
+    await failed.fail("the bank is down")
+    again = await worker.event("try")
+    assert (again.name, again.key) == ("b", failed.key)
+    await again.finish("B")
+    assert await replayed_result(clocked, task) == ["A", "B"]
+
+
+@pytest.mark.parametrize("step_defers", [True, False])
+async def test_deferral_in_a_timeout(clocked: MemoryServer, client: Any, step_defers: bool) -> None:
+    """S51: a deferral of a week ends at the deadline, and the block expires then."""
+    _, task, worker = await begin(client, "deferral")
+    poll = await worker.event("try")
+    if step_defers:
+        await poll.fail("pending", delay_s=7 * DAY_S)
+    else:
+        await poll.finish(None)
+    await until(task, waiting_code="sleep")
+    clocked.advance(DAY_S + 600)
+    assert await replayed_result(clocked, task) == "expired"
+
+
 @pytest.mark.parametrize("is_timely", [True, False])
 async def test_timeout(clocked: MemoryServer, client: Any, is_timely: bool) -> None:
     """S51: no worker runs at the deadline. The time of the last signal decides."""

@@ -163,6 +163,21 @@ async def test_rollback_heals_a_paused_task(sdk: Driver, client: Any, change: st
     assert len((await client.task_list(box)).tasks) == 1
 
 
+async def test_release_adds_a_scope_inside_another(client: Any) -> None:
+    """S33: the step keeps its record, and does not run again."""
+    box = await new_box(client)
+    task, worker = await client.submit(box, "go"), await client.work(box)
+    run = await worker.event("run")
+    await run_step(await run.branch("ann"), "charge", "receipt", input="order")
+    await run.fail("crash")
+
+    run = await worker.event("run")
+    item = await run.branch("ann")
+    added = await item.branch("card")
+    await run.finish(await added.step("charge", input="order"))
+    assert await task.result() == "receipt"
+
+
 async def test_patch_marker(client: Any) -> None:
     """S34: a task that has passed the marker keeps the old path. A new task takes the new one, also in its replay."""
     box = await new_box(client)

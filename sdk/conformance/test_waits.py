@@ -72,7 +72,10 @@ async def test_drain_does_not_wait_for_messages(client: Any, box: str) -> None:
 
 
 class SlowBroker:
-    """The first request of each command in `slow` gets its reply after SLOW_S. A consumer gets one message."""
+    """Delays by SLOW_S the first reply to each command in `slow`, and for MSG.ACK each reply.
+
+    A consumer gets one message.
+    """
 
     def __init__(self, broker: ScriptedBroker) -> None:
         self.slow: set[str] = set()
@@ -98,7 +101,9 @@ class SlowBroker:
         }
         if command not in self.slow:
             return reply
-        self.slow.remove(command)
+        # A drain can cancel an ACK that is on its way, and must then wait for its repetition.
+        if command != "MSG.ACK":
+            self.slow.remove(command)
         self._replying.append(
             asyncio.create_task(self._reply_late(command, self._broker.reply_subjects[-1], reply))
         )

@@ -142,7 +142,7 @@ func (r *taskRun) scopeNumber(path string) int64 {
 	return max(1, number)
 }
 
-// functionName returns that of a function or a method without its package, or "" for a closure.
+// functionName returns the name of a function or a method without its package, or "" for a closure.
 func functionName(function any) string {
 	found := runtime.FuncForPC(reflect.ValueOf(function).Pointer())
 	if found == nil || closureName.MatchString(found.Name()) {

@@ -16,7 +16,8 @@ type scopeKey struct{}
 // branchScope is in the context of a named branch.
 type branchScope struct {
 	path  string
-	cause int64 // for the first call of each goroutine
+	outer []string // the paths around it, from the inside
+	cause int64    // for the first call of each goroutine
 	owner *scopeOwner
 	gates []*gate // of the forms around it
 	items string  // the part of the path that fan-outs have added
@@ -36,6 +37,9 @@ func scopeOf(ctx context.Context) branchScope {
 // Goroutines that make equal calls need it, or an Input for each step. Branches can be nested.
 func Branch(ctx context.Context, name string) context.Context {
 	scope := scopeOf(ctx)
+	if scope.path != "" {
+		scope.outer = append([]string{scope.path}, scope.outer...)
+	}
 	scope.path, scope.owner = scope.path+name+"\n", &scopeOwner{}
 	return context.WithValue(ctx, scopeKey{}, scope)
 }
@@ -196,7 +200,7 @@ func (r *taskRun) waitInForm() (end func()) {
 	return func() { r.locked(func() { own.isJoining = false }) }
 }
 
-// runBranches are those of one run, whose lock protects them.
+// runBranches are the branches of one run, whose lock protects them.
 type runBranches struct {
 	main         *branch
 	all          map[string]*branch  // by goroutine

@@ -15,7 +15,7 @@ import (
 
 const (
 	reactionTime = time.Millisecond // for a goroutine to pass an outcome on, before another goroutine gets the next one
-	// The same in a timeout, whose deadline must not pass a wait that has ended before it.
+	// The reaction time in a timeout, whose deadline must not pass a wait that has ended before it.
 	reactionTimeInTimeout = 200 * time.Millisecond
 	busyTimeMax           = time.Minute // a goroutine that is busy for longer may have nothing to do with the task
 )
@@ -79,6 +79,9 @@ func (r *taskRun) newCall(ctx context.Context, kind, name string, input []byte) 
 	c.Input = hashOf(r.secret+c.scope.path, input)[:16]
 	if c.scope.path != "" {
 		c.Plain, c.Scope = hashOf(r.secret, input)[:16], r.scopeNumber(c.scope.path)
+	}
+	for _, path := range c.scope.outer {
+		c.OuterScopes = append(c.OuterScopes, r.scopeNumber(path))
 	}
 	return c
 }

@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 )
 
 // formPrograms is the id of their worker.
@@ -22,6 +23,8 @@ func (p formPrograms) work(ctx context.Context, task *RunningTask) (any, error) 
 	programs := map[string]func(context.Context, *RunningTask, []string) (any, error){
 		"orders":    p.orders,
 		"payments":  p.payments,
+		"first_key": p.firstKey,
+		"deferral":  p.deferral,
 		"deadline":  p.deadline,
 		"approvals": p.approvals,
 		"values":    p.values,
@@ -63,6 +66,32 @@ func (p formPrograms) orders(ctx context.Context, task *RunningTask, items []str
 func (p formPrograms) payments(ctx context.Context, _ *RunningTask, items []string) (any, error) {
 	pay := func(ctx context.Context, item string) (any, error) { return p.step(ctx, "pay", item) }
 	return Map(ctx, "payments", items, pay, MapOptions[string]{Limit: 2})
+}
+
+func (p formPrograms) firstKey(
+	ctx context.Context,
+	task *RunningTask,
+	items []string,
+) (any, error) {
+	options := MapOptions[string]{Limit: 1}
+	if task.Message.Attempt > 1 {
+		options.Key = func(item string) any { return strings.ToUpper(item) }
+	}
+	pay := func(ctx context.Context, item string) (any, error) { return p.step(ctx, "pay", item) }
+	return Map(ctx, "payments", items, pay, options)
+}
+
+func (p formPrograms) deferral(ctx context.Context, _ *RunningTask, _ []string) (any, error) {
+	_, err := Timeout(ctx, "day", day, func(ctx context.Context) (any, error) {
+		if _, err := p.step(ctx, "poll", "poll"); err != nil {
+			return nil, err
+		}
+		return nil, &RetryLater{Delay: 7 * day, Reason: "pending"}
+	})
+	if errors.Is(err, ErrExpired) {
+		return "expired", nil
+	}
+	return nil, err
 }
 
 func (p formPrograms) deadline(

@@ -147,7 +147,7 @@ func (t *RunningTask) UUID(ctx context.Context) (string, error) {
 	return decide(ctx, f, f.name, func(string) (string, error) { return newUUID(), nil })
 }
 
-// newUUID returns one of version 4.
+// newUUID returns a UUID of version 4.
 func newUUID() string {
 	digits := randomHex(16)
 	variant := strconv.FormatInt(8+rand.Int64N(4), 16)
@@ -185,7 +185,7 @@ func (t *RunningTask) Random(ctx context.Context) (*rand.Rand, error) {
 
 // ApproveOptions are the options of RunningTask.Approve.
 type ApproveOptions struct {
-	// Name is that of AskNamed.
+	// Name names the question, as in AskNamed.
 	Name string
 	// Timeout is the time after which no answer means no. By default, there is no limit.
 	Timeout time.Duration

@@ -231,9 +231,9 @@ func (x *recordIndex) withInputAndCause(call *runCall) []*callRecord {
 	return x.candidates.some(call.byInput(call.Input).withNumber(x.causeOf(call)), 2)
 }
 
-// withArguments returns the first two with equal arguments and function, whatever their cause,
-// scope or key.
-func (x *recordIndex) withArguments(call *runCall) (oldest []*callRecord) {
+// withArguments returns up to limit records with equal arguments and function, whatever their
+// cause, scope or key.
+func (x *recordIndex) withArguments(call *runCall, limit int) (oldest []*callRecord) {
 	contents := []string{
 		call.args().content(),
 		oldContent(call.Input, call.Captured),
@@ -243,7 +243,7 @@ func (x *recordIndex) withArguments(call *runCall) (oldest []*callRecord) {
 		for _, content := range contents {
 			for _, work := range []string{call.Work, anyWork} {
 				key := call.by("arguments").withForm(form).withText(content).withWork(work)
-				records := x.candidates.some(key, 2)
+				records := x.candidates.some(key, limit)
 				isOlder := records != nil &&
 					(oldest == nil || records[0].began.ID < oldest[0].began.ID)
 				if isOlder && x.hasFunctionOf(call, records[0]) {
@@ -260,15 +260,36 @@ func (x *recordIndex) withArguments(call *runCall) (oldest []*callRecord) {
 // That release had another function, key or scope for it. The given record would then belong to a
 // later call, which only the new release has made.
 func (x *recordIndex) hasOlderForm(call *runCall, record *callRecord) bool {
+	if len(call.OuterScopes) > 0 && x.hasOlderInOuterScope(call) {
+		return true
+	}
 	if !x.hasSeveralForms[call.by("name")] {
 		return false
 	}
-	older := orDefault(firstOf(x.withArguments(call)), x.oldestBeforeScopes(call))
+	older := orDefault(firstOf(x.withArguments(call, 1)), x.oldestBeforeScopes(call))
 	if older == nil || older.began.ID >= record.began.ID {
 		return false
 	}
 	form := call.writtenForm(call.Scope, call.Keyed)
 	return x.members.first(form.withNumber(older.attempt)) == nil
+}
+
+// hasOlderInOuterScope reports whether an outer scope has an unclaimed record with this name from
+// an earlier attempt.
+//
+// If the scope of the call has got the name only later, a release may have added that scope.
+func (x *recordIndex) hasOlderInOuterScope(call *runCall) bool {
+	first := x.members.first(call.by("name").withForm(callForm{scope: call.Scope}))
+	if first == nil {
+		return false
+	}
+	for _, scope := range call.OuterScopes {
+		older := firstOf(x.peersWith(call.by("name").withForm(callForm{scope: scope})).remaining)
+		if older != nil && older.began.ID < first.began.ID && older.attempt != first.attempt {
+			return true
+		}
+	}
+	return false
 }
 
 // oldestBeforeScopes returns a record that can be the call's if a release has added scopes and the
@@ -281,7 +302,8 @@ func (x *recordIndex) oldestBeforeScopes(call *runCall) *callRecord {
 	return oldest
 }
 
-// nextInOrder returns those with the name of the call in its sequence, or else with its cause.
+// nextInOrder returns the records with the name of the call in its sequence, or else with its
+// cause.
 func (x *recordIndex) nextInOrder(call *runCall, limit int) []*callRecord {
 	return x.candidates.some(x.orderKey(call), limit)
 }
@@ -363,11 +385,12 @@ func (x *recordIndex) peersWith(key recordKey) *peers {
 // --- The keys of a record ------------------------------------------------------------------------
 
 // rivalForms returns the forms of the records that could belong to a call. Two keys or two scopes
-// tell calls apart. But a release can add or remove a key or a scope.
+// tell calls apart. But a release can add or remove a key or a scope, and add a scope inside
+// another one.
 func rivalForms(call *runCall) (forms []callForm) {
 	scopes := []int64{0, anyScope}
 	if call.Scope != 0 {
-		scopes = []int64{call.Scope, 0}
+		scopes = append(append([]int64{call.Scope}, call.OuterScopes...), 0)
 	}
 	for _, scope := range scopes {
 		if forms = append(forms, callForm{scope, false}); !call.Keyed {

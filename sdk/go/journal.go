@@ -83,6 +83,7 @@ type callRecord struct {
 	isByName       bool // it is found by key and place alone
 	isSaved        bool // the snapshot replaces it
 	isClaimed      bool // by a call of this run
+	isSkipped      bool // a stall has stopped waiting for its call
 	isAfterVoid    bool // it has followed an error whose call runs again
 	wasVoided      bool // it has failed, and has run again or will
 	isRetired      bool // only an equal call can claim it, and it holds up no other

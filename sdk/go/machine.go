@@ -251,6 +251,7 @@ func (m *machine) toDeliver() *runCall {
 		return nil
 	}
 	m.position = max(m.position, m.nextOutcome())
+	m.matcher.onDelivered(call, m.nextOutcome())
 	m.outcomes, m.open, call.isDelivered = m.outcomes[1:], without(m.open, call), true
 	if call.record.hasError() {
 		m.errors = append(m.errors, seenError{call, len(m.calls)})
@@ -406,8 +407,9 @@ func (m *machine) takeAtStall(position int64, isQueued bool) bool {
 	for _, call := range m.held {
 		counts[call.identity()]++
 	}
+	inOrder, waits := matcher.claimedInOrder(m.held), matcher.newestWaits(m.open)
 	return m.takeEach(func(call *runCall) *callRecord {
-		return matcher.equalElsewhere(call, isQueued, counts[call.identity()] > 1)
+		return matcher.equalElsewhere(call, inOrder, waits, isQueued, counts[call.identity()] > 1)
 	})
 }
 
@@ -470,8 +472,7 @@ func (m *machine) obeyDecisions(isQueued bool) bool {
 		if record == nil {
 			continue
 		}
-		isSingledOut := slices.Contains(m.matcher.index.peers(call).singledOut(call), record)
-		switch m.decisions.find(call, record, call.inSequence() || isSingledOut || !isQueued) {
+		switch m.decisions.find(call, record, m.isOnlyClaimant(call, record, isQueued)) {
 		case decisionAccept:
 			m.claim(call, record)
 		case decisionRun:
@@ -481,16 +482,41 @@ func (m *machine) obeyDecisions(isQueued bool) bool {
 	return len(m.held) < count
 }
 
+// isOnlyClaimant reports whether nothing suggests that the blocker of a call belongs to a queued
+// branch.
+func (m *machine) isOnlyClaimant(call *runCall, record *callRecord, isQueued bool) bool {
+	isSingledOut := slices.Contains(m.matcher.index.peers(call).singledOut(call), record)
+	return call.inSequence() || isSingledOut || !isQueued
+}
+
+// wouldOvertake reports whether a skip would pass over the outcome of this call, which a release
+// has changed. Later outcomes would then win the races that this call has won in the first run.
+// The record of a renamed step could also go to a later call that still has the old name.
+func (m *machine) wouldOvertake(blocked pair, position int64, isQueued bool) bool {
+	call, record := blocked.call, blocked.record
+	if record.ended == nil || record.isAfterVoid || record.began.After >= position {
+		return false
+	}
+	isOnlyClaimant := m.isOnlyClaimant(call, record, isQueued)
+	if record.began.Name != call.Name {
+		// Out of lockstep, a semaphore can have admitted another item with a name of its own.
+		return isOnlyClaimant || m.matcher.lockstep.holdsFor(call, record)
+	}
+	return isOnlyClaimant && len(differingArguments(call, record)) > 0
+}
+
 // skipExpected stops waiting for the calls before this position. Their records stay available.
 func (m *machine) skipExpected(position int64, isQueued bool) bool {
 	first := m.missing()
 	if first == nil || first.began.After >= position {
 		return false
 	}
-	if m.isStrict {
-		if blocked := m.firstBlocked(); blocked != nil { // an operator can decide this one
-			m.pause(blocked.mismatch())
-		}
+	blocked := m.blocked()
+	overtakes := slices.ContainsFunc(blocked, func(each pair) bool {
+		return m.wouldOvertake(each, position, isQueued)
+	})
+	if len(blocked) > 0 && (m.isStrict || overtakes) {
+		m.pause(blocked[0].mismatch()) // an operator can decide this one
 	}
 	switch {
 	case first.began.After >= m.firstReplacedID:
@@ -507,18 +533,20 @@ func (m *machine) skipExpected(position int64, isQueued bool) bool {
 	}
 	for m.missing() != nil && m.missing().began.After < position {
 		m.checkNotTaken(m.matcher.misplacedTwin(m.missing()))
+		m.missing().isSkipped = true
 		m.missing().isRequired = false
 	}
 	return true
 }
 
-func (m *machine) firstBlocked() *pair {
+// blocked returns the held calls that an unclaimed record blocks, each with that record.
+func (m *machine) blocked() (pairs []pair) {
 	for _, call := range m.held {
 		if record := m.matcher.blocker(call); record != nil {
-			return &pair{call, record}
+			pairs = append(pairs, pair{call, record})
 		}
 	}
-	return nil
+	return pairs
 }
 
 // passGate begins the new calls when no outcome is left to deliver, or pauses.
@@ -526,8 +554,8 @@ func (m *machine) firstBlocked() *pair {
 // The owner of a blocking record may wait for a step that holds a semaphore, or runs again. Then
 // the other calls go first, and the task pauses only if that does not help.
 func (m *machine) passGate(isQueued bool) {
-	blocked := m.firstBlocked()
-	if blocked == nil || isQueued || blocked.record.isAfterVoid {
+	blocked := m.blocked()
+	if blocked == nil || isQueued || blocked[0].record.isAfterVoid {
 		for _, call := range slices.Clone(m.held) {
 			if m.matcher.blocker(call) == nil {
 				m.begin(call, nil)
@@ -537,7 +565,7 @@ func (m *machine) passGate(isQueued bool) {
 			return
 		}
 	}
-	m.pause(blocked.mismatch())
+	m.pause(blocked[0].mismatch())
 }
 
 // isRunningStep is false for the decision of a form, which waits for other calls.

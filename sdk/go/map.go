@@ -19,7 +19,7 @@ type MapOptions[T any] struct {
 	// Limit is the number of items that run at the same time. By default, all do.
 	Limit int
 	// Key returns what identifies an item in each run, such as its id. By default, that is the JSON
-	// of the item. If a replay has other keys, the task pauses.
+	// of the item. If a replay has other keys, the task pauses. A release can add the first Key.
 	Key func(T) any
 }
 
@@ -118,7 +118,12 @@ func planFanOut[T any](
 	if err != nil {
 		return nil, nil, err
 	}
-	if !slices.Equal(slices.Sorted(slices.Values(keys)), slices.Sorted(slices.Values(start.Keys))) {
+	if !areSameKeys(keys, start.Keys) {
+		// The release that has started the fan-out may have passed no Key. An error means that
+		// the items need one, so they are other items.
+		keys, err = MapOptions[T]{}.keysOf(items)
+	}
+	if err != nil || !areSameKeys(keys, start.Keys) {
 		detail := fmt.Sprintf("other items for %q", storedName(form.run.secret, name))
 		return nil, nil, form.run.pause(mismatch{code: mismatchItems, detail: detail})
 	}
@@ -130,6 +135,11 @@ func planFanOut[T any](
 		indexes, byKey[key] = append(indexes, byKey[key][0]), byKey[key][1:]
 	}
 	return &fanOut{form: form, fanOutStart: start}, indexes, nil
+}
+
+// areSameKeys ignores the order.
+func areSameKeys(keys, others []string) bool {
+	return slices.Equal(slices.Sorted(slices.Values(keys)), slices.Sorted(slices.Values(others)))
 }
 
 // keysOf checks the options, and returns a digest for each item.

@@ -10,7 +10,12 @@ package mq9
 // Together they keep one invariant: a record goes only to the call that has made it, and that call
 // never runs again. docs/design/replay.md#matching has the reasons, and the limits.
 
-import "slices"
+import (
+	"math"
+	"slices"
+)
+
+var kindsOfWaits = []string{kindSleep, kindSignal, kindAnswer, kindResult}
 
 // stallKind says whether the function has made all calls that it can make without an outcome.
 type stallKind int
@@ -40,6 +45,8 @@ type matcher struct {
 	firstEqual     map[recordKey]*runCall // by identity and cause
 	twins          map[recordKey]bool     // by identity and cause
 	timed          map[recordKey]bool     // the same: one such call or record was out of lockstep
+	scopeTwins     map[int64]*runCall     // by scope: its latest twin
+	scopePositions map[int64]int64        // by scope: the highest one that its calls have received
 	borrowers      map[recordKey]*runCall // by the identity of the record that each has taken
 	doubtful       map[recordKey]*runCall // by identity: a twin may have waited behind a semaphore
 	retriedIDs     map[int64]int64        // by scope: the first call that has succeeded late
@@ -58,6 +65,8 @@ func newMatcher(journal *journal) *matcher {
 		firstEqual:     map[recordKey]*runCall{},
 		twins:          map[recordKey]bool{},
 		timed:          map[recordKey]bool{},
+		scopeTwins:     map[int64]*runCall{},
+		scopePositions: map[int64]int64{},
 		borrowers:      map[recordKey]*runCall{},
 		doubtful:       map[recordKey]*runCall{},
 		retriedIDs:     map[int64]int64{},
@@ -102,6 +111,9 @@ func (m *matcher) equal(call *runCall) *callRecord {
 	if record == nil || index.hasOlderForm(call, record) || m.isOfOtherGoroutine(call, record) {
 		return nil
 	}
+	if m.mayBeOfBranch(call) {
+		return nil
+	}
 	if call.inSequence() {
 		return record
 	}
@@ -110,6 +122,23 @@ func (m *matcher) equal(call *runCall) *callRecord {
 		return nil
 	}
 	return record
+}
+
+// mayBeOfBranch reports whether a call of the function, without arguments, also fits an older
+// record of a branch.
+//
+// In some clients, a branch that is alone counts as the function itself. So if a release has
+// changed the cause of the call, the record of the branch and a later one fit equally well.
+func (m *matcher) mayBeOfBranch(call *runCall) bool {
+	if len(call.args()) > 0 || !call.Main || m.index.identical(call) != nil {
+		return false
+	}
+	own := m.index.identicalInSequence(call)
+	if own == nil {
+		return false
+	}
+	oldest := orDefault(firstOf(m.index.withArguments(call, 1)), own)
+	return oldest.began.ID < own.began.ID && !oldest.inSequence() && oldest.scope() == 0
 }
 
 // isOfOtherGoroutine reports whether the function itself makes the call and another goroutine has
@@ -134,6 +163,20 @@ func (m *matcher) isAmbiguous(call *runCall, record *callRecord) bool {
 	}
 	hasTimedTwin := m.timed[key] || m.timed[recordedTwinKey(record)]
 	return hasTimedTwin || record.cause != m.index.causeOf(call)
+}
+
+// isDelayedTwin reports whether a twin in a scope comes behind a call that a release has added to
+// that scope.
+//
+// All calls in a scope have the scope as their cause, so its twins have only their order. If each
+// of them waits for its own added call, the ends of those calls decide that order.
+func (m *matcher) isDelayedTwin(call *runCall) bool {
+	position := m.scopePositions[call.Scope]
+	if position == 0 || !m.twins[m.twinKey(call)] {
+		return false
+	}
+	record := m.index.identical(call)
+	return record != nil && record.isSkipped && record.began.After < position
 }
 
 // mayGetTwin reports whether this record can have a twin that the journal does not mark, for
@@ -198,25 +241,85 @@ func (m *matcher) withFewerFields(call *runCall) *callRecord {
 	return record
 }
 
+// claimedInOrder returns the records that the order of the held calls can assign, whatever their
+// cause.
+//
+// Equal calls start in their recorded order only if one outcome has caused all of them, and none is
+// missing. If each branch waits for its own added step, those steps decide the order.
+func (m *matcher) claimedInOrder(held []*runCall) map[*callRecord]bool {
+	claimants := map[*callRecord][]*runCall{}
+	for _, call := range held {
+		if first := firstOf(m.index.withArguments(call, 1)); first != nil {
+			claimants[first] = append(claimants[first], call)
+		}
+	}
+	inOrder := map[*callRecord]bool{}
+	for first, calls := range claimants {
+		causes := map[int64]bool{}
+		for _, call := range calls {
+			if call.Scope == 0 {
+				causes[call.Cause] = true
+			}
+		}
+		count := len(calls)
+		records := m.index.withArguments(calls[0], count+1)
+		lacksCall := len(records) > count && records[count].began.After == first.began.After
+		if len(causes) > 1 || lacksCall {
+			continue
+		}
+		for _, record := range records[:min(count, len(records))] {
+			inOrder[record] = true
+		}
+	}
+	return inOrder
+}
+
+// newestWaits returns, for each scope, the latest attempt that has begun a wait which is still
+// open.
+func (m *matcher) newestWaits(open []*runCall) map[int64]int64 {
+	attempts := map[int64]int64{}
+	for _, call := range open {
+		if !slices.Contains(kindsOfWaits, call.Kind) || call.record == nil && !m.isNew(call) {
+			continue
+		}
+		attempt := int64(math.MaxInt64)
+		if call.record != nil && call.record.began.ID <= m.journal.last {
+			attempt = call.record.attempt
+		}
+		attempts[call.Scope] = max(attempts[call.Scope], attempt)
+	}
+	return attempts
+}
+
 // equalElsewhere returns, at a stall, the record that differs only in its cause, scope or key.
 //
 // A release has changed the code around the call, or a pool has given its item to another worker.
+// inOrder is the result of claimedInOrder, and waits that of newestWaits.
 // isContested says that another waiting call has the same name and arguments.
-func (m *matcher) equalElsewhere(call *runCall, isQueued, isContested bool) *callRecord {
-	records := m.index.withArguments(call)
+func (m *matcher) equalElsewhere(
+	call *runCall,
+	inOrder map[*callRecord]bool,
+	waits map[int64]int64,
+	isQueued, isContested bool,
+) *callRecord {
+	records := m.index.withArguments(call, 2)
 	record, hasSecond := firstOf(records), len(records) > 1
-	if record == nil || m.isAmbiguous(call, record) || m.hasEqualTwin(record) {
+	if record == nil || m.isAmbiguous(call, record) || m.hasEqualTwin(record) ||
+		m.mayBeOfBranch(call) {
 		return nil
 	}
 	isDescribed := len(call.args()) > 0 && call.Kind != kindSleep
 	if isDescribed && !(call.Unseen != nil && hasSecond) {
 		return record
 	}
+	if m.ownerMayBeWaiting(call, record, waits) {
+		return nil
+	}
 
 	// Without arguments, only the order can say that the record is not that of another branch.
 	isInLockstep := m.lockstep.holdsFor(call, record)
 	startsInOrder := call.Forked && !call.Shuffled && !record.isAfterVoid
-	if startsInOrder && isInLockstep {
+	if startsInOrder && isInLockstep && inOrder[record] {
 		if hasSecond && records[1].cause != record.cause {
 			return nil
 		}
@@ -228,6 +331,16 @@ func (m *matcher) equalElsewhere(call *runCall, isQueued, isContested bool) *cal
 		return nil
 	}
 	return record
+}
+
+// ownerMayBeWaiting reports whether a release may have put an open wait before the call that has
+// made this record.
+//
+// A stall comes after the running steps, but not after waits, which can take days. Only a skip in
+// lockstep shows a release: out of lockstep, unchanged code skips records too.
+func (m *matcher) ownerMayBeWaiting(call *runCall, record *callRecord, waits map[int64]int64) bool {
+	hasNewerWait := waits[record.scope()] > record.attempt
+	return hasNewerWait && m.hasAbandonedRecords && m.lockstep.holdsFor(call, record)
 }
 
 // hasEqualTwin reports whether one of these twins has come unchanged. The others have then lost
@@ -345,6 +458,9 @@ func (m *matcher) fits(call *runCall, record *callRecord, stall stallKind, isCro
 		return false
 	}
 	if call.inSequence() {
+		if m.mayBeOfBranch(call) {
+			return false
+		}
 		isPassed := record.began.ID < call.passed
 		return !isPassed && (isConfirmed || !m.mayFollowOldError(record))
 	}
@@ -502,7 +618,7 @@ func (m *matcher) isNew(call *runCall) bool {
 		return true
 	}
 	mayBeEqual := index.hasName(call) &&
-		(index.withInputAndCause(call) != nil || index.withArguments(call) != nil)
+		(index.withInputAndCause(call) != nil || index.withArguments(call, 1) != nil)
 	return index.atPlace(call) == nil && !mayBeEqual && m.blocker(call) == nil
 }
 
@@ -545,11 +661,21 @@ func (m *matcher) usurper(call *runCall) *runCall {
 	return nil
 }
 
-// misplacedTwin returns a twin of a record whose call does not come. It may have the wrong record.
+// misplacedTwin returns a twin that may have the wrong record, because this call does not come.
+//
+// The missing call is another twin, or has preceded the twins of its scope, and so may have decided
+// their order.
 func (m *matcher) misplacedTwin(skipped *callRecord) *runCall {
 	key := recordedTwinKey(skipped)
 	if first := m.firstEqual[key]; m.twins[key] && first != nil && first.record != nil {
 		return first
+	}
+	twin := m.scopeTwins[skipped.scope()]
+	if twin == nil || twin.record == nil || skipped.ended == nil {
+		return nil
+	}
+	if skipped.ended.At <= twin.record.began.After {
+		return twin
 	}
 	return nil
 }
@@ -558,6 +684,9 @@ func (m *matcher) misplacedTwin(skipped *callRecord) *runCall {
 
 func (m *matcher) onCall(call *runCall) {
 	m.keys.assign(call)
+	if m.isDelayedTwin(call) {
+		m.lockstep.leave()
+	}
 	m.lockstep.onCall(call)
 	call.passed = m.highestClaimed[topicOf(call)]
 	if call.Timed {
@@ -572,8 +701,18 @@ func (m *matcher) onCall(call *runCall) {
 	if call.Twin = m.firstEqual[key].Unseen != call.Unseen; call.Twin {
 		m.twins[key] = true
 	}
+	if call.Twin && call.Scope != 0 {
+		m.scopeTwins[call.Scope] = call
+	}
 	if m.twins[key] { // several goroutines share the scope, so it has no order
 		call.Ordered = false
+	}
+}
+
+// onDelivered notes that a call has received the outcome at this position.
+func (m *matcher) onDelivered(call *runCall, position int64) {
+	if call.Scope != 0 {
+		m.scopePositions[call.Scope] = max(m.scopePositions[call.Scope], position)
 	}
 }
 

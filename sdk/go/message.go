@@ -191,7 +191,7 @@ type Receipt struct {
 	Quarantined bool
 	// DelayID names a delayed message for DelayedCancel and DelayedMove. It is a secret, and empty for other messages.
 	DelayID string
-	// MailAddress is that of the chosen agent, for a Capability.
+	// MailAddress is the address of the chosen agent, for a Capability.
 	MailAddress string
 }
 

@@ -45,7 +45,7 @@ type reference struct {
 	SHA256  string `json:"sha256"`
 	Type    string `json:"type,omitempty"` // of a result: what its bytes mean
 	Key     []byte `json:"key,omitempty"`  // of sealed content: the key of its parts
-	// Of a file in a value.
+	// Only a file in a value has a name and a media type.
 	Name      string `json:"name,omitempty"`
 	MediaType string `json:"media_type,omitempty"`
 }

@@ -24,7 +24,7 @@ const (
 	AnnouncedIgnore AnnouncedServers = "ignore" // never
 )
 
-// orEnvironment returns one of the three values.
+// orEnvironment returns the mode that the option or else the environment sets.
 func (option AnnouncedServers) orEnvironment() (AnnouncedServers, error) {
 	name, given := "AnnouncedServers", strings.TrimSpace(string(option))
 	if given == "" {

@@ -79,7 +79,7 @@ func hasType(value any, name string) bool {
 	return value != nil && name == "object"
 }
 
-// consentWords are those with which people say yes and no.
+// consentWords are the words with which people say yes and no.
 var consentWords = map[bool][]string{
 	true:  strings.Fields("yes y true approve approved accept accepted allow"),
 	false: strings.Fields("no n false deny denied reject rejected refuse refused decline declined"),

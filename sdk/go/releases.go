@@ -179,7 +179,7 @@ func (t *RunningTask) interrupt(ctx context.Context) (isInterrupted bool, err er
 
 // CheckOptions are the options of CheckReplay.
 type CheckOptions struct {
-	// Strict is that of ConsumeOptions.
+	// Strict has the same meaning as in ConsumeOptions.
 	Strict bool
 }
 

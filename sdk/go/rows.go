@@ -165,7 +165,8 @@ func inputJSON(input any, name string) ([]byte, error) {
 	return sortedJSON(value.Result), err
 }
 
-// fieldNames returns those in a type, down to this depth. They change with the code, and not with the data.
+// fieldNames returns the names of the fields in a type, down to this depth. They change with the
+// code, and not with the data.
 func fieldNames(kind reflect.Type, depth int) (names []byte) {
 	if kind == nil || depth == 0 {
 		return nil

@@ -41,6 +41,8 @@ type runCall struct {
 	Exact  bool   // it has no name of its own, so its position says nothing
 	Placed bool   // it gets a Place: its number among the calls with this name
 
+	OuterScopes []int64 `json:"outer_scopes"` // those around its Scope, from the inside
+
 	Forked   bool   // its goroutine has received no outcome itself
 	Shuffled bool   // the order of a map can have given it the arguments of another item
 	Raced    bool   // its arguments can depend on which goroutine was first

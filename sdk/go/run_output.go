@@ -90,7 +90,7 @@ type partSource struct {
 	parts []*emittedPart
 }
 
-// sources returns that of a step, or nothing for nil.
+// sources returns the source of a step, or nothing for nil.
 func (s *stepScope) sources() []*partSource {
 	if s == nil {
 		return nil
@@ -119,7 +119,7 @@ func (o *runOutput) add(part *emittedPart, sources []*partSource) {
 	o.sender.add(part.sent)
 }
 
-// partsOf returns those that are not void.
+// partsOf returns the parts of a source that are not void.
 func (o *runOutput) partsOf(source *partSource) (parts []json.RawMessage) {
 	o.mu.Lock()
 	defer o.mu.Unlock()

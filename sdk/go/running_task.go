@@ -28,7 +28,7 @@ import (
 
 const finishTime = time.Minute // after an error in one branch, the steps of the others have this time to end and to be stored
 
-// finalCodes are those of invalid calls: the next attempt would get them too.
+// finalCodes are the error codes of invalid calls: the next attempt would get them too.
 var finalCodes = []string{
 	"INVALID_REQUEST",
 	"INVALID_HEADER",
@@ -93,10 +93,11 @@ type taskState struct {
 	loadFailure atomic.Pointer[error]   // see loadOnUse
 	hasEnded    atomic.Bool             // the function
 
-	mu           sync.Mutex // also protects Snapshot of root
-	sends        []*pendingSend
-	cleanups     []*stepPlan
-	invalidCalls []error
+	mu             sync.Mutex // also protects Snapshot of root
+	sends          []*pendingSend
+	cleanups       []*stepPlan
+	invalidCalls   []error
+	deferralLimits []deferralLimit
 }
 
 func newRunningTask(worker taskWorker, message *Message) *RunningTask {

@@ -293,7 +293,7 @@ func (r *taskRecord) isAsking() bool {
 	return len(r.Questions) > 0 && len(r.Questions[len(r.Questions)-1]) == 1
 }
 
-// questions returns those of a record. secret is that of the run.
+// questions returns the questions of a record. secret is the secret of the run.
 func (r *taskRecord) questions(secret string) (all []*askedQuestion) {
 	for index, entry := range r.Questions {
 		var marks questionMarks

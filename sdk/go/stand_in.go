@@ -51,7 +51,7 @@ type standIn struct {
 	sends       []SendItem
 	events      []json.RawMessage
 	elapsedMs   int64 // how far the clock is ahead
-	// Of the latest run:
+	// These fields describe the latest run.
 	attempt    int64
 	parts      []json.RawMessage
 	lastUpdate standInRequest // with which it has ended

@@ -446,7 +446,15 @@ func (t *RunningTask) stepOf(ctx context.Context, call string) (*stepScope, erro
 	return nil, nil
 }
 
-func isRetryLater(err error) bool {
-	later, at := (*RetryLater)(nil), (*RetryAt)(nil)
-	return errors.As(err, &later) || errors.As(err, &at)
+func isRetryLater(err error) bool { return deferralIn(err) != nil }
+
+// deferralIn returns the *RetryLater or *RetryAt that an error wraps, or nil.
+func deferralIn(err error) error {
+	if later := (*RetryLater)(nil); errors.As(err, &later) {
+		return later
+	}
+	if at := (*RetryAt)(nil); errors.As(err, &at) {
+		return at
+	}
+	return nil
 }

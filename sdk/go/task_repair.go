@@ -8,7 +8,7 @@ import "context"
 type Pause struct {
 	// Expected is the recorded call, and Actual the call that the function has made instead.
 	Expected, Actual string
-	// Version is that of the worker.
+	// Version is the version of the worker.
 	Version string
 	// Decisions are what Task.Decide permits for this pause: "accept", "run", both, or nothing.
 	Decisions []string

@@ -9,6 +9,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 )
 
@@ -25,7 +26,8 @@ func (expired) Is(target error) bool { return target == context.DeadlineExceeded
 // meanwhile. The duration can be up to a year.
 //
 // The error is ErrExpired if the cancellation has interrupted a step or a wait, or if the function
-// returns the error of its context. Otherwise the function has finished in time.
+// returns the error of its context. A *RetryLater or *RetryAt defers the task until the deadline
+// at most, and is ErrExpired after it. Otherwise the function has finished in time.
 func Timeout[T any](
 	ctx context.Context,
 	name string,
@@ -61,7 +63,8 @@ type timeoutStart struct {
 type timeout struct {
 	*form
 	timeoutStart
-	gate *gate
+	gate  *gate
+	timer *durableCall // nil if the timeout is not recorded
 }
 
 func withTimeout[T any](
@@ -87,7 +90,10 @@ func withTimeout[T any](
 		return nothing, err
 	}
 	var failure error
-	hasFired, err := t.around(ctx, func(ctx context.Context) { result, failure = function(ctx) })
+	hasFired, err := t.around(ctx, func(ctx context.Context) {
+		result, failure = function(ctx)
+		t.limitDeferral(failure)
+	})
 	if err == nil && hasFired {
 		err = t.expiry(ctx, failure)
 	}
@@ -141,6 +147,7 @@ func (t *timeout) startTimer(ctx context.Context) <-chan error {
 		defer hasBegun.set()
 		due := rowExtras{AtMs: t.DeadlineMs}
 		call := t.run.newSleep(ctx, t.name, due)
+		t.timer = call
 		call.isTimer, call.onEntered = true, hasBegun.set
 		call.prepare = func(rowValue) error { // so the cancellation precedes each later outcome
 			t.gate.remove(ErrExpired)
@@ -158,10 +165,61 @@ func (t *timeout) startTimer(ctx context.Context) <-chan error {
 	return ended
 }
 
+// deferralLimit is a *RetryLater or *RetryAt that has left a timeout with this deadline.
+type deferralLimit struct {
+	deferral   error
+	deadlineMs int64
+}
+
+// limitDeferral keeps a *RetryLater or *RetryAt that leaves the block from postponing the timeout.
+//
+// Before the deadline, the worker shortens its delay. After it, this waits for the timer, because
+// code that returns at once would outrun the timer in every run.
+func (t *timeout) limitDeferral(failure error) {
+	deferral := deferralIn(failure)
+	if deferral == nil || !t.isRecorded || t.wasLeftInTime() {
+		return
+	}
+	if t.run.clockMs() >= t.DeadlineMs {
+		<-t.gate.isRemoved.done()
+		return
+	}
+	task := t.run.task
+	task.mu.Lock()
+	defer task.mu.Unlock()
+	task.deferralLimits = append(task.deferralLimits, deferralLimit{deferral, t.DeadlineMs})
+}
+
+// wasLeftInTime reports whether an earlier run has continued after the block.
+func (t *timeout) wasLeftInTime() (wasLeft bool) {
+	t.run.locked(func() {
+		record := t.timer.record
+		wasLeft = t.run.machine.isBehind() || record != nil && record.dropped != nil
+	})
+	return wasLeft
+}
+
+// withinTimeouts shortens a release to the deadline of each timeout that its error has left.
+func (t *RunningTask) withinTimeouts(release AckOptions, err error) AckOptions {
+	t.mu.Lock()
+	limits := slices.Clone(t.deferralLimits)
+	t.mu.Unlock()
+	for _, limit := range limits {
+		nowMs := t.openRun().clockMs()
+		dueMs := max(release.At.UnixMilli(), nowMs+release.Delay.Milliseconds())
+		if errors.Is(err, limit.deferral) && dueMs > limit.deadlineMs {
+			remaining := time.Duration(max(1, limit.deadlineMs-nowMs)) * time.Millisecond
+			release.At, release.Delay = time.Time{}, remaining
+		}
+	}
+	return release
+}
+
 // expiry returns the error for a block whose timer has fired, or nil if its own outcome counts.
 func (t *timeout) expiry(ctx context.Context, failure error) (err error) {
 	isCancellation := errors.Is(failure, context.Canceled) || errors.Is(failure, ErrExpired)
-	isExpired := isCancellation || failure == nil && t.gate.isInterrupted.Load()
+	isUnfinished := isCancellation || isRetryLater(failure)
+	isExpired := isUnfinished || failure == nil && t.gate.isInterrupted.Load()
 	if !t.gate.isInterrupted.Load() {
 		// No call has recorded whether the block has seen the cancellation, and a replay can be
 		// faster or slower outside its steps.

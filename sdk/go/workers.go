@@ -274,7 +274,7 @@ func isInFunction() bool { return strings.Contains(places(), "(*workers).runFunc
 
 // releaseOptions returns the acknowledgement for a *RetryLater or a *RetryAt, and false for other errors.
 func releaseOptions(task *RunningTask, err error) (AckOptions, bool) {
-	options := AckOptions{Outcome: "release"}
+	options, returned := AckOptions{Outcome: "release"}, err
 	switch later, at := (*RetryLater)(nil), (*RetryAt)(nil); {
 	case errors.As(err, &later):
 		err, options.Reason, options.Delay = later, later.Reason, orDefault(
@@ -291,7 +291,7 @@ func releaseOptions(task *RunningTask, err error) (AckOptions, bool) {
 	if task.seal != nil {
 		options.Reason = publicText(task, err)
 	}
-	return options, true
+	return task.withinTimeouts(options, returned), true
 }
 
 // report tells the broker what the function has returned.

@@ -293,11 +293,14 @@ def _page(up: Up, broker: str, path: str) -> Any:
     )
 
 
-def _wait_for_page(up: Up, broker: str, path: str, condition: Callable[[Any], object]) -> None:
-    async def holds() -> bool:
-        return bool(condition(await asyncio.to_thread(_page, up, broker, path)))
+def _wait_for_page(up: Up, broker: str, path: str, condition: Callable[[Any], object]) -> Any:
+    """Return the first version of a page that meets the condition."""
 
-    asyncio.run(until(path, holds))
+    async def fitting_page() -> Any:
+        page = await asyncio.to_thread(_page, up, broker, path)
+        return page if condition(page) else None
+
+    return asyncio.run(until(path, fitting_page))
 
 
 async def _create_consumers(url: str, names: list[str]) -> None:
@@ -328,7 +331,10 @@ def test_whole_cluster_is_shown_and_can_shrink(tmp_path: Path) -> None:
             "/backlogz",
             lambda page: sum(each.get("sent", 0) for each in page["brokers"]) >= 12,
         )
-        largest = _page(up, "broker1", "/mailz?all=1&sort=bytes")
+        # The fourth broker is still getting its share, and a page lacks a shard during its split.
+        largest = _wait_for_page(
+            up, "broker1", "/mailz?all=1&sort=bytes", lambda page: len(page["mailboxes"]) == 12
+        )
         assert (largest["mailboxes_total"], len(largest["mailboxes"]), largest["missing"]) == (
             12,
             12,
@@ -338,7 +344,8 @@ def test_whole_cluster_is_shown_and_can_shrink(tmp_path: Path) -> None:
         assert [(each["name"], each["broker"]) for each in clients] == [("sender", "broker2")]
     names = [f"S{number}" for number in range(8)]
     asyncio.run(_create_consumers(urls["broker2"], names))
-    streams = _page(up, "broker1", "/jsz?consumers=true")["account_details"][0]["stream_detail"]
+    jsz = _wait_for_page(up, "broker1", "/jsz?consumers=true", lambda page: page["consumers"] == 8)
+    streams = jsz["account_details"][0]["stream_detail"]
     assert [(each["name"], each["consumer_detail"][0]["num_pending"]) for each in streams] == [
         (name, 1) for name in names
     ]

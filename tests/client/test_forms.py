@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from contextlib import suppress
+from dataclasses import make_dataclass
 from itertools import count
 
 import anyio
@@ -54,6 +55,51 @@ async def test_items_and_limit_may_be_reordered_in_a_replay():
 
     outcome = await simulate(function)
     assert (outcome.result, len(results_of(outcome, "pay"))) == (list("dcba"), 4)
+
+
+def releases_of_a_fan_out(later_ids, *, adds_key, adds_field):
+    async def function(_, task):
+        is_later = task.message.attempt > 1
+        added = [("note", str, "")] if is_later and adds_field else []
+        line = make_dataclass("Line", ["id", "cents", *added])
+        lines = [line(each, 5) for each in (later_ids if is_later else "ab")]
+        key = (lambda each: each.id) if is_later and adds_key else None
+        paid = await task.map("lines", lambda each: task.step("pay", echo, each.id), lines, key=key)
+        await task.sleep("night", DAY_S)
+        return paid
+
+    return function
+
+
+@pytest.mark.parametrize(("adds_key", "adds_field"), [(True, False), (False, True), (True, True)])
+async def test_release_can_add_a_key_or_a_field_to_items(adds_key, adds_field):
+    outcome = await simulate(releases_of_a_fan_out("ba", adds_key=adds_key, adds_field=adds_field))
+    assert (outcome.result, results_of(outcome, "pay")) == (["b", "a"], ["a", "b"])
+
+
+@pytest.mark.parametrize("later_ids", ["ac", "a", "abc"])
+async def test_added_key_and_field_hide_no_other_item(later_ids):
+    with pytest.raises(ScriptError, match="the items of a fan-out have changed"):
+        await simulate(releases_of_a_fan_out(later_ids, adds_key=True, adds_field=True))
+
+
+async def step_keys_in_a_fan_out(token):
+    async def pay(*_):
+        return mq9.current_task().step_key
+
+    async def function(_, task):
+        async def order(item):
+            return [await task.step("pay", pay, item, token) for _ in range(2)]
+
+        return await task.map("orders", order, ["a", "a", "b"], limit=2)
+
+    return [key for keys in (await simulate(function)).result for key in keys]
+
+
+async def test_step_keys_of_items_do_not_depend_on_a_token():
+    """Simulations share their task id, so the second is like a run after a crash without rows."""
+    keys = await step_keys_in_a_fan_out("first token")
+    assert (await step_keys_in_a_fan_out("fresh token"), len(set(keys))) == (keys, 6)
 
 
 async def test_other_items_pause_the_task():
@@ -176,6 +222,85 @@ async def test_timeout_replays_although_the_code_is_faster():
 
     outcome = await simulate(function)
     assert (outcome.result, outcome.runs) == ("expired", 2)
+
+
+async def defer(delay_s):
+    raise mq9.RetryLater(delay_s)
+
+
+async def defer_in_a_step(task, delay_s):
+    await task.step("poll", defer, delay_s)
+
+
+async def defer_after_a_step(task, delay_s):
+    await task.step("poll", echo, "pending")
+    await defer(delay_s)
+
+
+async def defer_in_an_item(task, delay_s):
+    await task.map("polls", defer, [delay_s])
+
+
+async def defer_in_a_task_group(_, delay_s):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(defer(delay_s))
+
+
+async def defer_in_a_longer_timeout(task, delay_s):
+    async with task.timeout("inner", 2 * HOUR_S):
+        await defer(delay_s)
+
+
+@pytest.mark.parametrize("delay_s", [0.4 * HOUR_S, DAY_S])
+@pytest.mark.parametrize(
+    "block",
+    [
+        defer_in_a_step,
+        defer_after_a_step,
+        defer_in_an_item,
+        defer_in_a_task_group,
+        defer_in_a_longer_timeout,
+    ],
+)
+async def test_retry_later_does_not_postpone_a_timeout(block, delay_s):
+    async def function(_, task):
+        assert task.message.attempt < 10
+        try:
+            async with task.timeout("export", HOUR_S):
+                await block(task, delay_s)
+        except TimeoutError:
+            await task.sleep("night", DAY_S)
+            return "expired"
+
+    outcome = await simulate(function)
+    assert (outcome.result, outcome.elapsed_s) == ("expired", pytest.approx(HOUR_S + DAY_S, abs=60))
+
+
+async def test_retry_later_does_not_postpone_it_in_a_thread():
+    def function(_, task):
+        assert task.message.attempt < 10
+        try:
+            with task.timeout("export", HOUR_S):
+                raise mq9.RetryLater(DAY_S)
+        except TimeoutError:
+            return "expired"
+
+    outcome = await simulate(function)
+    assert (outcome.result, outcome.elapsed_s) == ("expired", pytest.approx(HOUR_S, abs=60))
+
+
+async def test_handled_retry_later_replays_after_the_deadline():
+    async def function(_, task):
+        try:
+            async with task.timeout("export", HOUR_S):
+                await defer(60)
+        except mq9.RetryLater:
+            path = await task.step("fallback", echo, "handled")
+        await task.sleep("night", DAY_S)
+        return path
+
+    outcome = await simulate(function)
+    assert (outcome.result, outcome.runs) == ("handled", 2)
 
 
 async def test_no_step_starts_after_the_deadline():

@@ -14,6 +14,21 @@ from mq9.testing import After, ScriptError, simulate_crashes_sync, simulate_sync
 HOUR_S, DAY_S = 3600, 86_400
 
 
+def test_step_keys_in_forms_do_not_depend_on_a_token():
+    def step_keys(token):
+        def function(_, task):
+            def pay(item):
+                return task.step("pay", lambda *_: task.step_key, item, token)
+
+            with task.timeout("all", DAY_S):
+                return [pay("fee"), *task.map("orders", pay, ["a", "b"]), pay("fee")]
+
+        return simulate_sync(function).result
+
+    keys = step_keys("first token")
+    assert (step_keys("fresh token"), len(set(keys))) == (keys, 4)
+
+
 def test_order_of_completion_replays_against_the_threads():
     orders = []
 

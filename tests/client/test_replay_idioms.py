@@ -7,12 +7,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import make_dataclass
 from itertools import count
+from threading import Event
 from typing import Any
 
 import pytest
 
 import mq9
 from mq9.testing import After, ScriptError, simulate
+from mq9.testing.simulation import QUIET_S
 from sdk.conformance.stepping import DAY_S
 
 pytestmark = pytest.mark.anyio
@@ -22,6 +24,16 @@ SHUFFLED = "paused: a set, `wait` or `as_completed`"
 
 async def echo(value: Any) -> Any:
     return value
+
+
+async def all_completed(*coroutines: Any) -> None:
+    branches = [asyncio.create_task(each) for each in coroutines]
+    try:
+        for ready in asyncio.as_completed(branches):
+            await ready
+    finally:
+        for branch in branches:
+            branch.cancel()
 
 
 async def test_item_of_a_set_gets_no_receipt_of_another() -> None:
@@ -34,6 +46,30 @@ async def test_item_of_a_set_gets_no_receipt_of_another() -> None:
 
     with pytest.raises(ScriptError, match=SHUFFLED):
         await simulate(function)
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+async def test_set_is_seen_through_as_completed(is_nested: bool) -> None:
+    orders = [[0, 8], [8, 0]]
+    receipts = set()
+
+    async def function(_: None, task: mq9.RunningTask) -> None:
+        async def act(name: str, item: int) -> None:
+            receipts.add((item, await task.step(name, echo, item)))
+
+        async def handle(item: int) -> None:
+            await all_completed(act("pay", item), act("ship", item))
+
+        async def worker() -> None:
+            for item in set(orders.pop()):
+                await (all_completed(handle(item)) if is_nested else handle(item))
+                await task.sleep("night", DAY_S)
+
+        await asyncio.gather(worker())
+
+    with pytest.raises(ScriptError, match=SHUFFLED):
+        await simulate(function)
+    assert receipts == {(8, 8)}
 
 
 async def test_result_of_wait_gets_no_approval_of_another() -> None:
@@ -169,6 +205,17 @@ async def test_timeout_around_a_wait_outlasts_its_run(
     outcome = await simulate(function, answers=paid, signals=paid, subtasks=paid)
     assert outcome.elapsed_s - 2 * DAY_S == pytest.approx(min(delay_s, 3600), abs=30)
     assert "replay of task" not in caplog.text
+
+
+@pytest.mark.slow
+async def test_stalled_simulation_skips_no_timeout() -> None:
+    async def function(_: None, task: mq9.RunningTask) -> None:
+        # This blocks the event loop after the wait has begun, and before the run suspends.
+        asyncio.get_running_loop().call_later(0.01, Event().wait, 2 * QUIET_S)
+        await in_set(task.call("paid", "", name="paid"), 3600)
+
+    outcome = await simulate(function, subtasks={"paid": After(DAY_S, True)})
+    assert outcome.elapsed_s == pytest.approx(3600, abs=30)
 
 
 @pytest.mark.parametrize("form", ["wait", "shield"])

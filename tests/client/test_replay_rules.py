@@ -213,6 +213,29 @@ async def test_refactoring_repeats_and_pauses_nothing(release, in_branches, capl
     assert "replay of task" not in caplog.text
 
 
+async def test_new_spelling_swaps_no_equal_calls():
+    """One call is recorded before the release, and an equal one after it."""
+
+    async def charge(account, amount):
+        return f"{account()} paid {amount}"
+
+    async def function(_, task):
+        lock = asyncio.Lock()
+
+        async def pay(name):
+            async with lock:
+                if task.message.attempt == 1:
+                    receipt = await task.step("pay", charge, lambda: name, 5)
+                else:
+                    receipt = await task.step("pay", charge, lambda: name, amount=5)
+                await task.sleep(name, DAY_S)
+                return receipt
+
+        return await asyncio.gather(pay("ann"), pay("bob"))
+
+    assert (await simulate(function)).result == ["ann paid 5", "bob paid 5"]
+
+
 async def test_renamed_step_with_a_token_does_not_pay_again():
     bank = Bank()
 

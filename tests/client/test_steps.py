@@ -6,6 +6,7 @@ import asyncio
 import gc
 import sqlite3
 import threading
+import weakref
 from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass
@@ -336,3 +337,32 @@ async def test_steps_show_results_without_the_notes_of_the_journal(client: mq9.C
         ("parse", None),
         ("approval", True),
     ]
+
+
+@pytest.mark.parametrize("in_branches", [False, True])
+async def test_ended_run_is_freed_without_a_collection(
+    client: mq9.Client, in_branches: bool
+) -> None:
+    runs = []
+
+    async def double(number: int) -> int:
+        return 2 * number
+
+    async def work(number: int, task: mq9.RunningTask) -> list[int]:
+        runs.append(weakref.ref(task.open_run()))
+        if in_branches:
+            return await asyncio.gather(*(task.step("double", double, each) for each in (1, 2)))
+        return [await task.step("double", double, each) for each in (1, 2)]
+
+    box = await client.mailbox_create()
+    gc.disable()
+    try:
+        async with client.work(box, work):
+            for number in range(5):
+                assert await (await client.submit(box, number)).result() == [2, 4]
+            # The worker and the connection's timers can still refer to a run, but no cycle does.
+            remaining = [run for run in runs if run() is not None]
+            gc.collect(0)
+            assert all(run() is not None for run in remaining)
+    finally:
+        gc.enable()

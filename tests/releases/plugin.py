@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ast
 import os
+import shutil
 import sys
 from collections import Counter
 from dataclasses import replace
@@ -56,6 +57,24 @@ def _use_new_sdks() -> None:
     programs = import_module("sdk.conformance.sdks").PROGRAMS
     for language, program in programs.items():
         programs[language] = replace(program, root=Path(os.environ["COMPAT_CHECKOUT"], "sdk"))
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_call(item: pytest.Function) -> None:
+    """Run the release's own interpreter of generated programs with the new JavaScript client.
+
+    The test looks for it beside the driver, where it would find that of the checkout. But the
+    interpreter is the old program here, and only the old test can read its output.
+    """
+    command = item.funcargs.get("interpreter")
+    if item.config.getoption("new") != "client" or not command or command[0] != "node":
+        return
+    new_package = Path(command[-1]).parents[1]
+    project = item.funcargs["tmp_path"]
+    (project / "node_modules").mkdir()
+    (project / "node_modules/mq9").symlink_to(new_package)
+    old_interpreter = item.config.rootpath / "sdk/js/conformance/interpreter.js"
+    command[-1] = str(shutil.copy(old_interpreter, project / "interpreter.mjs"))
 
 
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:

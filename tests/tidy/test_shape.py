@@ -27,7 +27,6 @@ LONG_FUNCTIONS = {
     "mq9/cli/send.py send",
     "mq9/cli/task.py submit",
     "mq9/cli/work.py work",
-    "mq9/client/requests/commands.py fetch",
     "tests/access/test_owner_tokens.py _use",
     "tests/deploy/test_certificates.py test_pods_with_one_wildcard_certificate",
     "tests/meta/commands.py random_command",

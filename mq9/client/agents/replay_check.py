@@ -31,7 +31,9 @@ REPLAY_S_MAX: Final = 120  # The time limit for one task.
 
 
 class ReplayReport(msgspec.Struct, frozen=True):
-    """`problem` says why the task would pause, or is empty.
+    """The result of replaying one open task.
+
+    `problem` says why the task would pause, or is empty.
 
     With `warnings`, it would continue despite these differences.
     """

@@ -398,6 +398,7 @@ class Workers:
                 await self._consumer.nack(message, outcome="dead", reason=f"{code}: {failure}")
             elif isinstance(failure, RetryLater):
                 reason = name if message.sender else failure.reason
+                failure = _within_timeouts(task, failure)
                 log.info(
                     "message %d of %s waits for %g s: %s",
                     message.msg_id,
@@ -456,6 +457,14 @@ def _retry_delay_s(task: RunningTask, failure: Exception) -> float | None:
     chain = chain_of(failure, with_context=False)
     delays_s = [delay_s for each, delay_s in task.link.retry_delays_s if each in chain]
     return max(delays_s, default=0) or None
+
+
+def _within_timeouts(task: RunningTask, deferral: RetryLater) -> RetryLater:
+    """Return a deferral that ends by the deadline of each durable timeout that it has left."""
+    limits_s = [limit_s for each, limit_s in task.link.deferral_limits_s if each is deferral]
+    if not limits_s or deferral.delay_s <= min(limits_s):
+        return deferral
+    return RetryLater(min(limits_s), deferral.reason)
 
 
 def _as_task_failure(failure: Exception) -> TaskFailed:

@@ -329,10 +329,11 @@ class Consumer:
 
     async def __aiter__(self) -> AsyncIterator[Message]:
         self.start()
+        loop = asyncio.get_running_loop()  # only once, because it can cost a system call
         async with Termination(self):
             try:
                 while (message := await self.next_message()) is not None:
-                    self._loop_task = asyncio.current_task()
+                    self._loop_task = asyncio.current_task(loop)
                     yield message
                     # The loop has requested the next message, so the current one is handled.
                     self.on_handled(message)
@@ -557,13 +558,33 @@ class Consumer:
             return True
         return self._client.channel.connection.exchange.link is None
 
-    async def _fetch_first(self) -> bool:
-        """Send the first FETCH on a link. Returns whether there are probably no more messages.
+    @property
+    def _can_resume_with_window(self) -> bool:
+        """Whether a window does all that the first FETCH on a new link would do.
 
-        All consumers of a client get here at the same time. So they take turns, and do not wait for
-        messages.
+        Only a FETCH waits for the link, recovers a lost reply, and tells the broker where the group
+        starts if it no longer exists. A window would start it at the earliest message.
+        """
+        has_fetched = self._generation > 0
+        if not has_fetched or self._is_reply_missing or self._inflight.count:
+            return False
+        if self._client.channel.connection.exchange.link is None:
+            return False
+        options = self._options
+        has_start = options.get("from_id") is not None or options.get("from_time") is not None
+        starts_at_earliest = not has_start and options.get("deliver", "earliest") == "earliest"
+        return starts_at_earliest and self._wants_window
+
+    async def _fetch_first(self) -> bool:
+        """Begin to read on a new link. Returns whether there are probably no more messages.
+
+        All consumers of a client get here at the same time. So they take turns, and their first
+        FETCH does not wait for messages. Most of them need none, and only open their windows again.
         """
         async with self._reading.first_fetches.take():
+            if self._can_resume_with_window:
+                self._generation = self._client.generation
+                return True
             count = 0 if self._is_stopping else self._inflight.fetch_size()
             return count > 0 and await self._fetch(count, 0.0)
 

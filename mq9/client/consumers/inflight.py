@@ -39,7 +39,7 @@ dict.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Container, Iterable
 from typing import Final
 
@@ -112,6 +112,11 @@ class InflightMessages:
         A consumer that fetches ahead gets 0 until half of its window is free, so that it fetches in
         batches.
         """
+        # A consumer asks twice for each message. While the buffer alone fills more than half of the
+        # largest window, this shortcut saves the lock and the calculation of the actual window.
+        buffered = len(self._buffer)
+        if buffered >= self._workers and 2 * buffered > self._limit:
+            return 0
         with self.lock:
             if len(self._handled) + len(self._kept) >= PENDING_ACKS_MAX:
                 return 0
@@ -204,7 +209,7 @@ class InflightMessages:
                 if lease is not None and lease.end_s > now_s:
                     self._started_s[message.msg_id] = self._waiting_since_s = now_s
                     return message
-                self.remove(message.msg_id)
+                self._remove(message.msg_id)
             return None
 
     @property
@@ -221,17 +226,20 @@ class InflightMessages:
             return self.clear_buffer()
 
     def on_handled(self, message: Message, now_s: float) -> bool:
-        """Mark a message for the next batch of acknowledgements. Returns False if it is lost."""
-        with self.lock:
-            self._measure(message.msg_id, now_s)
-            lease = self._leases.get(message.msg_id)
-            if lease is None:
-                return False
-            lease.unfinished.pop(message.msg_id, None)
-            self._kept.discard(message.msg_id)
-            if message.msg_id not in self._reported:  # otherwise it only waits for its confirmation
-                self._handled[message.msg_id] = message
-            return True
+        """Mark a message for the next batch of acknowledgements. Returns False if it is lost.
+
+        The caller holds `lock`, and has checked that the message is not replaced.
+        """
+        msg_id = message.msg_id
+        self._measure(msg_id, now_s)
+        lease = self._leases.get(msg_id)
+        if lease is None:
+            return False
+        lease.unfinished.pop(msg_id, None)
+        self._kept.discard(msg_id)
+        if msg_id not in self._reported:  # otherwise it only waits for its confirmation
+            self._handled[msg_id] = message
+        return True
 
     def on_kept(self, msg_id: int, now_s: float) -> None:
         """Free the worker of a message that the program will acknowledge. The lease continues."""
@@ -248,14 +256,14 @@ class InflightMessages:
         with self.lock:
             self._measure(msg_id, now_s)
             lease = self._leases.get(msg_id)
-            self.remove(msg_id)
+            self._remove(msg_id)
             return None if lease is None else lease.fence
 
     def on_settled(self, msg_id: int, now_s: float) -> None:
         """Forget a message whose outcome the broker has stored. It needs no acknowledgement."""
         with self.lock:
             self._measure(msg_id, now_s)
-            self.remove(msg_id)
+            self._remove(msg_id)
             self._acknowledged.add(msg_id)
 
     def _measure(self, msg_id: int, now_s: float) -> None:
@@ -267,10 +275,10 @@ class InflightMessages:
     def pending_acks(self) -> dict[Lease, list[Message]]:
         """Return the messages that are handled and not acknowledged, by their leases."""
         with self.lock:
-            batches: dict[Lease, list[Message]] = {}
+            batches: dict[Lease, list[Message]] = defaultdict(list)
             for msg_id, message in self._handled.items():
-                batches.setdefault(self._leases[msg_id], []).append(message)
-            return batches
+                batches[self._leases[msg_id]].append(message)
+            return dict(batches)
 
     def reportable(self, awaited: Container[int]) -> tuple[list[Message], list[bytes], bool]:
         """Select the handled messages that can be acknowledged without a reply.
@@ -313,7 +321,7 @@ class InflightMessages:
         """The acknowledgements are durable, or the broker has finally rejected them."""
         with self.lock:
             for msg_id in msg_ids:
-                self.remove(msg_id)
+                self._remove(msg_id)
                 self._acknowledged.add(msg_id)
 
     def on_ack_rejected(self, message: Message, *, is_finished: bool) -> None:
@@ -323,7 +331,7 @@ class InflightMessages:
         comes again, a worker must get it, unless `is_finished`.
         """
         with self.lock:
-            self.remove(message.msg_id)
+            self._remove(message.msg_id)
             if is_finished:
                 self._finished[message.msg_id] = message.create_time_ms
                 if len(self._finished) > PENDING_ACKS_MAX:
@@ -339,21 +347,25 @@ class InflightMessages:
     def remove(self, msg_id: int) -> None:
         """Forget a message, for example because it is lost. The broker may deliver it again."""
         with self.lock:
-            lease = self._leases.pop(msg_id, None)
-            if lease is not None:
-                lease.unfinished.pop(msg_id, None)
-            self._first_fences.pop(msg_id, None)
-            self._started_s.pop(msg_id, None)
-            self._handled.pop(msg_id, None)
-            self._reported.pop(msg_id, None)
-            self._kept.discard(msg_id)
+            self._remove(msg_id)
+
+    def _remove(self, msg_id: int) -> None:
+        """Like `remove`, for a caller that holds `lock`."""
+        lease = self._leases.pop(msg_id, None)
+        if lease is not None:
+            lease.unfinished.pop(msg_id, None)
+        self._first_fences.pop(msg_id, None)
+        self._started_s.pop(msg_id, None)
+        self._handled.pop(msg_id, None)
+        self._reported.pop(msg_id, None)
+        self._kept.discard(msg_id)
 
     def on_lost(self, msg_id: int) -> bool:
         """Forget a message whose lease is lost. Returns whether it was in progress here."""
         with self.lock:
             is_in_progress = msg_id in self._started_s
             self._buffer = deque(message for message in self._buffer if message.msg_id != msg_id)
-            self.remove(msg_id)
+            self._remove(msg_id)
             return is_in_progress
 
     # --- Returning messages to the group ----------------------------------------------------------
@@ -393,5 +405,5 @@ class InflightMessages:
             (self._leases[msg_id].fence, msg_id) for msg_id in msg_ids if msg_id in self._leases
         ]
         for msg_id in msg_ids:
-            self.remove(msg_id)
+            self._remove(msg_id)
         return returned

@@ -57,7 +57,7 @@ class Window:
         workers: int,
         take: Take,
     ) -> None:
-        """`take` gets the messages."""
+        """Create a closed window. `take` gets the messages that arrive through it."""
         self.is_open = False
         self.worker: str | None = None
         self.version: str | None = None

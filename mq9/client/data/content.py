@@ -143,7 +143,7 @@ class Content(io.BufferedReader):
 
     @also_blocking(FinishedBytes)
     async def aread(self) -> bytes:
-        """All of the content."""
+        """Read and return all of the content."""
         return b"".join([chunk async for chunk in self])
 
     @also_blocking(FinishedBytes)
@@ -174,7 +174,7 @@ class Content(io.BufferedReader):
 
     @also_blocking(finished)
     async def asave(self, path: str | os.PathLike[str]) -> None:
-        """As `save`, and never blocks the event loop for long."""
+        """Write the content to a file as `save` does, without blocking the event loop for long."""
         with _replacing(path) as file:
             async for chunk in self:
                 await asyncio.to_thread(file.write, chunk)

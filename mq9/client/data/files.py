@@ -69,7 +69,7 @@ class File:
 
     @also_blocking(FinishedBytes)
     async def aread(self) -> bytes:
-        """All of the content."""
+        """Read and return all of the content."""
         return await self.open().aread()
 
     def save(self, path: str | os.PathLike[str]) -> Awaitable[None]:

@@ -76,7 +76,10 @@ class Key:
         return point(_CURVE, b"\x04" + self.public[:64]), point(_CURVE, self.encryption_point)
 
     def private_keys(self) -> tuple[ec.EllipticCurvePrivateKey, ec.EllipticCurvePrivateKey]:
-        """In the same order. Raises ValueError if the numbers do not belong to the points."""
+        """Return the private keys for signatures and for encryption.
+
+        Raises ValueError if the secret numbers do not belong to the public points.
+        """
         signing, encryption = (
             ec.derive_private_key(int.from_bytes(self.secret[at : at + 32]), _CURVE)
             for at in (0, 32)

@@ -400,9 +400,9 @@ class Receipt(int):
     its id is -1 too. For a `Capability`, `mail_address` is that of the chosen agent.
     """
 
-    duplicate: bool
-    quarantined: bool
-    delay_id: str
+    duplicate: bool = False
+    quarantined: bool = False
+    delay_id: str = ""
     mail_address: str = ""
 
     def __new__(

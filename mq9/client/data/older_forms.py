@@ -45,9 +45,10 @@ def accepts_older(*names: str) -> Callable[[Callable[Params, Result]], Callable[
     def decorate(method: Callable[Params, Result]) -> Callable[Params, Result]:
         @wraps(method)
         def call(*args: Params.args, **kwargs: Params.kwargs) -> Result:
-            for name in names:
-                if name in kwargs:
-                    _rename(kwargs, name, method.__name__)
+            if kwargs:  # Most calls have none, and save the loop.
+                for name in names:
+                    if name in kwargs:
+                        _rename(kwargs, name, method.__name__)
             return method(*args, **kwargs)
 
         return call

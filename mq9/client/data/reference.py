@@ -31,7 +31,9 @@ _match_id: Final = re.compile(r"[0-9a-f]{32}").fullmatch
 
 
 class Reference(msgspec.Struct, frozen=True, omit_defaults=True):
-    """`size` and `sha256` are those of the plain content.
+    """A reference to an object.
+
+    `size` and `sha256` describe the plain content.
 
     Only a result has a `type`, and only sealed content has a `key`.
     """

@@ -61,6 +61,8 @@ def is_tracing() -> bool:
 
 
 def _trace_headers(headers: dict[str, str]) -> dict[str, str]:
+    if not headers:
+        return {}
     return {name.lower(): value for name, value in headers.items() if name.lower() in TRACE_HEADERS}
 
 

@@ -99,7 +99,7 @@ def decode_payload(payload: bytes, headers: Mapping[str, str]) -> Any:
 
 
 def _type_in(headers: Mapping[str, str]) -> str:
-    """Header names are not case sensitive, and some clients change them."""
+    """Return the value of `mq9-type`, in any case: some clients change the case of header names."""
     return headers.get(TYPE) or next(
         (value for name, value in headers.items() if name.lower() == TYPE), ""
     )

@@ -24,6 +24,7 @@ import secrets
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
+from functools import lru_cache
 from typing import Any, Final, TypedDict
 
 import msgspec
@@ -71,6 +72,7 @@ _PRIORITIES: Final = {str(priority): priority for priority in Priority} | {
     "high": Priority.CRITICAL
 }
 _NORMAL: Final = Priority.NORMAL
+_PLAIN_RECEIPT_FIELDS: Final = frozenset({"error", "msg_id"})
 
 
 class AttemptOptions(TypedDict, total=False):
@@ -302,6 +304,16 @@ def subject(command: str, *arguments: str) -> str:
                 reason="it is empty, or has a character or dot that is not allowed in a subject",
             )
     return ".".join((PREFIX + command, *arguments))
+
+
+@lru_cache(maxsize=256)
+def send_subject(mail_address: str) -> str:
+    """Return the subject of a SEND. Raises INVALID_ADDRESS as `subject` does.
+
+    Most programs send many messages to few mailboxes. The cache saves checking the address again
+    for each message.
+    """
+    return subject("MSG.SEND", mail_address)
 
 
 def json_body(fields: Mapping[str, object]) -> bytes:
@@ -599,13 +611,13 @@ def json_messages(data: bytes) -> list[Message]:
         return [message_from(item) for item in reply_fields(data).get("messages") or []]
     if reply.error:
         raise _reply_error(reply.error_code or reply.code, reply.error)
-    if any(item.payload_encoding != "base64" for item in reply.messages):
+    if {item.payload_encoding for item in reply.messages} - {"base64"}:
         return [message_from(item) for item in reply_fields(data)["messages"]]
     return [
         Message(
             item.msg_id,
             item.payload,
-            _PRIORITIES.get(item.priority, Priority.NORMAL),
+            _PRIORITIES.get(item.priority, _NORMAL),
             item.create_time or item.create_time_ms // 1000,
             item.create_time_ms or item.create_time * 1000,
             _sender_headers(item.headers),
@@ -777,8 +789,8 @@ def _integer(text: str | None) -> int:
 
 def _sender_headers(headers: Mapping[str, str]) -> dict[str, str]:
     """Return the headers that the sender set."""
-    if not headers:
-        return {}
+    if HIDDEN_HEADERS.issuperset(headers):
+        return {}  # Most messages have only an idempotency id. This saves the loop below.
     return {name: value for name, value in headers.items() if name.lower() not in HIDDEN_HEADERS}
 
 
@@ -789,6 +801,10 @@ def read_receipt(data: bytes) -> Receipt:
 
 def as_receipt(fields: Mapping[str, Any]) -> Receipt:
     """Build the receipt from the fields of the reply to a SEND."""
+    if fields.keys() == _PLAIN_RECEIPT_FIELDS:
+        # The usual reply has only the id, so the defaults of the class apply. Skipping
+        # `Receipt.__new__` saves a call, and a dictionary of attributes for each message.
+        return int.__new__(Receipt, fields["msg_id"])
     duplicate, quarantined = bool(fields.get("duplicate")), bool(fields.get("quarantined"))
     receipt = Receipt(
         fields["msg_id"],
@@ -866,7 +882,7 @@ class ReplyForm:
         """Record whether the messages of this mailbox are large. An empty list changes nothing."""
         if not messages:
             return
-        size_bytes = sum(len(message.payload) for message in messages)
+        size_bytes = sum([len(message.payload) for message in messages])
         if size_bytes < self.STREAM_FROM_BYTES * len(messages):
             self._large.pop(mail_address, None)
             return

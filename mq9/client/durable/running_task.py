@@ -863,7 +863,7 @@ class RunningTask:
         with self._lock:
             self.link.has_ended = True
         if self._run is not None:
-            self._run.waits.close()
+            self._run.close()
         if self._subtasks is not None:
             self._subtasks.close()
         if self._threads is not None:

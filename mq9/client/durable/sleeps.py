@@ -49,8 +49,9 @@ async def sleep(
     times = {"delay_ms": end_ms - now_ms} if at is None else {"at_ms": end_ms}
     if not call.in_sequence:  # In a sequence, the order identifies a sleep.
         run.add_arguments(call, (), [Argument(field, 0, ms) for field, ms in times.items()])
-    async with run.begin(call) as opened:
-        on_open(opened)
+    opened = run.begin(call)
+    on_open(opened)
+    async with opened:
         if opened.is_new:
             if not opened.rows:
                 await run.begin_new_work()

@@ -18,8 +18,9 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
 from pathlib import PurePath
-from types import CodeType
+from types import CodeType, FunctionType
 from typing import Any, Final, NamedTuple, get_args, get_origin
+from weakref import WeakKeyDictionary
 
 import msgspec
 import msgspec.inspect
@@ -30,7 +31,7 @@ from mq9.client.durable.descriptions import Describer, Description, restored, sh
 from mq9.client.inspection.set_fields import restore_set_fields, set_fields_in
 from mq9.client.inspection.subclasses import fields_of, with_subclass_parts
 from mq9.client.replay.classes import subclasses_of
-from mq9.client.runs.step_store import result_value
+from mq9.client.runs.step_store import BYTES_TYPES, result_value
 from mq9.client.tasks import declared_types as declared
 from mq9.client.tasks.inputs import (
     is_pydantic,
@@ -105,10 +106,11 @@ class ResultType:
 
     def stored(self, result: Any) -> StoredResult:
         """The step has acted, so this accepts any result."""
-        with suppress(Mq9Error, RecursionError):  # half of a character, or a list in itself
-            is_bytes = isinstance(result, bytes | bytearray | memoryview)
-            if is_bytes or (not self._has_union and is_plain(result)):
+        try:
+            if isinstance(result, BYTES_TYPES) or (not self._has_union and is_plain(result)):
                 return StoredResult(result_value(result, _PLACE), {})
+        except (Mq9Error, RecursionError):
+            pass  # The result has half of a character, or contains itself, so it is described.
         describer = Describer()
         try:
             description = describer.describe(result, self._kind, _PLACE)
@@ -285,6 +287,22 @@ def _received(records: Records, convert: Callable[[bytes], Any], value: Any) -> 
 
 _cached_type: Final = lru_cache(maxsize=1024)(ResultType)
 UNDECLARED: Final = ResultType(Any)
+_types_by_function: Final[WeakKeyDictionary[FunctionType, ResultType]] = WeakKeyDictionary()
+
+
+def declared_result_type(function: Callable[..., Any]) -> ResultType:
+    """Return the type of a function's result. Raises INVALID_REQUEST.
+
+    Reading an annotation is slow, so the type is kept for the functions and methods of modules. A
+    local function is new in each run, and its type could refer to it and keep it alive.
+    """
+    definition = getattr(function, "__func__", function)
+    if not isinstance(definition, FunctionType) or "<locals>" in definition.__qualname__:
+        return result_converter(declared_type(function))
+    result_type = _types_by_function.get(definition)
+    if result_type is None:
+        result_type = _types_by_function[definition] = result_converter(declared_type(function))
+    return result_type
 
 
 def result_converter(kind: Any) -> ResultType:

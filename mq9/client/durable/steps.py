@@ -32,12 +32,12 @@ import msgspec
 from mq9.client.data.spans import trace_step
 from mq9.client.data.times import Duration, seconds, seconds_list
 from mq9.client.durable.draining import must_hand_over
-from mq9.client.durable.forms.gates import counted_by_gates, pass_gates
+from mq9.client.durable.forms.gates import counted_by_gates, current_gates, pass_gates
 from mq9.client.durable.step_types import (
     UNDECLARED,
     ResultType,
     StoredResult,
-    declared_type,
+    declared_result_type,
     result_converter,
 )
 from mq9.client.inspection.added_fields import earlier_forms
@@ -101,8 +101,11 @@ class StepOptions:
     key: str | None = None
 
 
-@dataclass(slots=True)
-class StepPlan:
+# Most steps have no options, and share these, because a frozen dataclass is slow to build.
+_NO_OPTIONS: Final = StepOptions("")
+
+
+class StepPlan(msgspec.Struct):
     """One call of `task.step`, as the program has written it."""
 
     name: str
@@ -134,7 +137,8 @@ def plan_step(
     """Check the arguments of `step` or `on_abort`, which `call` names. Raises INVALID_REQUEST."""
     if inspect.iscoroutine(function):
         function.close()  # This avoids the warning that it was never awaited.
-    check_name(name.name if isinstance(name, StepOptions) else name, call)
+    step_name = name.name if isinstance(name, StepOptions) else name
+    check_name(step_name, call)
     if not callable(function):
         reason = (
             f"`{call}` needs the function itself, and then its arguments: {call}({name!r}, write, "
@@ -144,6 +148,8 @@ def plan_step(
     taken: dict[str, Any] = {}  # The keywords that are options of the step.
     if isinstance(name, StepOptions):
         options = name
+    elif keywords.keys().isdisjoint(_KEYWORDS):
+        options = _NO_OPTIONS
     else:
         taken = {each: keywords.pop(each) for each in _KEYWORDS if each in keywords}
         options = StepOptions(name, **taken)
@@ -153,7 +159,7 @@ def plan_step(
         _check_keywords(bound, taken)
     target = called_routine(bound.func)
     plan = StepPlan(
-        name=options.name,
+        name=step_name,
         function=bound,
         input=input_json(_arguments_of(bound)),
         is_async=inspect.iscoroutinefunction(target),
@@ -173,7 +179,7 @@ def plan_step(
 
 
 def _result_type(function: Callable[..., Any], options: StepOptions) -> ResultType:
-    return result_converter(declared_type(function) if options.type is ... else options.type)
+    return declared_result_type(function) if options.type is ... else result_converter(options.type)
 
 
 def _check_options(attempts: object, key: object) -> None:
@@ -227,7 +233,12 @@ def call_of(run: Run, kind: str, plan: StepPlan) -> Call:
     else:
         call = run.describe(kind, plan.name, plan.input)
         call.placed = kind != STEP or (call.main and bool(plan.input))
-        run.take_earlier_input(call, map(input_json, spellings(bound)))
+        if kind == STEP and call.ordered and current_gates.get():
+            # A crash in the step leaves no record, and the next run can pass another token. So
+            # the idempotency key derives from the step's position in its item or timeout. Steps
+            # in a plain `task.branch` keep the keys that release 0.7 has given them.
+            call.placed, call.place_base = True, call.scope
+        run.take_recorded_spelling(call, map(input_json, spellings(bound)))
         if not (call.main and run.dispatcher.is_sequential):
             shapes = [*map(shape_of, values), *sorted(bound.keywords)]
             call.shape = digest(run.secret, input_json(shapes))[:8]
@@ -336,12 +347,12 @@ class Step:
         self._run.warn(call.name, "unstored", short_reason(text))
 
     async def _try_until_ended(self, opened: OpenCall) -> StoredResult:
-        run = self._run
-        if opened.rows:
-            self._shares_key = not (await run.value(opened.rows[0])).get(_NESTED_KEYS)
+        run, rows = self._run, opened.rows  # Each failed try adds a row.
+        if rows:
+            self._shares_key = not (await run.value(rows[0])).get(_NESTED_KEYS)
             self._positions.update((await opened.value()).get(_POSITIONS, {}))
         while True:
-            failures = [each for each in opened.rows if each.number > run.store.retried_at]
+            failures = [each for each in rows if each.number > run.store.retried_at]
             if failures:
                 await run.sleep_until(opened.call.name, failures[-1].due_ms)
             await run.yield_to_question(opened.call.name)
@@ -397,7 +408,7 @@ class Step:
             stored.value["parts"] = parts
         if stored.lost:
             self._warn_of_unstored(opened.call, stored.lost)
-        sends = await send_items(run.link, scope.sends)
+        sends = await send_items(run.link, scope.sends) if scope.sends else None
         opened.end(opened.row(STEP, stored.value), sends, **_measured(scope, started_s))
         return stored
 
@@ -482,18 +493,20 @@ class Step:
         finally:
             current_step.reset(token)
 
-    async def _call_function(self) -> Any:
-        plan = self._plan
-        if plan.timeout_s is None:
-            return await self._call_without_limit()
-        limit = asyncio.timeout(plan.timeout_s)
+    def _call_function(self) -> Awaitable[Any]:
+        if self._plan.timeout_s is None:
+            return self._call_without_limit()
+        return self._call_with_limit(self._plan.timeout_s)
+
+    async def _call_with_limit(self, timeout_s: float) -> Any:
+        limit = asyncio.timeout(timeout_s)
         try:
             async with limit:
                 return await self._call_without_limit()
         except TimeoutError:
             if not limit.expired():
                 raise
-        raise TimeoutError(f"the step {plan.name} took longer than {plan.timeout_s:g} s")
+        raise TimeoutError(f"the step {self._plan.name} took longer than {timeout_s:g} s")
 
     async def _call_without_limit(self) -> Any:
         function = self._plan.function

@@ -56,6 +56,7 @@ from mq9.client.runs.waits import Suspended
 from mq9.client.runtime.background import running_loop
 from mq9.client.runtime.green import Handover
 from mq9.client.tasks.sync_task import SyncTask, Wait, iterate
+from mq9.client.tasks.task import RetryLater
 from mq9.client.tasks.task_records import Part
 
 Params = ParamSpec("Params")
@@ -496,10 +497,12 @@ def _ending_of(
     """Return what a `with` statement raises, given how its form and its body have ended.
 
     An expiry counts only if it has interrupted a call. Whether it has come just before or just
-    after the end of the body differs between runs.
+    after the end of the body differs between runs. A body that raises `RetryLater` has not
+    finished, so it counts as interrupted.
     """
     form_failure = None if form.cancelled() else form.exception()
-    is_too_late = isinstance(form_failure, TimeoutExpired) and not isinstance(failure, Canceled)
+    is_interrupted = isinstance(failure, Canceled | RetryLater)
+    is_too_late = isinstance(form_failure, TimeoutExpired) and not is_interrupted
     return failure if form_failure is None or is_too_late else form_failure
 
 

@@ -43,7 +43,11 @@ class AnswerUse(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.false_if_no(answer)
 
     def false_if_no(self, value: Any) -> Any:
-        """For a value that cannot be refused, such as a choice, a default or a stored answer."""
+        """Return a false value if the answer means no, and the function can take such a value.
+
+        This is for an answer that cannot be refused, such as a choice, a default or a stored
+        answer.
+        """
         if self.is_condition or self.is_shown:
             return False if consent_in(parsed(value)) is False else value
         if self.is_text or self.words:

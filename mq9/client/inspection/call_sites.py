@@ -47,7 +47,7 @@ class CallSite:
         self._scope = list(ast.walk(function)) if function is not None else []
 
     def answer_use(self, boolean_keys: frozenset[str] = frozenset()) -> AnswerUse:
-        """For the call that asks.
+        """Return how the function uses the answer of the call that asks.
 
         A value that the function stores under one of `boolean_keys` is a condition.
         """
@@ -134,7 +134,7 @@ class CallSite:
                 yield node
 
     def _is_logged_after(self, node: ast.AST, tests: list[ast.AST]) -> bool:
-        """As in `if note: print(note)`."""
+        """Whether the last use of the answer is no test, as in `if note: print(note)`."""
         values = [each for each in self._values(node) if isinstance(each, ast.expr)]
         return max(values, key=_end_of) not in tests
 
@@ -174,7 +174,10 @@ class CallSite:
         ]
 
     def _are_tests(self, uses: list[ast.AST], boolean_keys: frozenset[str]) -> bool:
-        """Beside a test, `{"approved": answer}` only records its outcome."""
+        """Whether all uses test the answer.
+
+        Beside a test, `{"approved": answer}` only records its outcome.
+        """
         is_tested = any(self._is_condition(each, boolean_keys) for each in uses)
         return is_tested and all(
             self._is_condition(each, boolean_keys.union(CONSENT_FIELDS)) for each in uses
@@ -208,7 +211,7 @@ class CallSite:
         return False
 
     def _compared_words(self, node: ast.AST) -> list[str]:
-        """Empty for any other use."""
+        """Return the words with which the answer is compared; none for any other use."""
         match parent := self._parents[node]:
             case ast.Attribute(attr="strip" | "lower" | "casefold"):
                 return self._compared_words(self._parents[parent])
@@ -240,7 +243,7 @@ class CallSite:
         return tuple(name for name in uses if self._are_tests(uses[name], boolean_keys))
 
     def _has_default_text(self, node: ast.AST) -> bool:
-        """As in `answer or "nothing"`."""
+        """Whether the answer has a default text, as in `answer or "nothing"`."""
         match self._parents[node]:
             case ast.BoolOp(ast.Or(), [_, ast.Constant(str())]):
                 return True
@@ -268,14 +271,17 @@ class CallSite:
 
 
 def use_in_caller() -> AnswerUse:
-    """For a method `ask`: what the function that has called it does with the answer."""
+    """Return how the function that has called a method `ask` uses the answer."""
     caller = sys._getframe(2)  # noqa: SLF001  # documented
     return _use_of_ask(caller.f_code, caller.f_lasti)
 
 
 @lru_cache
 def _use_of_ask(code: CodeType, offset: int) -> AnswerUse:
-    """A replay passes each of its questions again, so the result is cached."""
+    """Return how the call of `ask` at this instruction uses its answer.
+
+    A replay passes each of its questions again, so the result is cached.
+    """
     return CallSite(code, offset, "ask").answer_use()
 
 

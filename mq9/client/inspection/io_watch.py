@@ -26,7 +26,7 @@ _FULL_LOOKS_MAX: Final = 8
 
 
 class RunTasks(Protocol):
-    """See `Waits`."""
+    """The asyncio tasks of one run. `Waits` implements this."""
 
     function: asyncio.Task[Any] | None
     branches: set[asyncio.Task[Any]]
@@ -46,7 +46,7 @@ class IoWatch:
         self._woken: set[asyncio.Task[Any]] = set()  # by I/O, since the function has last settled
 
     def watch_all(self) -> None:
-        """New branches have started, and any of them can wait for I/O."""
+        """Watch all branches, because new ones have started, and any of them can wait for I/O."""
         if not self._watches_all:
             self._watches_all = True
             self.look()

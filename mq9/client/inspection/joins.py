@@ -6,6 +6,7 @@ An example is the refunds after a `gather` that has returned the error.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Container
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -28,10 +29,11 @@ class Joins:
     """
 
     def __init__(self) -> None:
-        # The failed calls that each waiting task has seen.
-        self._errors: WeakKeyDictionary[asyncio.Task[Any], set[Call]] = WeakKeyDictionary()
+        # The failed calls that each waiting task has seen. Most runs have no error, so the weak
+        # collections are only built at the first one.
+        self._errors: WeakKeyDictionary[asyncio.Task[Any], set[Call]] | None = None
         # The tasks that existed at the latest error.
-        self._older: WeakSet[asyncio.Task[Any]] = WeakSet()
+        self._older: Container[asyncio.Task[Any]] = ()
         self._job_errors: set[Call] = set()
         self._older_jobs: set[Any] = set()
         self._queued: dict[Any, int] = {}  # How many older jobs each pool has not started.
@@ -53,10 +55,13 @@ class Joins:
         # `as_completed` does not show who reads it, so assume the function.
         if not awaiters and function is not None and is_raced(task):
             awaiters = [function]
+        if not awaiters:
+            return
+        if self._errors is None:
+            self._errors = WeakKeyDictionary()
         for each in awaiters:
             self._errors.setdefault(each, set()).add(call)
-        if awaiters:
-            self._older = WeakSet(asyncio.all_tasks())
+        self._older = WeakSet(asyncio.all_tasks())
 
     def on_call(self, call: Call) -> None:
         """Set `joined` of a new call of the current task to the errors that it reacts to."""

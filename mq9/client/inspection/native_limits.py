@@ -88,7 +88,10 @@ def _deadlines_of(coroutine: Any) -> Iterator[float]:
 
 
 def _deadlines_held_by(code: object) -> Iterator[float]:
-    """A waiting coroutine or generator refers to its context managers, or to their exit methods."""
+    """Yield the deadlines of the active timeouts around a coroutine or generator.
+
+    A waiting coroutine or generator refers to its context managers, or to their exit methods.
+    """
     for referent in gc.get_referents(code):
         manager: Any = referent.__self__ if type(referent) is MethodType else referent
         kind = type(manager)

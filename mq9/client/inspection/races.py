@@ -28,7 +28,10 @@ class _Branches:
     records_races: bool = False  # The sequence uses `task.first` or another explicit form.
 
     def poll_jobs(self) -> None:
-        """A callback of a job would run after the function has continued."""
+        """Notice the jobs that have ended.
+
+        A callback of a job would be too late: it would run after the function has continued.
+        """
         ended = {each for each in self.jobs if each.done()}
         self.jobs -= ended
         self.has_winner |= bool(ended)
@@ -84,7 +87,10 @@ class Races:
             branches.has_winner = branches.has_late_winner = False
 
     def follows_race(self, call: Call, scope: str, missing: Record | None) -> bool:
-        """For a call of a sequence. `missing` is the first recorded call that has not come."""
+        """Whether a call of a sequence acts on a race of its branches.
+
+        `missing` is the first recorded call that has not come.
+        """
         branches = self._branches[scope]
         if call.kind == STEP and not call.work:  # Only an explicit form has no function.
             self._branches[scope] = _Branches(records_races=True)

@@ -36,7 +36,10 @@ def restore_set_fields(result: Any, entries: list[list[Any]]) -> None:
 
 
 def _models_in(value: Any, path: _Path, outer_ids: frozenset[int]) -> Iterator[tuple[_Path, Any]]:
-    """`outer_ids` are those of the values around this one, because a value can contain itself."""
+    """Yield the pydantic models in a value, each with its path.
+
+    `outer_ids` are the ids of the enclosing values, because a value can contain itself.
+    """
     if id(value) in outer_ids:
         return
     if hasattr(type(value), "model_fields_set"):
@@ -47,7 +50,10 @@ def _models_in(value: Any, path: _Path, outer_ids: frozenset[int]) -> Iterator[t
 
 
 def _parts_of(value: Any) -> Iterable[tuple[str | int, Any]]:
-    """The items of a set are left out, because they have no position."""
+    """Return the parts of a value, each with its name or position.
+
+    The items of a set are left out, because they have no position.
+    """
     if declared.has_fields(type(value)):
         return declared.attributes_of(value).items()
     if isinstance(value, abc.Mapping):

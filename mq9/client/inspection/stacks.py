@@ -298,6 +298,38 @@ def awaiters_of(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:
         future = _woken_by(future)
 
 
+class Waiters:
+    """Finds the tasks that wait for a task, like `awaiters_of`, but also through `as_completed`.
+
+    The reader of `as_completed` shows only while it waits for the next result. So this remembers it
+    for the time that it spends in the body of its loop.
+    """
+
+    def __init__(self) -> None:
+        self._readers: dict[asyncio.Queue[Any], asyncio.Future[Any]] = {}
+
+    def of(self, task: asyncio.Task[Any]) -> list[asyncio.Task[Any]]:
+        chain: dict[asyncio.Future[Any], None] = {}
+        future: asyncio.Future[Any] | None = task
+        while future is not None and future not in chain:
+            chain[future] = None
+            future = _woken_by(future) or self._reader_of(future)
+        return [each for each in chain if isinstance(each, asyncio.Task) and each is not task]
+
+    def _reader_of(self, future: asyncio.Future[Any]) -> asyncio.Future[Any] | None:
+        for callback, _ in getattr(future, "_callbacks", None) or ():
+            # The queue of results is in a closure, and from Python 3.13 on in an iterator.
+            iterator = getattr(callback, "__self__", None)
+            queue = _variables_of(callback).get("done") or getattr(iterator, "_done", None)
+            if not isinstance(queue, asyncio.Queue):
+                continue
+            for getter in getattr(queue, "_getters", ()):
+                if (reader := _woken_by(getter)) is not None:
+                    self._readers[queue] = reader
+            return self._readers.get(queue)
+        return None
+
+
 def _woken_by(future: asyncio.Future[Any]) -> asyncio.Future[Any] | None:
     """Return the task or future that this one wakes, also through `gather`, `wait` or `shield`."""
     for callback, _ in getattr(future, "_callbacks", None) or ():

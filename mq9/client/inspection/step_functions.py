@@ -17,8 +17,10 @@ from contextlib import suppress
 from functools import partial
 from itertools import islice
 from types import FunctionType, MethodType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 from uuid import UUID
+
+import msgspec
 
 from mq9.client.inspection.subclasses import fields_of
 
@@ -29,8 +31,11 @@ _FIELDS_MAX: Final = 20  # of one captured value
 _FIELD_NAME_CHARS_MAX: Final = 32
 
 
-class Argument(NamedTuple):
-    """`slot` is its position in the signature, or its name if it has no position."""
+class Argument(msgspec.Struct, frozen=True):
+    """An argument of a step.
+
+    `slot` is its position in the signature, or its name if it has no position.
+    """
 
     name: str
     slot: int | str
@@ -43,7 +48,10 @@ def is_field_name(key: object) -> bool:
 
 
 def function_name(function: Callable[..., Any]) -> str:
-    """A lambda has none, so the names and constants in its code stand for it."""
+    """Return the name of a function.
+
+    A lambda has none, so the names and constants in its code stand for it.
+    """
     name = str(getattr(function, "__qualname__", type(function).__qualname__))
     code = getattr(function, "__code__", None) if name.endswith("<lambda>") else None
     if code is None:
@@ -119,13 +127,16 @@ def captured_arguments(
     `is_bare`: the step is given nothing that JSON can represent. Only then do the variables of its
     closure count, because those of other functions are mostly counters and collections.
     """
-    given = [(each.name, each.value) for each in arguments]
     if is_bare:
-        values = [*given, *_variables_of(function)]
+        values = [(each.name, each.value) for each in arguments]
+        values += _variables_of(function)
         fields = [field for name, value in values for field in _fields(name, value)]
     else:
-        values = [*given, ("self", getattr(function, "__self__", None))]
-        if not (objects := [each for each in values if not _is_data(each[1])]):
+        objects = [(each.name, each.value) for each in arguments if not _is_data(each.value)]
+        owner = getattr(function, "__self__", None)
+        if not _is_data(owner):
+            objects.append(("self", owner))
+        if not objects:
             return []
         fields = [field for name, value in objects for field in _attributes(name, value)]
     described = [(name, value) for name, value in fields if isinstance(value, _CAPTURED_TYPES)]

@@ -17,7 +17,10 @@ from mq9.client.tasks.inputs import json_converter
 
 
 def with_subclass_parts(converted: Any, parts: Iterable[Sequence[Any]]) -> Any:
-    """Raises ValueError."""
+    """Return the converted result with the stored subclass parts at their paths.
+
+    Raises ValueError.
+    """
     by_path = {tuple(path): (name, value) for path, name, value in parts}
     return _with_parts(converted, by_path, ()) if by_path else converted
 

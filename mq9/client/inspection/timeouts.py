@@ -27,7 +27,7 @@ _EARLY_S: Final = 0.001  # This module must fire a timeout before the event loop
 
 
 class Store(Protocol):
-    """See `StepStore`."""
+    """The part of `StepStore` that timeouts need."""
 
     rows: list[Row]
     retried_at: int
@@ -51,6 +51,10 @@ class Timeouts:
         for row in store.rows:
             if row.kind == CALLS and isinstance(row.value, dict):
                 self._load(row)
+
+    def drop_callbacks(self) -> None:
+        """Forget the callback of a run that is closed and has no open call; see `Run.close`."""
+        del self._write
 
     def _load(self, row: Row) -> None:
         """Read the timeouts of a row. A retry gives a new timeout to the calls that run again."""

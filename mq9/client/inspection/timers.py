@@ -24,7 +24,9 @@ _LOOPS: Final = (ast.For, ast.While, ast.AsyncFor, ast.AsyncWith, ast.ListComp, 
 
 
 class Timer(NamedTuple):
-    """`source` is an `asyncio.timeout`, or the future on which `wait` or `wait_for` blocks.
+    """A timeout of asyncio.
+
+    `source` is an `asyncio.timeout`, or the future on which `wait` or `wait_for` blocks.
 
     `when` is in loop time.
     """

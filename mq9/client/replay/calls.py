@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -32,52 +33,55 @@ class Call:
     name: str
 
     # What the call is given. Everything is a digest.
-    input: str  # the scope, and the explicit key or else the arguments. Idempotency keys use it
-    plain: str = ""  # `input` without the scope and the key, if the call has one of them
-    args: dict[str, str] = field(default_factory=dict)  # each argument, by its name
-    captured: str = ""  # the arguments that `input` lacks, such as the variables of a closure
-    work: str = ""  # the name of a step's function
-    shape: str = ""  # the field names in the input. Only workers of release 0.7 read it
+    input: str  # The scope, and the explicit key or else the arguments. Idempotency keys use it.
+    plain: str = ""  # `input` without the scope and the key, if the call has one of them.
+    args: dict[str, str] = field(default_factory=dict)  # Each argument, by its name.
+    captured: str = ""  # The arguments that `input` lacks, such as the variables of a closure.
+    work: str = ""  # The name of a step's function.
+    shape: str = ""  # The field names in the input. Only workers of release 0.7 read them.
     # The objects that the call uses, and that no argument describes. They are never stored.
     unseen: tuple[object, ...] = ()
 
     # Where the call comes from.
-    cause: int = 0  # the id of the last outcome that its branch has received
-    scope: int = 0  # identifies the `task.branch` around it
-    main: bool = False  # the function itself makes it, outside every scope
-    ordered: bool = False  # the branch that owns the scope makes it
-    forked: bool = False  # its branch has inherited the cause, and has received no outcome itself
-    shuffled: bool = False  # the order of a set can have given it the arguments of another item
-    raced: bool = False  # one branch of its sequence has just ended, and others still run
-    late_ms: int = 0  # not 0: something other than an outcome has woken its branch, after this time
-    site: str = ""  # its file and line, for people
+    cause: int = 0  # The id of the call whose outcome the branch has received last.
+    scope: int = 0  # The number of the `task.branch` around the call, or 0.
+    outer_scopes: Sequence[int] = ()  # The scopes around that one, from the inside.
+    main: bool = False  # The function itself makes the call, outside every scope.
+    ordered: bool = False  # The branch that owns the scope makes the call.
+    forked: bool = False  # The branch has inherited the cause, and has received no outcome.
+    shuffled: bool = False  # The order of a set can have given the call another item.
+    raced: bool = False  # One branch of the sequence has just ended, and others still run.
+    # If something other than an outcome has woken the branch, this is how long that took.
+    late_ms: int = 0
+    site: str = ""  # The file and the line, for people.
 
     # How it is matched.
-    keyed: bool = False  # `input` is an explicit key
-    exact: bool = False  # it has no name of its own, so its position says nothing
-    optional: bool = False  # a replay may skip it
-    is_decision: bool = False  # it is a step of a form or a race, which can wait for other calls
-    placed: bool = False  # it gets a `place`: its number among the calls with this name
-    child: str = ""  # for a subtask without a name: the start of its key in the broker
+    keyed: bool = False  # `input` is an explicit key.
+    exact: bool = False  # The call has no name of its own, so its position says nothing.
+    optional: bool = False  # A replay may skip the call.
+    is_decision: bool = False  # The call is a step of a form or a race, and can wait for others.
+    placed: bool = False  # The call gets a `place`.
+    place_base: int = 0  # If not 0, the scope counts its own places, starting after this number.
+    child: str = ""  # For a subtask without a name, the start of its key in the broker.
 
     # Which error it reacts to.
-    follows: Call | None = None  # the outcome that its branch has received last, or handles
-    handles: bool = False  # it is made in an exception handler for the error of `follows`
-    joins: bool = False  # its branch has waited for other branches, and may have seen their errors
-    joined: frozenset[Call] = frozenset()  # the same, where the client knows whose errors these are
+    follows: Call | None = None  # The call whose outcome the branch has received last, or handles.
+    handles: bool = False  # The call is in an exception handler for the error of `follows`.
+    joins: bool = False  # The branch has waited for others, and may have seen their errors.
+    joined: frozenset[Call] = frozenset()  # The calls with those errors, if the client knows them.
 
     # Set by the machine.
-    number: int = 0  # among all calls of the run
-    key: str = ""
-    place: int = 0
-    timed: bool = False  # it was made out of lockstep
-    twin: bool = False  # an earlier call is equal, but uses other unseen objects
-    passed: int = 0  # the highest id that earlier calls with its name have claimed
+    number: int = 0  # The count among all calls of the run.
+    key: str = ""  # The explicit key, or else `input` with the count among the equal calls.
+    place: int = 0  # The count among the calls with this name, or 0.
+    timed: bool = False  # The call was made out of lockstep.
+    twin: bool = False  # An earlier call is equal, but uses other unseen objects.
+    passed: int = 0  # The highest id that earlier calls with this name have claimed.
     record: Record | None = None
 
     @property
     def in_sequence(self) -> bool:
-        """Whether it belongs to calls that have one order: those of the function, or of a scope."""
+        """Whether the call is in a sequence: the calls of the function itself, or of a scope."""
         return self.main or self.ordered
 
 
@@ -129,21 +133,28 @@ class CallKeys:
 
     def __init__(self) -> None:
         self._counts: defaultdict[tuple[str, ...], int] = defaultdict(int)
-        self._used: set[tuple[str, str, str | int]] = set()  # the keys and places of records
+        self._used: set[tuple[str, str, str | int]] = set()  # The keys and places of records.
 
     def assign(self, call: Call) -> None:
+        """Count a call among the equal ones, and among those with its name."""
         call.key = call.input if call.keyed else self._next_key(call)
         if call.placed:
-            call.place = self._next(call.kind, call.name)
+            call.place = self._next_place(call)
 
     def make_unique(self, call: Call) -> None:
-        """A new call must not get the idempotency key of a recorded one."""
+        """Advance the key and place of a new call past the recorded ones.
+
+        Otherwise it would get the idempotency key of a call that has already run.
+        """
+        if not self._used:
+            return
         while not call.keyed and (call.kind, call.name, call.key) in self._used:
             call.key = self._next_key(call)
         while call.placed and (call.kind, call.name, call.place) in self._used:
-            call.place = self._next(call.kind, call.name)
+            call.place = self._next_place(call)
 
     def reserve(self, began: Began) -> None:
+        """Keep new calls from getting the key and the place of this record."""
         self._used.add((began.kind, began.name, began.key))
         self._used.add((began.kind, began.name, began.place))
 
@@ -153,6 +164,9 @@ class CallKeys:
 
     def _next_key(self, call: Call) -> str:
         return f"{call.input}.{self._next(call.kind, call.name, call.input)}"
+
+    def _next_place(self, call: Call) -> int:
+        return call.place_base + self._next(call.kind, call.name, str(call.place_base))
 
     def _next(self, *names: str) -> int:
         self._counts[names] += 1

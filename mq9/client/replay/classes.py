@@ -28,12 +28,12 @@ def _is_module_of_program(module: str) -> bool:
 
 
 def class_name(kind: type, separator: str = ".") -> str:
-    """The name that a journal stores. Those of stored exceptions have `:` after the module."""
+    """Return the name that a journal stores. Stored exceptions have `:` after the module."""
     return f"{kind.__module__}{separator}{kind.__qualname__}"
 
 
 def global_class(name: str) -> Any:
-    """The class that a module has under this `class_name`, with either separator. None if there is none."""
+    """Return a module's class with this `class_name`, with either separator, or None."""
     parts = name.replace(":", ".").split(".")
     for length in range(len(parts) - 1, 0, -1):
         found: Any = sys.modules.get(".".join(parts[:length]))
@@ -45,7 +45,10 @@ def global_class(name: str) -> Any:
 
 
 def loaded_class(name: str) -> Any:
-    """The inverse of `class_name`. Of a class inside a function, this is the newest one. Raises LookupError."""
+    """Return the class with this `class_name`. Raises LookupError.
+
+    A function can define its class many times. Then this returns the newest one.
+    """
     found = global_class(name)
     if found is None:
         found = next((each for each in subclasses_of(object) if class_name(each) == name), None)
@@ -55,7 +58,10 @@ def loaded_class(name: str) -> Any:
 
 
 def subclasses_of(base: type) -> Iterator[Any]:
-    """At any depth: the newest first, and each before its bases. A class with several bases can appear several times."""
+    """Yield the subclasses at any depth: the newest first, and each before its bases.
+
+    A class with several bases can appear several times.
+    """
     children: list[type] = type.__subclasses__(base)
     for child in reversed(children):
         yield from subclasses_of(child)
@@ -69,7 +75,7 @@ def subclasses_of(base: type) -> Iterator[Any]:
 
 
 def namesakes_of(kind: type) -> list[str]:
-    """The other exception classes with this name. None of them is the class after a move."""
+    """Return the other exception classes with this name. A move cannot lead to one of them."""
     names = {class_name(each, ":") for each in _exception_classes(kind.__name__)}
     return sorted(names - {class_name(kind, ":")})
 
@@ -77,9 +83,10 @@ def namesakes_of(kind: type) -> list[str]:
 def exception_class(
     name: str, bases: Sequence[str], namesakes: Sequence[str], *, was_global: bool
 ) -> type[Exception]:
-    """The class for a stored name such as `shop.errors:Declined`. Raises UnknownClass.
+    """Return the class for a stored name such as `shop.errors:Declined`. Raises UnknownClass.
 
-    `was_global`: it is known that the module had the class under this name in the first run.
+    `was_global` says that the module is known to have had the class under this name in the first
+    run.
     """
     if (found := _find_exception_class(name, namesakes)) is not None:
         return found
@@ -100,19 +107,20 @@ def exception_class(
 def stand_in(
     name: str, module: str, bases: list[type[Exception]], **members: Any
 ) -> type[Exception]:
-    """A class that each handler for one of these bases catches."""
+    """Create a class that each handler for one of these bases catches."""
     nearest = [
         base
         for base in dict.fromkeys(bases)
         if not any(other is not base and issubclass(other, base) for other in bases)
     ]
     members |= {"__module__": module, "is_stand_in": True}
-    with suppress(TypeError):  # their layouts conflict
+    with suppress(TypeError):  # The layouts of the bases can conflict.
         return type(name, tuple(nearest), members)
     return type(name, (nearest[0],), members)
 
 
 def _find_exception_class(name: str, namesakes: Sequence[str]) -> type[Exception] | None:
+    """Return the loaded class for a stored name, also after a move. Raises UnknownClass."""
     module, _, qualified_name = name.partition(":")
     found = global_class(name)
     if isinstance(found, type) and issubclass(found, Exception):
@@ -123,27 +131,27 @@ def _find_exception_class(name: str, namesakes: Sequence[str]) -> type[Exception
     classes = _exception_classes(qualified_name.rpartition(".")[2])
     # A function defines a new class in each run, and the handlers know only one of them.
     same = [each for each in classes if class_name(each, ":") == name]
-    moved = [
-        each
-        for each in classes
-        if each not in same
-        and class_name(each, ":") not in namesakes
-        and (is_of_program(each) or _package_of(each.__module__) == _package_of(module))
-        and (not same or each.__qualname__ == qualified_name)
-    ]
+    moved = []
+    for each in classes:
+        if each in same or class_name(each, ":") in namesakes:
+            continue
+        # A class does not move into a foreign library.
+        can_have_moved = is_of_program(each) or _package_of(each.__module__) == _package_of(module)
+        if can_have_moved and (not same or each.__qualname__ == qualified_name):
+            moved.append(each)
     if len(new_names := {class_name(each, ":") for each in moved}) > 1:
         raise UnknownClass(
             f"the exception class {name} can be {' or '.join(sorted(new_names))}: "
             "keep its old name as an alias until its tasks have ended"
         )
-    classes = same + moved
-    if len(classes) > 1:
-        return stand_in(classes[0].__name__, classes[0].__module__, classes)
-    return classes[0] if classes else None
+    fitting = same + moved
+    if len(fitting) > 1:
+        return stand_in(fitting[0].__name__, fitting[0].__module__, fitting)
+    return fitting[0] if fitting else None
 
 
 def _exception_classes(name: str) -> list[type[Exception]]:
-    """The loaded ones with this `__name__`, the newest first."""
+    """Return the loaded exception classes with this `__name__`, the newest first."""
     named = (each for each in subclasses_of(Exception) if each.__name__ == name)
     return list(dict.fromkeys(each for each in named if "is_stand_in" not in vars(each)))
 
@@ -157,7 +165,7 @@ def _exists_only_on_demand(module: str, qualified_name: str, *, was_global: bool
             (each.__module__, each.__qualname__.rpartition(".")[0]) == scope
             for each in subclasses_of(Exception)
         )
-    if module in sys.modules:  # a library such as botocore builds its classes at run time
+    if module in sys.modules:  # A library such as botocore builds its classes at run time.
         return not was_global and _is_library(_package_of(module))
     # Only the step imports the module. A replay must not: a journal could then start any script.
     return _can_be_imported(module)
@@ -184,7 +192,7 @@ def _is_library(package: str) -> bool:
 
 
 def _origin_of(package: str) -> str | None:
-    """The file or folder from which Python would import it. This runs none of its code."""
+    """Return the file or folder from which Python would import a package, without importing it."""
     with suppress(ImportError, ValueError):
         if (spec := find_spec(package)) is not None:
             return spec.origin or next(iter(spec.submodule_search_locations or ()), "")

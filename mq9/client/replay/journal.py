@@ -1,4 +1,10 @@
-"""The journal of a task: its rows, the events in their field `order`, and the calls that these describe. No IO."""
+"""The journal of a task: its rows, their events, and the records that these describe. No I/O.
+
+A *row* is what the broker stores. Its field `order` has the *events* since the previous row, such
+as a call that began or an outcome. `Journal` folds the events into one *record* for each call. Rows
+of format 1 have no events, so their records are derived from the rows themselves.
+docs/design/replay.md#journal describes the format.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +33,7 @@ CHECKPOINT: Final = "checkpoint"
 CALLS: Final = "calls"
 WARNING: Final = "warning"
 
-LAST_TRY: Final = 1  # `ref` of a failure
+LAST_TRY: Final = 1  # The `ref` of a failure that no further try follows.
 _CALL_OF_ROW: Final = {FAILURE: STEP, WAIT: SIGNAL} | {
     kind: kind for kind in (STEP, SLEEP, SIGNAL, ANSWER, SUBTASK, RESULT, CLEANUP)
 }
@@ -45,10 +51,10 @@ class Began(_Event, tag="call"):
     name: str
     key: str
     place: int = 0
-    after: int = 0  # the highest position that the function had received
+    after: int = 0  # The highest position that the function had received.
     cause: int = 0
     shape: str = ""
-    hint: str = ""  # `captured` of a call without a scope, in the field that release 0.7 reads
+    hint: str = ""  # Without a scope, `captured` goes into this field, which release 0.7 reads.
     late_ms: int = 0
     main: bool = False
     optional: bool = False
@@ -61,9 +67,9 @@ class Began(_Event, tag="call"):
     timed: bool = False
     twin: bool = False
     child: str = ""
-    handles: int = 0  # the id of the call in whose exception handler it was made
-    replaces: int = 0  # the id of the record in whose place an operator has let it run
-    repair: str = ""  # the token of that decision
+    handles: int = 0  # The id of the call in whose exception handler this call was made.
+    replaces: int = 0  # The id of the record in whose place an operator has let this call run.
+    repair: str = ""  # The token of that decision.
 
 
 class Wrote(_Event, tag="row"):
@@ -78,7 +84,7 @@ class Ended(_Event, tag="end"):
     id: int
     at: int
     error: bool = False
-    final: bool = False  # only a retry of the task repeats the call
+    final: bool = False  # Only a retry of the task repeats the call.
 
 
 class Dropped(_Event, tag="drop"):
@@ -93,7 +99,7 @@ class Voided(_Event, tag="void"):
     """The error or cancellation of this call has ended an attempt, so the call runs again."""
 
     id: int
-    final: bool = False  # only if a retry of the task follows this row directly
+    final: bool = False  # The event counts only if a retry of the task follows its row directly.
 
 
 class Patched(_Event, tag="patch"):
@@ -127,10 +133,10 @@ class Row(msgspec.Struct, eq=False, gc=False):
     number: int = 0
     attempt: int = 0
     due_ms: int = 0
-    object: bool = False  # `value` is a reference
-    is_own: bool = False  # this run has made or opened it, so its value is plain
-    round: int | None = None  # in which a subtask was submitted
-    time_ms: int = 0  # when the broker has stored it; 0 for the rows of this run
+    object: bool = False  # `value` is a reference to an object.
+    is_own: bool = False  # This run has made or unsealed the row, so its value is plain.
+    round: int | None = None  # The round in which a subtask was submitted.
+    time_ms: int = 0  # When the broker has stored the row; 0 for the rows of this run.
 
 
 @dataclass(slots=True, eq=False)
@@ -141,26 +147,29 @@ class Record:
     rows: list[Row] = field(default_factory=list)
     ended: Ended | None = None
     dropped: Dropped | None = None
-    is_required: bool = False  # later outcomes wait for this call
-    is_by_name: bool = False  # it is found by key and place alone
-    is_saved: bool = False  # the snapshot replaces it
-    is_claimed: bool = False  # by a call of this run
-    is_after_void: bool = False  # it has followed an error whose call runs again
-    was_voided: bool = False  # it has failed, and has run again or will
-    is_retired: bool = False  # only an equal call can claim it, and it holds up no other
-    is_superseded: bool = False  # an equal record replaces it, so no call can claim it
-    handlers: list[Record] = field(default_factory=list)  # made in the handler of its error
-    cause: int = 0  # that of `began`, or 0 if the snapshot replaces that outcome
-    phase: int = 0  # see lockstep.py
-    attempt: int = 0  # that has stored the call
+    is_required: bool = False  # Later outcomes wait for this call.
+    is_by_name: bool = False  # A call finds the record by key and place alone.
+    is_saved: bool = False  # The snapshot replaces the record.
+    is_claimed: bool = False  # A call of this run has the record.
+    is_skipped: bool = False  # A stall has stopped waiting for the call.
+    is_after_void: bool = False  # The call has followed an error whose call runs again.
+    was_voided: bool = False  # The call has failed, and has run again or will.
+    is_retired: bool = False  # Only an equal call can claim the record, and it blocks no other.
+    is_superseded: bool = False  # An equal record replaces this one, so no call can claim it.
+    # The calls that were made in the handler of this call's error.
+    handlers: list[Record] = field(default_factory=list)
+    cause: int = 0  # The cause in `began`, or 0 if the snapshot replaces that outcome.
+    phase: int = 0  # See lockstep.py.
+    attempt: int = 0  # The attempt that has stored the call.
 
     @property
     def input(self) -> str:
-        """The key without its count. That of a result names its subtask."""
+        """The key without its count. The key of a result names its subtask, and has no count."""
         return self.began.key if self.began.kind == RESULT else self.began.key.partition(".")[0]
 
     @property
     def is_keyed(self) -> bool:
+        """Whether the key is explicit. Any other key ends with a count."""
         return self.began.key == self.input
 
     @property
@@ -177,7 +186,7 @@ class Record:
 
     @property
     def _has_scope_as_cause(self) -> bool:
-        """Release 0.7 has stored the scope only there. A real cause precedes its call."""
+        """Whether `cause` holds the scope, as in release 0.7. A real cause precedes its call."""
         return self.began.args is None and self.began.cause > self.began.id
 
     @property
@@ -186,16 +195,20 @@ class Record:
 
 
 class Journal:
-    """The snapshot replaces the rows up to the number `floor`. `retried_at` is the last row before the latest retry."""
+    """The records that the rows of a task describe.
+
+    The snapshot replaces the rows up to the number `floor`. `retried_at` is the number of the last
+    row before the latest retry.
+    """
 
     def __init__(self, rows: list[Row], floor: int = 0, retried_at: int = 0) -> None:
-        self.records: dict[int, Record] = {}  # by id
+        self.records: dict[int, Record] = {}  # The records by their id, in the order of the calls.
         self.patches: dict[str, Patched] = {}
-        self.last = 0  # of the counter
-        self.last_saved = 0  # the same at the snapshot
+        self.last = 0  # The highest id or position.
+        self.last_saved = 0  # The highest one that the snapshot replaces.
         self.version = ""
         self.repairs = [row for row in rows if row.kind == REPAIR]
-        self.unwritten: list[Event] = []  # for the next row
+        self.unwritten: list[Event] = []  # The events that the next row must repeat.
         self._retried_at = retried_at
         self._open_by_key: dict[tuple[str, str, str, bool], Record] = {}
         self._last_main: Record | None = None
@@ -210,13 +223,14 @@ class Journal:
                 self._add(event, row, is_saved=is_saved)
             if is_saved:
                 self.last_saved = self.last
-        if rows and rows[-1].number != retried_at:  # a run after the retry has written them
+        # If a row follows the retry, a run has already repeated these events.
+        if rows and rows[-1].number != retried_at:
             self.unwritten.clear()
         for record in self.records.values():
             record.cause = record.began.cause if record.began.cause > self.last_saved else 0
 
     def _add_call(self, began: Began, row: Row, *, is_saved: bool) -> None:
-        """A call that stays open across a snapshot has a second event."""
+        """Create the record of a call, or update it: a snapshot repeats the calls that are open."""
         if began.id not in self.records:
             record = self.records[began.id] = Record(began, attempt=row.attempt)
             self._assign_phase(record)
@@ -230,7 +244,10 @@ class Journal:
         self.last = max(self.last, began.id)
 
     def _assign_phase(self, record: Record) -> None:
-        """A call of the function itself begins a phase, unless it continues a fan-out."""
+        """Set the phase of a new record.
+
+        A call of the function itself begins a phase, unless it continues a fan-out.
+        """
         began, previous = record.began, self._last_main
         record.phase = previous.phase if previous else 0
         if not began.main:
@@ -245,6 +262,7 @@ class Journal:
         self._last_main = record
 
     def _add(self, event: Event, row: Row, *, is_saved: bool) -> None:
+        """Apply one event of this row."""
         match event:
             case Began():
                 self._add_call(event, row, is_saved=is_saved)
@@ -252,7 +270,7 @@ class Journal:
                 self.patches[event.name] = event
             case Marked():
                 self.last, self.version = max(self.last, event.last), event.version
-            case _ if event.id not in self.records:  # a snapshot has freed the call
+            case _ if event.id not in self.records:  # A snapshot has freed the call.
                 pass
             case Wrote():
                 self.records[event.id].rows.append(row)
@@ -264,14 +282,22 @@ class Journal:
             case Voided(final=False):
                 self._void(self.records[event.id])
             case Voided() if row.number == self._retried_at:
+                # Only the latest retry is known, so the next row makes this void permanent.
                 self._void(self.records[event.id])
                 self.unwritten.append(Voided(event.id))
 
     def _void(self, record: Record) -> None:
-        """Later calls may have depended on the error, for example for a semaphore. So no outcome waits for them."""
-        position = record.ended.at if record.ended else self.last + 1
+        """Discard the error or the cancellation of a record, so that its call runs again.
+
+        Later calls may have depended on the error, for example because it released a semaphore.
+        They may not come again, so no outcome waits for them.
+        """
         if record.dropped is not None:
             position = record.dropped.after
+        elif record.ended is not None:
+            position = record.ended.at
+        else:
+            position = self.last + 1
         # A fan-out can void thousands of errors at once, so no record is visited twice.
         covered_id = self._voided_id if position >= self._voided_position else 0
         for later in reversed(self.records.values()):
@@ -286,7 +312,7 @@ class Journal:
             record.ended = None
 
     def _add_unordered(self, row: Row, *, is_saved: bool) -> None:
-        """A row of format 1. Its number serves as id and as position."""
+        """Add a row of format 1. Its number serves as id and as position."""
         kind = _CALL_OF_ROW[row.kind]
         identity = kind, row.name, row.key, is_saved
         record = self._open_by_key.get(identity)
@@ -299,22 +325,20 @@ class Journal:
                 place=row.place,
                 after=row.number - 1,
             )
-            record = self.records[row.number] = self._open_by_key[identity] = Record(
-                began, is_by_name=True, is_saved=is_saved
-            )
+            record = Record(began, is_by_name=True, is_saved=is_saved)
+            self.records[row.number] = self._open_by_key[identity] = record
         record.rows.append(row)
         self.last = max(self.last, row.number)
         is_error = row.ref == LAST_TRY if row.kind == FAILURE else bool(row.error)
-        is_outcome = (
-            row.number > self._retried_at if is_error else row.kind not in (FAILURE, WAIT, SLEEP)
-        )
-        if is_outcome:
+        is_success = not is_error and row.kind not in (FAILURE, WAIT, SLEEP)
+        is_valid_error = is_error and row.number > self._retried_at  # A retry voids earlier ones.
+        if is_success or is_valid_error:
             record.ended = Ended(record.began.id, row.number, error=is_error, final=is_error)
             del self._open_by_key[identity]
 
 
 def _retire_replaced(record: Record, new: Began) -> None:
-    """An operator has let a call run in place of this record. No outcome waits for it."""
+    """Retire a record in whose place an operator has let a call run. No outcome waits for it."""
     old = record.began
     record.is_retired, record.is_required = True, False
     is_equal = (old.name, old.cause, record.input) == (new.name, new.cause, new.key.split(".")[0])

@@ -21,14 +21,15 @@ class Lockstep:
     def __init__(self, journal: Journal) -> None:
         records = journal.records.values()
         timed = [each for each in records if each.began.timed]
-        self.is_timed = False  # this run has left lockstep in the present phase
-        self.has_limiter = False  # the replay has stalled while a branch waited for a semaphore
+        self.is_timed = False  # This run has left lockstep in the present phase.
+        self.has_limiter = False  # The replay has stalled while a branch waited for a semaphore.
         self._timed_phases = {each.phase for each in timed if not each.began.main}
         self._first_timed_id = min((each.began.id for each in timed), default=journal.last + 1)
         self._has_lost_order = any(each.began.replaces for each in records)
         self._raced_scopes: set[int] = set()
 
     def on_call(self, call: Call) -> None:
+        """Mark a call that is made out of lockstep. A call of the function begins a new phase."""
         call.timed = self.is_timed
         if call.main:
             self.is_timed = False
@@ -36,11 +37,11 @@ class Lockstep:
             self._raced_scopes.add(call.scope)
 
     def leave(self) -> None:
-        """Timing has decided, or can decide, the order of the branches."""
+        """End lockstep, because timing has decided or can decide the order of the branches."""
         self.is_timed = self._has_lost_order = True
 
     def on_diverged(self) -> None:
-        """The run skips a record. Its branches can still be in lockstep with each other."""
+        """Note that the run skips a record. Its branches can stay in lockstep with each other."""
         self._has_lost_order = True
 
     def holds_for(self, call: Call, record: Record) -> bool:

@@ -1,6 +1,29 @@
-"""The state machine of one run: calls and outcomes in, "execute" and "deliver" out. No IO, and no clock.
+"""The state machine of one run. It has no I/O and no clock.
 
-Each method can raise Mismatch, which pauses the task. sdk/conformance/vectors/replay.json has the scenarios of all clients.
+The client reports what the function does (`call`, `drop`) and what the work of a call yields
+(`end`, `stored`). In return, it asks which calls may begin their work (`to_execute`), and which
+call gets its outcome next (`to_deliver`). What a later run must know leaves as events
+(`take_events`).
+
+One counter numbers both calls and outcomes: a call gets its *id* from it, and an outcome its
+*position*. Each record notes in `after` the highest position that the function had received when it
+made the call. Three invariants make a replay take the path of the first run:
+
+    1. Outcomes are delivered in the order of their positions, and only when they are stored. So the
+       function never acts on an outcome that a crash could lose.
+    2. An outcome waits for the recorded calls and cancellations that preceded it.
+    3. No work begins until the journal is used up.
+
+If an expected call does not come, the client reports a *stall*. Only then does the machine use the
+less certain rules of matching.py, or *skip* the record, which means that it stops waiting for that
+call. The client owns the timer. It stalls after `patience_ms`, or earlier if it sees that no branch
+can make the call.
+
+In the rule "by position", the word has another meaning: the rank of a call among those with its
+name. A `place` is a stored count of such calls, by which journals of format 1 are matched.
+
+Each method can raise Mismatch, which pauses the task. sdk/conformance/vectors/replay.json has the
+scenarios that all clients share.
 """
 
 from __future__ import annotations
@@ -51,59 +74,64 @@ from mq9.protocol.repairs import ACCEPT, RUN
 
 __all__ = ["Replay", "record_of"]
 
-FIRST_STALL_MS: Final = 1000  # for code outside steps that was quick in the first run
-NEXT_STALL_MS: Final = 20  # the order is lost already
+# Code outside steps that was quick in the first run gets this long to make the expected call.
+FIRST_STALL_MS: Final = 1000
+NEXT_STALL_MS: Final = 20  # After a stall, the order is lost, so long waits gain nothing.
 
 
 class Replay:
     """One run against one journal. With `is_strict`, each warning is raised.
 
-    A call is *held* until it has a record. It takes an equal one at once, one at its position when
-    the function has settled, and any other only at a stall. Or it passes the gate, and gets a new
-    one. It is *open* until the function has received its outcome, or has canceled it.
+    A call is *held* until it has a record. It takes an equal record at once, the record at its
+    position when the function has settled, and any other record only at a stall. If no record can
+    be its own, it *passes the gate* and gets a new one. A call is *open* until the function has
+    received its outcome, or has canceled it.
     """
 
     def __init__(self, journal: Journal, *, is_strict: bool = False, version: str = "") -> None:
         self.journal = journal
         self.matcher = Matcher(journal)
-        self.warnings: list[Mismatch] = []  # the client takes them
-        self.position = 0  # the highest one that the function has received
+        self.warnings: list[Mismatch] = []  # The client takes and reports them.
+        self.position = 0  # The highest position that the function has received.
         self.open: dict[Call, None] = {}
-        # the held calls whose position is not tried yet. The client can still mark them `shuffled`
+        # The held calls whose position is not tried yet. The client can still mark them `shuffled`.
         self.unplaced: dict[Call, None] = {}
         self._is_strict = is_strict
         self._version = version
         self._decisions = Decisions(journal.repairs)
-        self._events = journal.unwritten + (
-            [Marked(journal.last, version)] if version != journal.version else []
-        )
-        self._last = journal.last
+        self._events = list(journal.unwritten)  # The events for the next row.
+        if version != journal.version:
+            self._events.append(Marked(journal.last, version))
+        self._last = journal.last  # The counter of ids and positions.
         self._held: dict[Call, None] = {}
         self._call_count = 0
-        # the calls that were canceled while they were held: heaps by number, see `_topic_of`
+        # The calls that were canceled while held, in a heap by number for each `_topic_of`.
         self._canceled: defaultdict[Key, list[tuple[int, Call]]] = defaultdict(list)
-        self._unstarted: dict[Call, None] = {}  # with a record, but without an outcome
-        self._outcomes: list[tuple[int, Call]] = []  # a heap, by position
+        self._unstarted: dict[Call, None] = {}  # These have a record, and their work is due.
+        self._outcomes: list[tuple[int, Call]] = []  # The undelivered ones, a heap by position.
         self._unstored: set[Call] = set()
         self._has_stalled = False
         self._patches: dict[str, bool] = {}
-        self._calls: list[Call] = []  # all, in their order
+        self._calls: list[Call] = []  # All calls since the last snapshot, in their order.
         self._delivered: set[Call] = set()
-        # errors and cancellations, each with the number of calls before it
+        # The failed and the canceled calls, each with the number of calls before its failure.
         self._failures: dict[Call, int] = {}
         records = journal.records.values()
+        # The records whose calls the function must still make, in the order in which they are due.
         required = (each for each in records if each.is_required)
         self._expected = deque(sorted(required, key=lambda each: each.began.after))
-        self._undropped: dict[Call, Dropped] = {}  # the first run has canceled them
+        # The calls that the first run has canceled, and that this run must still cancel.
+        self._undropped: dict[Call, Dropped] = {}
+        # The first run has certainly received the outcomes up to this position.
         self._last_after = max((each.began.after for each in records), default=0)
-        # the lowest id of a record in whose place an operator has let a call run
+        # The lowest id of a record in whose place an operator has let a call run.
         replaced_ids = filter(None, (each.began.replaces for each in records))
         self._first_replaced_id = min(replaced_ids, default=journal.last + 1)
 
-    # --- From the function ------------------------------------------------------------------------------------
+    # --- From the function ------------------------------------------------------------------------
 
     def call(self, call: Call) -> None:
-        """The function makes a call."""
+        """Register a new call of the function, and give it its equal record, if there is one."""
         call.number = self._call_count = self._call_count + 1
         self.matcher.on_call(call)
         self.open[call] = self._held[call] = None
@@ -115,15 +143,20 @@ class Replay:
         self._check_not_taken(self.matcher.usurper(call))
         if self.matcher.index.unclaimed_count:
             self.unplaced[call] = None
-        if call.twin and call.timed and not call.args and not self.journal.records:
-            self._warn(Mismatch(AMBIGUOUS, None, call))  # a replay of this run would pause
+        # Neither order nor arguments tell such twins apart, so a replay of this run would pause.
+        is_ambiguous = call.twin and call.timed and not call.args
+        if is_ambiguous and not self.journal.records:
+            self._warn(Mismatch(AMBIGUOUS, None, call))
 
     def on_timing(self) -> None:
-        """A thread, I/O or a timer has woken a branch while others exist: lockstep ends."""
+        """End lockstep, because a thread, I/O or a timer has woken one of several branches."""
         self.matcher.lockstep.leave()
 
     def drop(self, call: Call, late_ms: int = 0) -> None:
-        """The function cancels an open call. `late_ms` is not 0 if no outcome has caused this: the age of the run."""
+        """Record that the function has canceled an open call.
+
+        `late_ms` is the age of the run if no outcome has caused the cancellation, and otherwise 0.
+        """
         del self.open[call]
         self._held.pop(call, None)
         self.unplaced.pop(call, None)
@@ -142,39 +175,38 @@ class Replay:
             self._events.append(record.dropped)
 
     def patched(self, name: str) -> bool:
-        """False if the task has passed this point without the marker."""
+        """Return False if the task has passed this point without the marker, and else True."""
         if name not in self._patches:
-            self._patches[name] = name in self.journal.patches or not self.is_behind()
-            if self._patches[name] and name not in self.journal.patches:
+            is_recorded = name in self.journal.patches
+            self._patches[name] = is_recorded or not self.is_behind()
+            if self._patches[name] and not is_recorded:
                 self._events.append(Patched(name, self.position))
         return self._patches[name]
 
     def is_behind(self) -> bool:
-        """Whether an earlier run has come further."""
+        """Return whether an earlier run has come further than this one."""
         if self.position > self.journal.last:
             return False
-        ahead = (
-            each
-            for each in reversed(self.journal.records.values())
-            if each.began.after >= self.position
-        )
-        return any(
-            not each.is_claimed and not (each.is_saved and self.matcher.has_read_snapshot)
-            for each in ahead
-        )
+        for record in reversed(self.journal.records.values()):
+            if record.is_claimed or record.began.after < self.position:
+                continue
+            is_skipped = record.is_saved and self.matcher.has_read_snapshot
+            if not is_skipped:
+                return True
+        return False
 
     def ignore_order(self) -> None:
-        """A framework continues from its own checkpoint, and skips calls."""
+        """Stop expecting calls, because a framework continues from a checkpoint of its own."""
         self.matcher.index.ignore_order()
 
-    # --- From the work of a call ------------------------------------------------------------------------------
+    # --- From the work of a call ------------------------------------------------------------------
 
     def wrote(self, call: Call) -> None:
-        """The next row belongs to this call."""
+        """Record that the next row belongs to this call."""
         self._events.append(Wrote(record_of(call).began.id))
 
     def end(self, call: Call, *, error: bool = False, final: bool = False) -> None:
-        """A call has its outcome. This one and all later ones wait for `stored`."""
+        """Give a call its outcome. Neither it nor a later one is delivered before `stored`."""
         record = record_of(call)
         self._last += 1
         record.ended = Ended(record.began.id, self._last, error=error, final=final)
@@ -185,6 +217,7 @@ class Replay:
             self.matcher.on_succeeded(record)
 
     def stored(self, call: Call) -> None:
+        """Allow the delivery of this call's outcome, because the broker has it."""
         self._unstored.discard(call)
 
     @property
@@ -192,14 +225,14 @@ class Replay:
         return bool(self._events)
 
     def take_events(self) -> list[Event]:
-        """The field `order` of the next row. The client stores rows in the order of these calls."""
+        """Return the field `order` of the next row. Rows must be stored in the order of calling."""
         events, self._events = self._events, []
         return events
 
-    # --- Decisions --------------------------------------------------------------------------------------------
+    # --- Decisions --------------------------------------------------------------------------------
 
     def to_execute(self) -> list[Call]:
-        """The calls whose work begins now. Nothing begins before the journal is used up."""
+        """Return the calls whose work begins now. None begins before the journal is used up."""
         if not (self._held or self._unstarted):
             return []
         next_outcome = self._next_outcome()
@@ -214,22 +247,33 @@ class Replay:
         return calls
 
     def to_deliver(self) -> Call | None:
-        """The call that gets its outcome now. The function must have reacted to the previous one."""
+        """Return the call that gets its outcome now, if any.
+
+        The function must have reacted to the previous outcome.
+        """
         if self.unplaced:
             self._take_positions()
         position = self._next_outcome()
-        if position is None or self._is_blocked(position) or self._outcomes[0][1] in self._unstored:
+        if position is None or self._is_blocked(position):
             return None
-        _, call = heapq.heappop(self._outcomes)
+        _, call = self._outcomes[0]
+        if call in self._unstored:
+            return None
+        heapq.heappop(self._outcomes)
         self.position = max(self.position, position)
         del self.open[call]
         self._delivered.add(call)
+        self.matcher.on_delivered(call, position)
         if has_error(call):
             self._failures[call] = len(self._calls)
         return call
 
     def patience_ms(self) -> int | None:
-        """If there is nothing to execute or deliver: the silence after which the client calls `stall`. None: never."""
+        """Return the silence after which the client calls `stall`, or None if nothing is stuck.
+
+        This applies when there is nothing to execute or deliver. The client can stall earlier if
+        all branches are visibly blocked, and later while one of them still works.
+        """
         is_stuck = (
             self._held
             or self._unstarted
@@ -241,7 +285,7 @@ class Replay:
         return (NEXT_STALL_MS if self._has_stalled else FIRST_STALL_MS) + 2 * self.late_ms()
 
     def late_ms(self) -> int:
-        """How long the first run has needed for the calls and cancellations that are due."""
+        """Return how long the first run needed for the calls and cancellations that are due."""
         times_ms = [
             each.late_ms for each in self._undropped.values() if each.after <= self.position
         ]
@@ -253,9 +297,10 @@ class Replay:
         return max(times_ms, default=0)
 
     def stall(self, *, queued: bool = False) -> None:
-        """The expected call does not come. Take the least doubtful way forward, or pause.
+        """Take the least doubtful way forward, or pause, because the expected call does not come.
 
-        `queued`: a branch waits for a semaphore, a lock or a thread, or the client cannot tell.
+        `queued` says that a branch waits for a semaphore, a lock or a thread, or that the client
+        cannot tell.
         """
         self._has_stalled = True
         self.matcher.lockstep.has_limiter |= queued
@@ -275,29 +320,42 @@ class Replay:
             raise Mismatch(CANCELED, next(iter(self._undropped)).record)
 
     def missing(self) -> Record | None:
-        """The first call that the function must still make."""
-        while self._expected and (
-            self._expected[0].is_claimed or not self._expected[0].is_required
-        ):
+        """Return the record of the first call that the function must still make, if any.
+
+        That call is *due* only once the function has received the position in its `after`.
+        """
+        while self._expected:
+            record = self._expected[0]
+            if record.is_required and not record.is_claimed:
+                return record
             self._expected.popleft()
-        return self._expected[0] if self._expected else None
+        return None
 
     def _next_outcome(self) -> int | None:
-        while self._outcomes and self._outcomes[0][1] not in self.open:
+        """Return the lowest position among the outcomes of open calls, if any has one."""
+        while self._outcomes:
+            position, call = self._outcomes[0]
+            if call in self.open:
+                return position
             heapq.heappop(self._outcomes)
-        return self._outcomes[0][0] if self._outcomes else None
+        return None
 
     def _is_blocked(self, position: int) -> bool:
-        """Whether a call or a cancellation that has preceded this outcome is missing."""
+        """Return whether a call or a cancellation that preceded this outcome is still missing."""
         if position <= self.journal.last_saved:
             return False
         missing = self.missing()
-        lacks_call = missing is not None and missing.began.after < position
-        return lacks_call or any(each.after < position for each in self._undropped.values())
+        if missing is not None and missing.began.after < position:
+            return True
+        for dropped in self._undropped.values():  # noqa: SIM110  # A generator costs each outcome.
+            if dropped.after < position:
+                return True
+        return False
 
     # --- Matching ---------------------------------------------------------------------------------
 
     def _take_positions(self) -> None:
+        """Give the unplaced calls the records at their places or positions, where that is safe."""
         calls, self.unplaced = list(self.unplaced), {}
         for call in calls:
             if call.main and (record := self.matcher.index.at_place(call)) is not None:
@@ -321,17 +379,21 @@ class Replay:
         if position is not None and self._is_blocked(position) and matcher.lockstep.is_timed:
             return False
         counts = Counter(map(identity_of, self._held))
+        in_order = matcher.claimed_in_order(self._held)
+        waits = matcher.newest_waits(self.open)
         return self._take_each(
             lambda call: matcher.equal_elsewhere(
-                call, queued=queued, is_contested=counts[identity_of(call)] > 1
+                call, in_order, waits, queued=queued, is_contested=counts[identity_of(call)] > 1
             )
         )
 
     def _take_each(self, find: Callable[[Call], Record | None]) -> bool:
+        """Give each held call the record that `find` returns. Return whether any has got one."""
         found = ((call, find(call)) for call in list(self._held))
         return self._take_pairs((call, record) for call, record in found if record is not None)
 
     def _take_pairs(self, pairs: Iterable[Pair]) -> bool:
+        """Give the calls their records, unless claimed. Return whether any call has got one."""
         count = len(self._held)
         for call, record in pairs:
             if not record.is_claimed:
@@ -339,6 +401,7 @@ class Replay:
         return len(self._held) < count
 
     def _take_equal(self, call: Call, record: Record) -> None:
+        """Give a call its equal record, unless an operator has decided that this twin runs."""
         is_twin_to_run = (
             bool(call.unseen) and not call.keyed and self._decisions.find(call, record) == RUN
         )
@@ -348,7 +411,7 @@ class Replay:
             self._claim(call, record)
 
     def _take(self, call: Call, record: Record) -> None:
-        """A rule has paired a call with a record that is not equal in everything."""
+        """Give a call a record that differs from it, and warn if their arguments differ."""
         decision = self._decisions.find(call, record)
         if decision == RUN:
             self._run_instead(call, record)
@@ -367,13 +430,14 @@ class Replay:
             raise Mismatch(TAKEN, record, usurper, token=token_for(usurper, record))
 
     def _obey_decisions(self, *, queued: bool) -> bool:
-        """Apply what an operator has decided about the calls that would pause the task."""
+        """Apply the decisions of operators to the blocked calls. Return whether any applied."""
+        if not self._decisions:
+            return False
         count = len(self._held)
-        for call in list(self._held) if self._decisions else ():
+        for call in list(self._held):
             if (record := self.matcher.blocker(call)) is None:
                 continue
-            is_singled_out = record in self.matcher.index.peers(call).singled_out(call)
-            is_certain = call.in_sequence or is_singled_out or not queued
+            is_certain = self._is_only_claimant(call, record, queued=queued)
             decision = self._decisions.find(call, record, is_certain=is_certain)
             if decision == ACCEPT:
                 self._claim(call, record)
@@ -381,13 +445,23 @@ class Replay:
                 self._run_instead(call, record)
         return len(self._held) < count
 
+    def _is_only_claimant(self, call: Call, record: Record, *, queued: bool) -> bool:
+        """Whether nothing suggests that the blocker of a call belongs to a queued branch."""
+        is_singled_out = record in self.matcher.index.peers(call).singled_out(call)
+        return call.in_sequence or is_singled_out or not queued
+
     def _skip_expected(self, position: int, *, queued: bool) -> bool:
-        """Stop waiting for the calls before this position. Their records stay available."""
+        """Stop waiting for the calls before this position, and return whether there were any.
+
+        Their records stay available, in case the calls come later.
+        """
         first = self.missing()
         if first is None or first.began.after >= position:
             return False
-        if self._is_strict and (blocked := self._first_blocked()) is not None:
-            raise self.matcher.mismatch(*blocked)  # an operator can decide this one
+        blocked = self._blocked()
+        overtakes = any(self._would_overtake(*each, position, queued=queued) for each in blocked)
+        if blocked and (self._is_strict or overtakes):
+            raise self.matcher.mismatch(*blocked[0])  # An operator can decide this mismatch.
         # A call that has run in place of a record cannot give its outcome in the recorded order.
         if first.began.after < self._first_replaced_id:
             actual = next(iter(self._held or self.open), None)
@@ -398,29 +472,55 @@ class Replay:
             self.matcher.lockstep.leave()
         while (record := self.missing()) is not None and record.began.after < position:
             self._check_not_taken(self.matcher.misplaced_twin(record))
-            record.is_required = False
+            record.is_required, record.is_skipped = False, True
         return True
 
-    def _first_blocked(self) -> Pair | None:
+    def _would_overtake(self, call: Call, record: Record, position: int, *, queued: bool) -> bool:
+        """Whether a skip would pass over the outcome of this call, which a release has changed.
+
+        Later outcomes would then win the races that this call has won in the first run. The record
+        of a renamed step could also go to a later call that still has the old name.
+        """
+        if record.ended is None or record.is_after_void or record.began.after >= position:
+            return False
+        is_only_claimant = self._is_only_claimant(call, record, queued=queued)
+        if record.began.name != call.name:
+            # Out of lockstep, a semaphore can have admitted another item with a name of its own.
+            return is_only_claimant or self.matcher.lockstep.holds_for(call, record)
+        return is_only_claimant and bool(differing_arguments(call, record))
+
+    def _blocked(self) -> list[Pair]:
+        """Return the held calls that an unclaimed record blocks, each with that record."""
         blockers = ((call, self.matcher.blocker(call)) for call in self._held)
-        return next(((call, record) for call, record in blockers if record is not None), None)
+        return [(call, record) for call, record in blockers if record is not None]
 
     def _pass_gate(self, *, queued: bool) -> None:
-        """No outcome is left to deliver. Begin the new calls, or pause.
+        """Begin the new calls, or pause, when no outcome is left to deliver.
 
         The owner of a blocking record may wait for a step that holds a semaphore, or runs again.
         Then the other calls go first, and the task pauses only if that does not help.
         """
-        blocked = self._first_blocked()
-        if blocked is None or queued or blocked[1].is_after_void:
-            for call in list(self._held):
-                if self.matcher.blocker(call) is None:
-                    self._begin(call)
-            if blocked is None or self._unstarted or any(map(_is_running_step, self.open)):
+        blocked = self._blocked()
+        if not blocked:
+            self._begin_unblocked(blocked)
+            return
+        call, record = blocked[0]
+        owner_may_wait = queued or record.is_after_void
+        if owner_may_wait:
+            self._begin_unblocked(blocked)
+            if self._unstarted or any(map(_is_running_step, self.open)):
                 return
-        raise self.matcher.mismatch(*blocked)
+        raise self.matcher.mismatch(call, record)
+
+    def _begin_unblocked(self, blocked: Iterable[Pair]) -> None:
+        """Begin all held calls except the blocked ones."""
+        blocked_calls = {call for call, _ in blocked}
+        for call in list(self._held):
+            if call not in blocked_calls:
+                self._begin(call)
 
     def _claim(self, call: Call, record: Record) -> None:
+        """Give a call a record, and expect its cancellation, its outcome or else its work."""
         self.matcher.on_claimed(call, record)
         self._release(call, record)
         if record.dropped is not None and not (record.is_by_name or record.began.optional):
@@ -431,13 +531,14 @@ class Replay:
             self._unstarted[call] = None
 
     def _run_instead(self, call: Call, record: Record) -> None:
+        """Let a call run as a new one in place of a record, as an operator has decided."""
         self.matcher.index.retire(record)
         self.matcher.lockstep.on_diverged()
         self._first_replaced_id = min(self._first_replaced_id, record.began.id)
         self._begin(call, replaced=record)
 
     def _begin(self, call: Call, *, replaced: Record | None = None) -> None:
-        """The call is new, and gets a record."""
+        """Give a new call a record of its own, so that its work can begin."""
         self._record_canceled_before(call)
         began = self._announce(call)
         if replaced is not None:
@@ -458,7 +559,7 @@ class Replay:
                 self._announce(earlier).optional = True
 
     def _announce(self, call: Call) -> Began:
-        """Add the event of a new call to the next row."""
+        """Add the event of a new call to the next row, and return that event."""
         self.matcher.keys.make_unique(call)
         self._last += 1
         handled = call.follows.record if call.handles and call.follows else None
@@ -489,6 +590,7 @@ class Replay:
         return began
 
     def _release(self, call: Call, record: Record) -> None:
+        """Attach a record to a held call, which is then no longer held."""
         call.record = record
         del self._held[call]
         self.unplaced.pop(call, None)
@@ -498,16 +600,17 @@ class Replay:
             raise mismatch
         self.warnings.append(mismatch)
 
-    # --- Snapshots, and the end of the function ---------------------------------------------------------------
+    # --- Snapshots, and the end of the function ---------------------------------------------------
 
     def mark(self) -> None:
-        """Before a snapshot: the next row has what must outlast the earlier ones."""
+        """Before a snapshot, add to the next row what must outlast the earlier rows."""
         self._events.append(Marked(self._last, self._version))
         self._events += [Patched(name) for name, is_new in self._patches.items() if is_new]
 
     def saved(self) -> None:
-        """Directly after that row is made: continue like a run that starts from the snapshot."""
-        # After an added step, a function that ignores its snapshot has not passed all recorded calls yet.
+        """Continue like a run that starts from the snapshot. Call this right after `mark`'s row."""
+        # After an added step, a function that ignores its snapshot has not passed all recorded
+        # calls yet. It can still claim their records.
         ahead = [
             each
             for each in self.journal.records.values()
@@ -529,31 +632,28 @@ class Replay:
                 self._events.append(replace(call.record.began, after=0, cause=0, optional=True))
 
     def complete(self) -> None:
-        """The function has returned."""
+        """Warn if the function has returned without making a recorded call."""
         if (missing := self.missing() or self._lost_reaction()) is not None:
             self._warn(Mismatch(MISSING, missing))
 
     def _lost_reaction(self) -> Record | None:
-        """A step that only an error has caused, such as a refund, although the failed call has run again."""
-        lost = (
-            each
-            for each in self.journal.records.values()
-            if each.is_after_void and not (each.is_claimed or each.is_saved)
-        )
-        return next(
-            (
-                each
-                for each in lost
-                if each.began.kind == STEP and each.ended and not each.began.optional
-            ),
-            None,
-        )
+        """Return a finished step that followed an error, and that this run has not reached.
+
+        An example is a refund after a failed call, which has since run again.
+        """
+        for record in self.journal.records.values():
+            if not record.is_after_void or record.is_claimed or record.is_saved:
+                continue
+            is_finished_step = record.began.kind == STEP and record.ended is not None
+            if is_finished_step and not record.began.optional:
+                return record
+        return None
 
     def fail(self, causes: Collection[Call], *, defers: bool = False) -> list[Call]:
         """Void the errors that have ended this attempt, and return the calls that run again.
 
-        `causes` are the calls whose errors are in the exception chain. `defers`: the function
-        itself has raised `RetryLater`. retries.py has the rules.
+        `causes` are the calls whose errors are in the exception chain. `defers` says that the
+        function itself has raised `RetryLater`. retries.py has the rules.
         """
         if self.missing() is not None:
             return []  # The function has failed before it had replayed the whole journal.
@@ -563,7 +663,7 @@ class Replay:
         if defers:
             void += deferred_failures(self._failures, causes)
         void += canceled_siblings(self._failures, void)
-        void += filter(has_error, self.open)  # the function has not received these
+        void += filter(has_error, self.open)  # The function has not received these.
 
         again = list(dict.fromkeys(void))
         for record in map(record_of, again):
@@ -578,7 +678,10 @@ def _topic_of(call: Call) -> Key:
 
 
 def _is_running_step(call: Call) -> bool:
-    """False for a decision: it may wait for the very call that is blocked."""
+    """Return whether the call is a step whose work goes on, and can end by itself.
+
+    A decision does not count, because it may wait for the very call that is blocked.
+    """
     record = call.record
     is_running = record is not None and not (record.ended or record.dropped)
     return is_running and call.kind == STEP and not call.is_decision

@@ -5,16 +5,22 @@
 3. `blocker`       no call runs as a new one while an unclaimed record could be its own
 4. `mismatch`      otherwise the task pauses
 
-Together they keep one invariant: a record goes only to the call that has made it, and that call
-never runs again. docs/design/replay.md#matching has the reasons, and the limits of this guarantee.
+A call's *cause* is the last outcome that its branch has received, or its scope if it has one. A
+*sequence* is the calls of the function itself, or of the branch that has entered a scope. A call's
+position is its rank among the calls with its name in its sequence, or else with its cause.
+
+Together the rules keep one invariant: a record goes only to the call that has made it, and that
+call never runs again. docs/design/replay.md#matching has the reasons, and the limits.
 """
 
 from __future__ import annotations
 
+import sys
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Container, Iterable, Mapping
 from enum import Enum, auto
 from itertools import islice
+from typing import Final
 
 from mq9.client.replay.calls import (
     AMBIGUOUS,
@@ -27,7 +33,7 @@ from mq9.client.replay.calls import (
     differing_arguments,
 )
 from mq9.client.replay.index import Key, RecordIndex, identity_of, recorded_identity
-from mq9.client.replay.journal import ANSWER, SLEEP, STEP, SUBTASK, Journal, Record
+from mq9.client.replay.journal import ANSWER, RESULT, SIGNAL, SLEEP, STEP, SUBTASK, Journal, Record
 from mq9.client.replay.lockstep import Lockstep
 from mq9.client.replay.peers import Peers
 from mq9.client.replay.repairs import token_for
@@ -36,16 +42,19 @@ __all__ = ["Call", "Matcher", "Mismatch", "Pair", "Stall"]
 
 Pair = tuple[Call, Record]
 
+_WAITS: Final = (SLEEP, SIGNAL, ANSWER, RESULT)
+_THIS_ATTEMPT: Final = sys.maxsize  # It is later than the attempt of each record.
+
 
 class Stall(Enum):
-    """The function has made all calls that it can make without a further outcome."""
+    """The kind of a stall: the function can make no further call without a further outcome."""
 
-    FREE = auto()
-    QUEUED = auto()  # a branch waits for a semaphore, a lock or a thread
+    FREE = auto()  # No branch is queued.
+    QUEUED = auto()  # A branch waits for a semaphore, a lock or a thread.
 
 
 class Matcher:
-    """Answers the questions of one run. Only the `on_` methods change its state."""
+    """Applies the rules to the calls of one run. Only the `on_` methods change its answers."""
 
     def __init__(self, journal: Journal) -> None:
         self.index = RecordIndex(journal)
@@ -54,14 +63,23 @@ class Matcher:
         # The replay has skipped records although no branch was queued, so the code has changed.
         self.has_abandoned_records = False
         self._journal = journal
-        self._highest_claimed: dict[Key, int] = {}  # by kind, name and scope
-        self._stable_names: set[Key] = set()  # a call has had the recorded arguments
-        self._first_equal: dict[Key, Call] = {}  # by identity and cause
-        self._twins: set[Key] = set()  # by identity and cause
-        self._timed: set[Key] = set()  # the same: one such call or record was out of lockstep
-        self._borrowers: dict[Key, Call] = {}  # by the identity of the record that each has taken
-        self._retried_ids: dict[int, int] = {}  # by scope: the first call that has succeeded late
-        self._settled_forks: set[int] = set()  # causes whose branches have matched by position
+        # The highest claimed id for each kind, name and scope.
+        self._highest_claimed: dict[Key, int] = {}
+        # The kinds and names of which a call has had the recorded arguments.
+        self._stable_names: set[Key] = set()
+        # The next three collections use `_twin_key`.
+        self._first_equal: dict[Key, Call] = {}  # The first call that could have twins.
+        self._twins: set[Key] = set()  # The keys that have twins.
+        self._timed: set[Key] = set()  # The keys with a call or record out of lockstep.
+        # For each scope, its latest twin, and the highest position that its calls have received.
+        self._scope_twins: dict[int, Call] = {}
+        self._scope_positions: dict[int, int] = {}
+        # The calls that have taken a record that is not equal, by the identity of that record.
+        self._borrowers: dict[Key, Call] = {}
+        # For each scope, the id of the first call that has succeeded after a void error.
+        self._retried_ids: dict[int, int] = {}
+        # The causes whose branches have matched by position.
+        self._settled_forks: set[int] = set()
         self._last_phase = 0
         for record in journal.records.values():
             self._last_phase = record.phase
@@ -84,31 +102,58 @@ class Matcher:
         by_key = (
             index.saved(call)
             or index.with_key(call.kind, call.name, call.key)
-            or index.with_key(call.kind, call.name, f"{call.input}.0")  # a question of release 0.6
+            or index.with_key(call.kind, call.name, f"{call.input}.0")  # A question of release 0.6.
         )
         if by_key is not None:
             return by_key
         record = index.identical(call)
         if record is None and call.in_sequence:
             record = index.identical_in_sequence(call)
-        if record is None or index.has_older_form(call, record):
+        if record is None or index.has_older_form(call, record) or self._may_be_of_branch(call):
             return None
         if call.in_sequence:
             return record
         must_wait = self._is_ambiguous(call, record) or self._may_get_twin(call, record)
         return None if must_wait else record
 
-    def _is_ambiguous(self, call: Call, record: Record) -> bool:
-        """*Twins* are equal calls that do different work. Only lockstep tells them apart.
+    def _may_be_of_branch(self, call: Call) -> bool:
+        """Whether a call of the function, without arguments, also fits an older record of a branch.
 
-        It is enough that both runs have made all of them before lockstep ended, because later I/O
-        cannot change their order. If a further twin comes, `usurper` finds it.
+        In some clients, a branch that is alone counts as the function itself. So if a release has
+        changed the cause of the call, the record of the branch and a later one fit equally well.
+        """
+        if call.args or not call.main or self.index.identical(call) is not None:
+            return False
+        own = self.index.identical_in_sequence(call)
+        if own is None:
+            return False
+        oldest = next(self.index.with_arguments(call), own)
+        return oldest.began.id < own.began.id and not (oldest.in_sequence or oldest.scope)
+
+    def _is_ambiguous(self, call: Call, record: Record) -> bool:
+        """Whether the record can belong to a twin of the call.
+
+        *Twins* are equal calls that do different work. Only lockstep tells them apart. It is enough
+        that both runs have made all of them before lockstep ended, because later I/O cannot change
+        their order. If a further twin comes, `usurper` finds it.
         """
         key = self._twin_key(call)
         if key not in self._twins or self.lockstep.holds_for(call, record):
             return False
         has_timed_twin = key in self._timed or _recorded_twin_key(record) in self._timed
         return has_timed_twin or record.cause != self.index.cause_of(call)
+
+    def _is_delayed_twin(self, call: Call) -> bool:
+        """Whether a twin in a scope comes behind a call that a release has added to that scope.
+
+        All calls in a scope have the scope as their cause, so its twins have only their order. If
+        each of them waits for its own added call, the ends of those calls decide that order.
+        """
+        position = self._scope_positions.get(call.scope)
+        if position is None or not self._twins or self._twin_key(call) not in self._twins:
+            return False
+        record = self.index.identical(call)
+        return record is not None and record.is_skipped and record.began.after < position
 
     def _may_get_twin(self, call: Call, record: Record) -> bool:
         """Whether the first run can have ended before a twin of this record was stored.
@@ -120,10 +165,10 @@ class Matcher:
         return is_bare and call.forked and is_at_end and not self.lockstep.holds_for(call, record)
 
     def equal_with_cause(self, call: Call) -> Record | None:
-        """At a stall: return the equal record that a call has not taken at once.
+        """At a stall, return the equal record that a call has not taken at once.
 
-        It has waited for a twin, a release has renamed its function, or release 0.7 has recorded
-        other captured variables. A sleep is also equal with another duration.
+        The call has waited for a twin, a release has renamed its function, or release 0.7 has
+        recorded other captured variables. A sleep is also equal with another duration.
         """
         records = list(islice(self.index.with_input_and_cause(call), 2))
         if not records or self._is_ambiguous(call, records[0]):
@@ -138,14 +183,54 @@ class Matcher:
         is_certain = len(records) == 1 or self.lockstep.holds_for(call, record)
         return record if can_be_equal and is_certain and not call.shuffled else None
 
-    def equal_elsewhere(self, call: Call, *, queued: bool, is_contested: bool) -> Record | None:
-        """At a stall: return the record that differs only in its cause, its scope or its key.
+    def claimed_in_order(self, held: Iterable[Call]) -> set[Record]:
+        """Return the records that the order of the held calls can assign, whatever their cause.
+
+        Equal calls start in their recorded order only if one outcome has caused all of them, and
+        none is missing. If each branch waits for its own added step, those steps decide the order.
+        """
+        claimants: defaultdict[Record, list[Call]] = defaultdict(list)
+        for call in held:
+            if (first := next(self.index.with_arguments(call), None)) is not None:
+                claimants[first].append(call)
+        in_order: set[Record] = set()
+        for first, calls in claimants.items():
+            causes = {each.cause for each in calls if not each.scope}
+            records = list(islice(self.index.with_arguments(calls[0]), len(calls) + 1))
+            lacks_call = len(records) > len(calls) and records[-1].began.after == first.began.after
+            if len(causes) <= 1 and not lacks_call:
+                in_order.update(records[: len(calls)])
+        return in_order
+
+    def newest_waits(self, open_calls: Iterable[Call]) -> dict[int, int]:
+        """For each scope, return the latest attempt that has begun a wait which is still open."""
+        attempts: dict[int, int] = {}
+        for call in open_calls:
+            if call.kind not in _WAITS or (call.record is None and not self.is_new(call)):
+                continue
+            attempt = _THIS_ATTEMPT
+            if call.record is not None and call.record.began.id <= self._journal.last:
+                attempt = call.record.attempt
+            attempts[call.scope] = max(attempts.get(call.scope, 0), attempt)
+        return attempts
+
+    def equal_elsewhere(
+        self,
+        call: Call,
+        in_order: Container[Record],
+        waits: Mapping[int, int],
+        *,
+        queued: bool,
+        is_contested: bool,
+    ) -> Record | None:
+        """At a stall, return the record that differs only in its cause, its scope or its key.
 
         A release has changed the code around the call, or a pool has given its item to another
-        worker. `is_contested`: another waiting call has the same name and arguments.
+        worker. `in_order` is the result of `claimed_in_order`, and `waits` that of `newest_waits`.
+        `is_contested` says that another held call has the same name and arguments.
         """
         records = list(islice(self.index.with_arguments(call), 2))
-        if not records:
+        if not records or self._may_be_of_branch(call):
             return None
         record = records[0]
         second = records[1] if len(records) > 1 else None
@@ -156,18 +241,42 @@ class Matcher:
         may_hide_its_item = bool(call.unseen) and second is not None
         if shows_its_item and not may_hide_its_item:
             return record
-        is_own = self._order_shows_owner(call, record, second, has_rival=queued or is_contested)
+        if self._owner_may_be_waiting(call, record, waits):
+            return None
+        is_own = self._order_shows_owner(
+            call, record, second, is_in_order=record in in_order, has_rival=queued or is_contested
+        )
         return record if is_own else None
 
-    def _order_shows_owner(
-        self, call: Call, record: Record, second: Record | None, *, has_rival: bool
-    ) -> bool:
-        """For a call without arguments: whether no other branch can own the record.
+    def _owner_may_be_waiting(self, call: Call, record: Record, waits: Mapping[int, int]) -> bool:
+        """Whether a release may have put an open wait before the call that has made this record.
 
-        `second` is the next equal record. `has_rival`: another branch is queued or contests it.
+        A stall comes after the running steps, but not after waits, which can take days. Only a
+        skip in lockstep shows a release: out of lockstep, unchanged code skips records too.
+        """
+        has_newer_wait = waits.get(record.scope, 0) > record.attempt
+        return (
+            has_newer_wait and self.has_abandoned_records and self.lockstep.holds_for(call, record)
+        )
+
+    def _order_shows_owner(
+        self,
+        call: Call,
+        record: Record,
+        second: Record | None,
+        *,
+        is_in_order: bool,
+        has_rival: bool,
+    ) -> bool:
+        """Whether no other branch can own the record of a call that has no arguments.
+
+        `second` is the next equal record. `has_rival` says that another branch is queued, or
+        contests the record.
         """
         is_in_lockstep = self.lockstep.holds_for(call, record)
-        starts_in_order = call.forked and not (call.shuffled or record.is_after_void)
+        starts_in_order = (
+            is_in_order and call.forked and not (call.shuffled or record.is_after_void)
+        )
         if starts_in_order and is_in_lockstep:
             return second is None or second.cause == record.cause
 
@@ -176,7 +285,7 @@ class Matcher:
         return not (has_rival or had_rival or owner_may_be_late)
 
     def _has_equal_twin(self, record: Record) -> bool:
-        """Whether one of these twins has come unchanged. The others have then lost their order."""
+        """Whether a twin of this record has come unchanged, so that the others lost their order."""
         key = _recorded_twin_key(record)
         return key in self._twins and key in self._first_equal
 
@@ -213,7 +322,10 @@ class Matcher:
         return pairs
 
     def _may_fit_by_chance(self, group: list[Call], pairs: list[Pair], position: int) -> bool:
-        """An argument that varies only sometimes can single out a foreign record."""
+        """Whether the pairs can be wrong although each one fits.
+
+        An argument that varies only sometimes can single out a foreign record.
+        """
         return self._rests_on_varying(pairs) or self._may_have_shifted(group, pairs, position)
 
     def _rests_on_varying(self, pairs: list[Pair]) -> bool:
@@ -245,13 +357,18 @@ class Matcher:
         )
 
     def _fits(self, call: Call, record: Record, stall: Stall | None, *, is_crowded: bool) -> bool:
-        if call.optional:  # an adapter gives each call its own name
+        """Whether a call may take the record at its position.
+
+        `is_crowded` says that the outcome which has caused the call has caused more calls than
+        records.
+        """
+        if call.optional:  # An adapter gives each call its own name.
             return True
         peers = self.index.peers(call)
         singled_out = peers.singled_out(call)
         is_confirmed = record in singled_out
         is_refuted = not is_confirmed and peers.unclaimed_singled_out(call) is not None
-        if is_refuted or self.index.has_older_form(call, record):
+        if is_refuted or self.index.has_older_form(call, record) or self._may_be_of_branch(call):
             return False
         if not self._has_certain_order(call, record):
             return False
@@ -265,10 +382,11 @@ class Matcher:
         return self._fits_in_branch(call, record, peers, stall)
 
     def _has_certain_order(self, call: Call, record: Record) -> bool:
+        """Whether nothing can have moved another call to the position of this record."""
         if call.shuffled:
             return False
         if call.kind == ANSWER and not self.lockstep.has_kept_order(record):
-            return False  # once the order is lost, an answer belongs only to the identical question
+            return False  # Once the order is lost, only the identical question gets an answer.
         if call.in_sequence:
             is_changed = bool(differing_arguments(call, record))
             return not (is_changed and self.lockstep.may_have_other_winner(call, record))
@@ -291,7 +409,7 @@ class Matcher:
             return False
         lacks_captured = not (call.captured and record.captured)
         if record.input == call.input and (lacks_captured or call.kind == SLEEP):
-            return True  # no argument contradicts the position
+            return True  # No argument contradicts the position.
         if peers.size > 1 and not peers.has_parameters_of(call, record):
             return False
         if peers.is_alone(record):
@@ -331,7 +449,7 @@ class Matcher:
     # --- Rule 3: the gate -------------------------------------------------------------------------
 
     def blocker(self, call: Call) -> Record | None:
-        """Return an unclaimed record that could belong to the call. None: the call is new."""
+        """Return an unclaimed record that could belong to the call, or None if the call is new."""
         if call.optional or not self.index.unclaimed_count:
             return None
         if self.index.has_name(call):
@@ -361,7 +479,10 @@ class Matcher:
         return None
 
     def _is_other_call(self, call: Call, peers: Peers) -> bool:
-        """The exceptions of the gate. Each needs a reason why these records are still unclaimed."""
+        """Whether the call may pass the gate although these records with its name are unclaimed.
+
+        Each such exception needs a reason why their own calls have not come.
+        """
         if call.kind == ANSWER and call.exact:
             # A release can reword a question. If that happens again, its text varies in each run.
             return len(peers.unclaimed) == 1
@@ -417,10 +538,9 @@ class Matcher:
         if index.at_place(call) is not None:
             return False
         if index.has_name(call):
-            may_be_equal = next(index.with_input_and_cause(call), None) or next(
-                index.with_arguments(call), None
-            )
-            if may_be_equal is not None:
+            if next(index.with_input_and_cause(call), None) is not None:
+                return False
+            if next(index.with_arguments(call), None) is not None:
                 return False
         return self.blocker(call) is None
 
@@ -437,8 +557,8 @@ class Matcher:
         return Mismatch(code, record, call, token=token_for(call, record))
 
     def usurper(self, call: Call) -> Call | None:
-        """For a call without an equal record: return an earlier call that has taken its record."""
-        if call.kind == SLEEP:
+        """Return the earlier call that has taken the record of this one, which found no record."""
+        if call.kind == SLEEP or not (self._borrowers or self._first_equal):
             return None
         twin_key = self._twin_key(call)
         if borrower := self._borrowers.get(identity_of(call)) or self._borrowers.get(twin_key):
@@ -450,15 +570,27 @@ class Matcher:
         return first if is_replayed and not self.lockstep.holds_for(call, first.record) else None
 
     def misplaced_twin(self, skipped: Record) -> Call | None:
-        """If one twin does not come, return another: it may have taken the wrong record."""
+        """Return a twin that may have the wrong record, because this call does not come.
+
+        The missing call is another twin, or has preceded the twins of its scope, and so may have
+        decided their order.
+        """
         key = _recorded_twin_key(skipped)
         first = self._first_equal.get(key)
-        return first if key in self._twins and first is not None and first.record else None
+        if key in self._twins and first is not None and first.record:
+            return first
+        twin = self._scope_twins.get(skipped.scope)
+        if twin is None or twin.record is None or skipped.ended is None:
+            return None
+        return twin if skipped.ended.at <= twin.record.began.after else None
 
     # --- Events -----------------------------------------------------------------------------------
 
     def on_call(self, call: Call) -> None:
+        """Give a new call its key, and note whether it is timed or a twin."""
         self.keys.assign(call)
+        if self._is_delayed_twin(call):
+            self.lockstep.leave()
         self.lockstep.on_call(call)
         call.passed = self._highest_claimed.get((call.kind, call.name, call.scope), 0)
         if call.timed:
@@ -469,11 +601,21 @@ class Matcher:
             call.twin = list(map(id, first.unseen)) != list(map(id, call.unseen))
             if call.twin:
                 self._twins.add(key)
+            if call.twin and call.scope:
+                self._scope_twins[call.scope] = call
+
+    def on_delivered(self, call: Call, position: int) -> None:
+        """Note that a call has received the outcome at this position."""
+        if call.scope:
+            highest = self._scope_positions.get(call.scope, 0)
+            self._scope_positions[call.scope] = max(highest, position)
 
     def _twin_key(self, call: Call) -> Key:
+        """Return what twins have in common: their identity and their cause."""
         return *identity_of(call), self.index.cause_of(call)
 
     def on_claimed(self, call: Call, record: Record) -> None:
+        """Note that a call has taken a record, and what this shows about later calls."""
         self.index.claim(record)
         if not record.is_retired:
             topic = call.kind, call.name, call.scope
@@ -496,7 +638,7 @@ class Matcher:
             self._borrowers[*identity, record.cause] = call
 
     def on_succeeded(self, record: Record) -> None:
-        """A call has succeeded. If it had failed before, no run enters its handler again."""
+        """Note that a call has succeeded. If it failed before, no run enters its handler again."""
         for handler in record.handlers:
             if not handler.is_claimed:
                 self.index.retire(handler)
@@ -509,11 +651,11 @@ class Matcher:
 
     @property
     def has_read_snapshot(self) -> bool:
-        return self.index.has_read_snapshot
+        return self.index.availability.has_read_snapshot
 
     @has_read_snapshot.setter
     def has_read_snapshot(self, has_read: bool) -> None:
-        self.index.has_read_snapshot = has_read
+        self.index.availability.has_read_snapshot = has_read
 
     @property
     def uses_saved(self) -> bool:

@@ -13,9 +13,9 @@ from collections.abc import Collection, Sequence
 from mq9.client.replay.calls import ALL_CAPTURED, WHOLE_INPUT, Call
 from mq9.client.replay.journal import Record
 
-_Value = tuple[str, str]  # the name of an argument, and its digest
+_Value = tuple[str, str]  # The name of an argument, and its digest.
 _Values = tuple[_Value, ...]
-_Origin = tuple[bool, int, frozenset[str]]  # see `Peers._origin`
+_Origin = tuple[bool, int, frozenset[str]]  # See `Peers._origin`.
 
 
 class Peers:
@@ -24,7 +24,7 @@ class Peers:
     def __init__(self, records: Sequence[Record]) -> None:
         self.size = len(records)
         self.unclaimed: OrderedDict[Record, None] = OrderedDict()
-        self.firm_count = 0  # of the unclaimed records that have followed no void error
+        self.firm_count = 0  # How many unclaimed records have followed no void error.
         self._has_old_records = any(each.began.args is None for each in records)
         self._records = records
         self._owners: defaultdict[_Value, list[Record]] = defaultdict(list)
@@ -32,7 +32,7 @@ class Peers:
         self._unclaimed_values: Counter[_Value] = Counter()
         self._unclaimed_names: Counter[str] = Counter()
         self._unclaimed_causes: Counter[int] = Counter()
-        # by a tuple of argument names: see `_variants`
+        # The results of `_variants`, for each tuple of argument names.
         self._projections: dict[tuple[str, ...], dict[tuple[_Origin, _Values], set[_Values]]] = {}
         for record in records:
             for value in self._recorded(record).items():
@@ -43,6 +43,7 @@ class Peers:
         self._telling = self._telling_names()
 
     def remove(self, record: Record) -> None:
+        """Stop counting a record as unclaimed."""
         if record in self.unclaimed:
             del self.unclaimed[record]
             self._count(record, -1)
@@ -58,9 +59,11 @@ class Peers:
     # --- Arguments --------------------------------------------------------------------------------
 
     def _given(self, call: Call) -> dict[str, str]:
+        """Return the arguments of a call, in the form that all of these records have."""
         return _as_old_arguments(call.input, call.captured) if self._has_old_records else call.args
 
     def _recorded(self, record: Record) -> dict[str, str]:
+        """Return the arguments of a record, in the form that all of these records have."""
         if self._has_old_records:
             return _as_old_arguments(record.input, record.captured)
         return record.began.args or {}
@@ -110,6 +113,7 @@ class Peers:
         return [each[0] for each in owners if len(each) == 1]
 
     def unclaimed_singled_out(self, call: Call) -> Record | None:
+        """Return the first unclaimed record that an argument of the call singles out."""
         return next((each for each in self.singled_out(call) if each in self.unclaimed), None)
 
     def is_alone(self, record: Record) -> bool:
@@ -149,6 +153,7 @@ class Peers:
 
 
 def _as_old_arguments(whole_input: str, captured: str) -> dict[str, str]:
+    """Return the two digests that release 0.7 has stored, as if they were arguments."""
     if captured:
         return {WHOLE_INPUT: whole_input, ALL_CAPTURED: captured}
     return {WHOLE_INPUT: whole_input}

@@ -1,9 +1,10 @@
-"""Names a pause so that an operator can decide it, and finds the decision in later runs. No IO.
+"""Names a pause so that an operator can decide it, and finds the decision in later runs. No I/O.
 
 A token is `SUBJECT.NAME.NAME...`. The subject is a digest of the call's name and of the phase of
-its record, and each NAME is a digest of the name of an argument that differs. A token has no values,
-so it stays the same if the arguments vary again. It also is the same for all items of one fan-out
-that have changed in the same way, and for no other call. Each question has a token of its own.
+its record, and each NAME is a digest of the name of an argument that differs. A token has no
+values, so it stays the same if the arguments vary again. It also is the same for all items of one
+fan-out that have changed in the same way, and for no other call. Each question has a token of its
+own.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from mq9.protocol.repairs import ACCEPT, RUN
 
 _SUBJECT_DIGITS: Final = 16
 _NAME_DIGITS: Final = 4
-_NAMES_MAX: Final = 36  # the broker accepts a token of 200 characters
+_NAMES_MAX: Final = 36  # The broker accepts a token of up to 200 characters.
 
 
 def token_for(call: Call, record: Record) -> str:
@@ -44,7 +45,7 @@ def _names_in(token: str) -> set[str]:
 
 
 class Decisions:
-    """The `repair` rows of a journal."""
+    """The decisions of operators, which a journal has as rows of the kind `repair`."""
 
     def __init__(self, rows: Iterable[Row]) -> None:
         self._by_subject: defaultdict[str, list[Row]] = defaultdict(list)

@@ -33,7 +33,8 @@ _REASONS: Final = {
     CHANGED: "the input of a call has changed",
     AMBIGUOUS: "calls with one name cannot be told apart: give each a `key` or a `task.branch`",
     TAKEN: "a call has got an outcome that fits a later call better: their order has changed",
-    SHUFFLED: "a set, `wait` or `as_completed` has changed the order of items: use a list, or `gather`",
+    SHUFFLED: "a set, `wait` or `as_completed` has changed the order of items: "
+    "use a list, or `gather`",
     RENAMED: "a recorded step would run again under another name: restore its name",
     CANCELED: "the function does not cancel the same calls as its first run",
     PATCH: "the code lacks a patch marker that the task has passed",
@@ -54,7 +55,10 @@ _OLD_ARGUMENTS: Final = {WHOLE_INPUT: "input", ALL_CAPTURED: "captured variables
 
 
 def pause_fields(mismatch: Mismatch, *, is_sealed: bool) -> dict[str, str]:
-    """The field `pause` of a TASK.UPDATE. Only `actual` can contain values, which callers do not get."""
+    """Return the field `pause` of a TASK.UPDATE.
+
+    Only `actual` can contain values of the program, and callers do not get that field.
+    """
     fields = _texts(mismatch, is_sealed=is_sealed)
     if mismatch.token:
         fields["reason"] += _ADVICE
@@ -63,7 +67,7 @@ def pause_fields(mismatch: Mismatch, *, is_sealed: bool) -> dict[str, str]:
 
 
 def summary(mismatch: Mismatch, *, is_sealed: bool) -> str:
-    """One line, for logs and warnings."""
+    """Return a mismatch as one line, for logs and warnings."""
     texts = _texts(mismatch, is_sealed=is_sealed)
     return "{reason}; expected {expected}, got {actual}".format_map(texts)
 
@@ -79,14 +83,16 @@ def _texts(mismatch: Mismatch, *, is_sealed: bool) -> dict[str, str]:
 
 
 def _actual_call(mismatch: Mismatch) -> str:
-    """For example: step 'pay' at shop.py:12, which differs in `api.token`"""
+    """Describe the call, as in: step 'pay' at shop.py:12, which differs in `api.token`."""
     call, record = mismatch.actual, mismatch.expected
     if call is None:
         return ""
     text = f"{call.kind} {call.name!r}"
     if call.site:
         text += f" at {call.site}"
-    if record is not None and mismatch.token and (names := differing_arguments(call, record)):
+    if record is None or not mismatch.token:
+        return text
+    if names := differing_arguments(call, record):
         shown = (_OLD_ARGUMENTS.get(name, f"`{name}`") for name in names)
         text += f", which differs in {', '.join(shown)}"
     return text

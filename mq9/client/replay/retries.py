@@ -1,8 +1,8 @@
-"""Decides which errors and cancellations run again after an attempt has failed. No IO.
+"""Decides which errors and cancellations run again after an attempt has failed. No I/O.
 
 A recorded error normally replays, so that `except` takes the same path in each run. An error that
-has ended the attempt must not, or each retry would fail in the same way. So an error is *final* only
-if a later call has succeeded: the function may have refunded the order. All others are *void*.
+has ended the attempt must not, or each retry would fail in the same way. So an error is *final*
+only if a later call has succeeded: the function may have refunded the order. All others are *void*.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ def unhandled_failures(
     """
     # A fallback that submits a subtask has failed if the subtask has.
     failed_subtasks = {each.name for each in failures if each.kind == RESULT and has_error(each)}
+    # The indexes in `calls` of the last success, and of the last reaction to other branches that
+    # has led to a success; -1 if there is none.
     last_success = last_join = -1
+    # The calls that a success follows, directly or through other calls. So the loop runs backwards.
     handled: set[Call] = set()
     for number in reversed(range(len(calls))):
         call = calls[number]
@@ -43,17 +46,23 @@ def unhandled_failures(
         if has_succeeded:
             last_success = max(last_success, number)
         if has_succeeded or call in handled:
-            handled.update(call.joined, filter(None, [call.follows]))
-            last_join = max(last_join, number if call.joins else -1)
+            handled.update(_preceding(call))
+            if call.joins:
+                last_join = max(last_join, number)
 
     def is_handled(call: Call, calls_before: int) -> bool:
         if call not in causes and not has_error(call):
-            return calls_before < len(calls)  # the function has continued after a cancellation
+            return calls_before < len(calls)  # The function has continued after a cancellation.
         if causes and call not in causes:
             return calls_before <= last_success
         return call in handled or calls_before <= last_join
 
     return [call for call, count in failures.items() if not is_handled(call, count)]
+
+
+def _preceding(call: Call) -> Collection[Call]:
+    """Return the calls whose outcomes a call directly reacts to."""
+    return call.joined if call.follows is None else {*call.joined, call.follows}
 
 
 def deferred_failures(failures: Iterable[Call], causes: Collection[Call]) -> list[Call]:
@@ -68,8 +77,12 @@ def deferred_failures(failures: Iterable[Call], causes: Collection[Call]) -> lis
 
 
 def canceled_siblings(failures: Iterable[Call], void: Iterable[Call]) -> list[Call]:
-    """An error cancels the other branches of its group. If it runs again, so must they."""
-    positions = [ended.at for each in void if has_error(each) and (ended := record_of(each).ended)]
+    """Return the calls that were canceled at or after the first void error.
+
+    An error cancels the other branches of its group. If its call runs again, so must they.
+    """
+    errors = (record_of(each).ended for each in void if has_error(each))
+    positions = [ended.at for ended in errors if ended is not None]
     if not positions:
         return []
     first = min(positions)

@@ -1,6 +1,8 @@
 """Turns an exception into JSON and back, for the replay of a handled error. It unpickles nothing.
 
-A value in the exception comes back as it was, or else as a `StoredObject`, which raises when the function needs more than it has.
+A value in the exception comes back as it was, or else as a `StoredObject`, which raises NotStored
+when the function needs more of it than the journal has. Exceptions often refer to requests and
+clients, which have credentials. So of a library's object, only a few known attributes are stored.
 """
 
 from __future__ import annotations
@@ -34,14 +36,14 @@ from mq9.client.replay.classes import (
 )
 
 _DEPTH_MAX: Final = 24
-_CHARS_MAX: Final = 256_000  # of all values together
-_ITEM_CHARS: Final = 8  # what each value costs beside its text
+_CHARS_MAX: Final = 256_000  # The limit for all values of one exception together.
+_ITEM_CHARS: Final = 8  # Each value counts this much beside its text.
 _MESSAGE_CHARS_MAX: Final = 32_000
 _VALUES: Final = (Enum, date, time, timedelta, Decimal, UUID, bytes, msgspec.Struct)
 _COLLECTIONS: Final[dict[str, Any]] = {
     each.__name__: each for each in (set, frozenset, deque, Counter, OrderedDict)
 }
-_REQUESTS: Final = ("request", "_request", "request_info")  # they have credentials
+_REQUESTS: Final = ("request", "_request", "request_info")  # These fields have credentials.
 _SECRET: Final = re.compile(
     r"auth(?!or$)|cookie|credential|dsn|header|key(_|$)|passw|secret|token(?!s)", re.IGNORECASE
 )
@@ -67,10 +69,10 @@ class NotStored(LookupError):
 
 
 class StoredObject(SimpleNamespace):
-    """In a replayed exception, this stands for an object such as an HTTP response, or for a value that was too large."""
+    """Stands in a replayed exception for an object such as an HTTP response, or a large value."""
 
     _kind = "object"
-    _omitted: Iterable[str] = ()  # the other attributes of the original
+    _omitted: Iterable[str] = ()  # The other attributes of the original.
 
     def json(self) -> Any:
         return msgspec.json.decode(self.text)
@@ -101,11 +103,14 @@ class StoredObject(SimpleNamespace):
 
     def _not_stored(self, part: str) -> NotStored:
         return NotStored(
-            f"a replayed exception lacks {part} its {self._kind}: catch it inside the step, and return what you need"
+            f"a replayed exception lacks {part} its {self._kind}: "
+            "catch it inside the step, and return what you need"
         )
 
 
 class _Headers(dict[str, str]):
+    """The headers of a stored response, whose names are in lower case, and match in any case."""
+
     def __missing__(self, name: str) -> str:
         return dict(self)[name.lower()]
 
@@ -117,9 +122,9 @@ class _Headers(dict[str, str]):
 
 
 def chain_of(failure: BaseException, *, with_context: bool) -> list[BaseException]:
-    """An exception with its causes, and the members of groups."""
+    """Return an exception with its causes and the members of its groups, each once."""
     chain = [failure]
-    for each in chain:  # the list grows
+    for each in chain:  # The list grows during the loop.
         members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
         for linked in (*members, each.__cause__, each.__context__ if with_context else None):
             if linked is not None and not any(linked is known for known in chain):
@@ -127,11 +132,11 @@ def chain_of(failure: BaseException, *, with_context: bool) -> list[BaseExceptio
     return chain
 
 
-# --- To JSON ----------------------------------------------------------------------------------------------------
+# --- To JSON --------------------------------------------------------------------------------------
 
 
 def stored_error(failure: BaseException) -> dict[str, Any]:
-    """The field `exception` of a row."""
+    """Return the field `exception` of a row."""
     return _Encoder().error(failure)
 
 
@@ -140,8 +145,8 @@ class _Encoder:
 
     def __init__(self) -> None:
         self._room = _CHARS_MAX
-        self._path: list[int] = []  # the ids of the values around the present one
-        # inside an object that is not plain data, and may be a client of a service
+        self._path: list[int] = []  # The ids of the values around the present one.
+        # This is true inside an object that is not plain data, and may be a client of a service.
         self._hides_secrets = False
 
     def error(self, failure: BaseException) -> dict[str, Any]:
@@ -150,11 +155,12 @@ class _Encoder:
             for each in type(failure).__mro__
             if issubclass(each, Exception) or each is type(failure)
         )
-        fields = {
+        # The small fields use the room first. The result has the original order again.
+        encoded = {
             name: self._field(name, value)
             for name, value in sorted(_fields_of(failure), key=_is_large)
         }
-        fields = {name: fields[name] for name, _ in _fields_of(failure)}
+        fields = {name: encoded[name] for name, _ in _fields_of(failure)}
         stored: dict[str, Any] = {
             "type": kind,
             "bases": bases,
@@ -165,7 +171,7 @@ class _Encoder:
             stored["global"] = True
         if namesakes := namesakes_of(type(failure)):
             stored["namesakes"] = namesakes
-        if hasattr(failure, "from_exception_data"):  # the ValidationError of pydantic
+        if hasattr(failure, "from_exception_data"):  # This is the ValidationError of pydantic.
             validation: Any = failure
             stored["validation"] = self._value(
                 [validation.title, validation.errors(include_url=False)]
@@ -174,16 +180,17 @@ class _Encoder:
 
     def _field(self, name: str, value: Any) -> Any:
         is_plain = isinstance(value, str | int | None) or _is_without_library(type(value))
-        return (
-            self._outline(value, _OF_REQUEST)
-            if name in _REQUESTS and not is_plain
-            else self._value(value)
-        )
+        if name in _REQUESTS and not is_plain:
+            return self._outline(value, _OF_REQUEST)
+        return self._value(value)
 
     def _value(self, value: Any) -> Any:
+        """Encode a value, or only its outline if it is too large, too deep or inside itself."""
         if value is None or type(value) in (bool, int, float):
             self._room -= _ITEM_CHARS
-            return value if type(value) is not float or isfinite(value) else {"float": str(value)}
+            if type(value) is float and not isfinite(value):
+                return {"float": str(value)}
+            return value
         size = _ITEM_CHARS + _size_of(value)
         if size > self._room or len(self._path) == _DEPTH_MAX or id(value) in self._path:
             return self._outline(value, ())
@@ -191,12 +198,13 @@ class _Encoder:
         self._path.append(id(value))
         try:
             return self._content(value)
-        except Exception:  # noqa: BLE001  # the classes of a program can raise anything
+        except Exception:  # noqa: BLE001  # The classes of a program can raise anything.
             return self._outline(value, ())
         finally:
             self._path.pop()
 
-    def _content(self, value: Any) -> Any:  # one for each kind of value
+    def _content(self, value: Any) -> Any:
+        """Encode a value according to its kind. `_restored_content` is the inverse."""
         kind = type(value)
         if _is_value(kind):
             json = (
@@ -222,30 +230,27 @@ class _Encoder:
             return {"path": str(value), "of": _name_of(kind)}
         if isinstance(value, type):
             return {"type": _name_of(value)}
-        return (
-            self._instance(value)
-            if is_dataclass(kind) or _is_without_library(kind)
-            else self._outline(value, _OF_RESPONSE)
-        )
+        if is_dataclass(kind) or _is_without_library(kind):
+            return self._instance(value)
+        return self._outline(value, _OF_RESPONSE)
 
     def _instance(self, value: Any) -> dict[str, Any]:
-        outer, self._hides_secrets = (
-            self._hides_secrets,
-            self._hides_secrets or not is_dataclass(value),
-        )
+        outer = self._hides_secrets
+        self._hides_secrets = outer or not is_dataclass(value)
         fields = {name: self._named(name, each) for name, each in _attributes_of(value)}
         self._hides_secrets = outer
         return {"instance": fields, "of": _name_of(type(value))}
 
     def _named(self, name: object, value: Any) -> Any:
+        """Encode an attribute or an item, or only its outline if its name suggests a secret."""
         is_secret = self._hides_secrets and isinstance(name, str) and _SECRET.search(name)
         return self._outline(value, ()) if is_secret else self._value(value)
 
     def _outline(self, value: Any, names: tuple[str, ...]) -> dict[str, Any]:
-        """Of an object whose attributes can hold anything, only these remain."""
+        """Encode only these attributes of an object whose other attributes can hold anything."""
         fields: dict[str, Any] = {}
         for name in names:
-            with suppress(Exception):  # a property can raise anything, here and below
+            with suppress(Exception):  # A property can raise anything, here and below.
                 if isinstance(each := getattr(value, name), str | int | None):
                     fields[name] = self._value(each)
         with suppress(Exception):
@@ -260,48 +265,44 @@ class _Encoder:
                 fields["headers"] = {
                     name: text for name, text in headers.items() if "cookie" not in name
                 }
-        omitted = (
-            [name for name in dir(value) if name[0] != "_" and name not in fields]
-            if self._room > 0
-            else []
-        )
+        omitted: list[str] = []
+        if self._room > 0:
+            omitted = [name for name in dir(value) if name[0] != "_" and name not in fields]
         self._room -= sum(map(len, omitted))
         return {"object": fields, "of": _name_of(type(value)), "omitted": omitted}
 
 
 def _size_of(value: Any) -> int:
-    """Without the content of its items."""
-    return (
-        len(value)
-        if isinstance(value, str | bytes | list | tuple | set | frozenset | deque | dict)
-        else 0
-    )
+    """Return the length of a text or a collection, without the content of its items."""
+    if isinstance(value, str | bytes | list | tuple | set | frozenset | deque | dict):
+        return len(value)
+    return 0
 
 
 def _is_large(field: tuple[str, Any]) -> bool:
-    """Simple values go first, so that a large body does not displace a status."""
+    """The sort key that puts simple fields first, so that a large body cannot displace a status."""
     return not isinstance(field[1], str | int | Enum) or _size_of(field[1]) > _MESSAGE_CHARS_MAX
 
 
 def _fields_of(failure: BaseException) -> Iterator[tuple[str, Any]]:
+    """Yield the name and the value of each field that is stored with an exception."""
     yield "args", failure.args
     if failure.__cause__ is not None:
         yield "__cause__", failure.__cause__
-    skipped = (
-        "exceptions"
-        if isinstance(failure, BaseExceptionGroup)
-        else "obj"
-        if isinstance(failure, AttributeError)
-        else ""
-    )
+    skipped = ""
+    if isinstance(failure, BaseExceptionGroup):
+        skipped = "exceptions"  # `args` has them too.
+    elif isinstance(failure, AttributeError):
+        skipped = "obj"
     for name, value in _attributes_of(failure):
-        # for an OSError, this differs from None
+        # An unset slot reads as None, but an OSError behaves differently if it is set to None.
         is_unset = value is None and name not in vars(failure)
         if name != skipped and not is_unset:
             yield name, value
 
 
 def _attributes_of(value: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the attributes of an object, from its `__dict__` and from its slots."""
     yield from getattr(value, "__dict__", {}).items()
     slots = (
         name
@@ -317,16 +318,20 @@ def _attributes_of(value: Any) -> Iterator[tuple[str, Any]]:
 def _text(value: object) -> str:
     try:
         return str(value).encode(errors="replace").decode()
-    except Exception:  # noqa: BLE001  # the classes of a program can raise anything
+    except Exception:  # noqa: BLE001  # The classes of a program can raise anything.
         return ""
 
 
 def _is_value(kind: type) -> bool:
+    """Whether the JSON of an instance and this class give the instance back."""
     return issubclass(kind, _VALUES) or hasattr(kind, "model_validate_json")
 
 
 def _is_without_library(kind: type) -> bool:
-    """Whether no library has a part in this class. The objects of a library can be connections, which have credentials."""
+    """Whether no library has a part in this class.
+
+    The objects of a library can be connections, which have credentials.
+    """
     return all(map(is_of_program, kind.__mro__[:-1]))
 
 
@@ -334,11 +339,11 @@ def _name_of(kind: type) -> str:
     return class_name(kind, ":")
 
 
-# --- From JSON --------------------------------------------------------------------------------------------------
+# --- From JSON ------------------------------------------------------------------------------------
 
 
 def restored_error(stored: dict[str, Any]) -> Exception:
-    """An exception of the stored class. Raises UnknownClass.
+    """Return an exception of the stored class. Raises UnknownClass.
 
     An exception of any other class could select another handler than in the first run.
     """
@@ -351,16 +356,17 @@ def restored_error(stored: dict[str, Any]) -> Exception:
     )
     try:
         return _with_message(kind, fields, stored)
-    except Exception as problem:  # the classes of a program can raise anything
+    except Exception as problem:  # The classes of a program can raise anything.
         raise UnknownClass(f"cannot create a {stored['type']}: {problem}") from problem
 
 
 def _with_message(
     kind: type[Exception], fields: dict[str, Any], stored: dict[str, Any]
 ) -> Exception:
+    """Create the exception, with a subclass if its own `__str__` lacks the stored message."""
     failure, message = _exception(kind, fields, stored), stored["message"]
     if _text(failure)[:_MESSAGE_CHARS_MAX] != message:
-        with suppress(TypeError):  # a final class
+        with suppress(TypeError):  # A final class can have no subclass.
             return _exception(
                 stand_in(kind.__name__, kind.__module__, [kind], __str__=lambda _: message),
                 fields,
@@ -375,13 +381,13 @@ def _exception(kind: Any, fields: dict[str, Any], stored: dict[str, Any]) -> Exc
     else:
         failure = _new_exception(kind, fields.get("args", ()))
     for name, value in fields.items():
-        with suppress(AttributeError, TypeError):  # it is read-only
+        with suppress(AttributeError, TypeError):  # The attribute can be read-only.
             BaseException.__setattr__(failure, name, value)
     return cast("Exception", failure)
 
 
 def _new_exception(kind: Any, args: Iterable[Any]) -> Any:
-    """The `__new__` of a program can need other arguments than `args`."""
+    """Create an exception without `__init__`, also if its `__new__` does not accept `args`."""
     with suppress(TypeError):
         return kind.__new__(kind, *args)
     built_in = next(each for each in kind.__mro__ if each.__module__ == "builtins")
@@ -389,7 +395,7 @@ def _new_exception(kind: Any, args: Iterable[Any]) -> Any:
 
 
 def _validation_error(kind: Any, title: str, errors: list[dict[str, Any]]) -> Any:
-    with suppress(KeyError, TypeError):  # the program has its own types of errors
+    with suppress(KeyError, TypeError):  # The program can have its own types of errors.
         return kind.from_exception_data(title, errors)
     custom = sys.modules["pydantic_core"].PydanticCustomError
     return kind.from_exception_data(
@@ -405,13 +411,14 @@ def _restored(value: Any) -> Any:
         return value
     try:
         return _restored_content(value, value.get("of", "object"))
-    except UnknownClass:  # of a cause, or of a member of a group
+    except UnknownClass:  # This concerns a cause, or a member of a group.
         raise
-    except Exception:  # noqa: BLE001  # its class has changed, or a key was too large
+    except Exception:  # noqa: BLE001  # Its class has changed, or a key was too large.
         return StoredObject(_kind=value.get("of", "object"))
 
 
-def _restored_content(value: dict[str, Any], name: str) -> Any:  # one for each kind of value
+def _restored_content(value: dict[str, Any], name: str) -> Any:
+    """Decode a value according to its kind. This is the inverse of `_Encoder._content`."""
     kind, collection = global_class(name), _COLLECTIONS.get(name.partition(":")[2])
     match value:
         case {"float": text}:
@@ -420,11 +427,9 @@ def _restored_content(value: dict[str, Any], name: str) -> Any:  # one for each 
             is_named = (
                 isinstance(kind, type) and issubclass(kind, tuple) and hasattr(kind, "_fields")
             )
-            return (
-                tuple.__new__(kind, _restored(items))
-                if is_named
-                else (collection or tuple)(_restored(items))
-            )
+            if is_named:
+                return tuple.__new__(kind, _restored(items))
+            return (collection or tuple)(_restored(items))
         case {"dict": pairs}:
             return (collection or dict)(dict(_restored(pairs)))
         case {"error": stored}:
@@ -434,11 +439,9 @@ def _restored_content(value: dict[str, Any], name: str) -> Any:  # one for each 
         case {"type": type_name} if isinstance(kind := global_class(type_name), type):
             return kind
         case {"class": type_name, "json": json} if _is_value(kind := global_class(type_name)):
-            return (
-                kind.model_validate_json(json)
-                if hasattr(kind, "model_validate_json")
-                else msgspec.json.decode(json, type=kind)
-            )
+            if hasattr(kind, "model_validate_json"):
+                return kind.model_validate_json(json)
+            return msgspec.json.decode(json, type=kind)
         case {"instance": fields}:
             return _restored_instance(
                 kind, {field: _restored(each) for field, each in fields.items()}

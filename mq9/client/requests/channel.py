@@ -194,11 +194,25 @@ class Channel:
             message.task = f"{public_address(self.complete_address(mail_address))}/{message.task}"
         return message
 
+    def receive_all(self, mail_address: str, messages: list[Message], *, has_group: bool) -> None:
+        """Apply `received` to the messages of one reply.
+
+        A message without headers and task needs only its address, which is looked up once for all.
+        """
+        address = self._shown_address(mail_address)
+        for message in messages:
+            if message.headers or message.task:
+                self.received(mail_address, message, has_group=has_group)
+            else:
+                message.set_mail_address(address)
+
+    def _shown_address(self, mail_address: str) -> str:
+        """Return the value of `Message.mail_address` for the messages of a mailbox."""
+        return public_address(self._client.own_mailboxes.get(mail_address, mail_address))
+
     def opened(self, mail_address: str, message: Message, *, has_group: bool = False) -> Message:
         """Give a message its mailbox, context and files, and decrypt it if it is sealed."""
-        message.set_mail_address(
-            self._client.own_mailboxes.get(mail_address, mail_address).partition("~")[0]
-        )
+        message.set_mail_address(self._shown_address(mail_address))
         if message.headers:
             self._client.sealer.open_message(
                 message, self.complete_address(mail_address), has_group=has_group

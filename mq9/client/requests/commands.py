@@ -55,6 +55,7 @@ from mq9.client.data.wire import (
     replay_config,
     reply_fields,
     send_headers,
+    send_subject,
     subject,
     update_fields,
 )
@@ -406,7 +407,7 @@ class CommandClient:
             target = subject("AGENT.SEND")
             timeout_s = self.channel.model_timeout_s(timeout_s)
         else:
-            target = subject("MSG.SEND", public_address(used) if used else mail_address)
+            target = send_subject(public_address(used) if used else mail_address)
         recipient = options.get("seal_for")
         if recipient is not None:  # The message is sealed once, for all attempts.
             head = head or new_head(
@@ -536,8 +537,7 @@ class CommandClient:
         if group_name and not hold:
             # Without `hold`, another task of the program can get the same messages: see repeats.py.
             self._repeated.on_fetched(mail_address, group_name, messages)
-        for message in messages:
-            self.channel.received(mail_address, message, has_group=bool(group_name))
+        self.channel.receive_all(mail_address, messages, has_group=bool(group_name))
         return messages
 
     @finds_agent

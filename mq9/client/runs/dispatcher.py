@@ -18,12 +18,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
 from mq9.client.inspection.io_watch import IoWatch
-from mq9.client.inspection.stacks import awaiters_of, due_tasks, iterates_set, may_have_callbacks
+from mq9.client.inspection.stacks import Waiters, due_tasks, iterates_set, may_have_callbacks
 from mq9.client.inspection.timeouts import Timeouts
 from mq9.client.replay.journal import ANSWER
 from mq9.client.replay.machine import Replay
@@ -57,6 +57,7 @@ class Dispatcher:
         self._io_watch = IoWatch(replay, waits)
         # The asyncio task that has made each call in `Replay.unplaced`; see `_is_shuffled`.
         self._makers: dict[Call, asyncio.Task[Any] | None] = {}
+        self._waiters = Waiters()
         self._replay = replay
         self._waits = waits
         self._timeouts = timeouts
@@ -88,6 +89,11 @@ class Dispatcher:
         if self._turns:
             return not self._io_watch.has_woken_caller()
         return self.is_sequential and time.monotonic() - self._last_news_s < PROMPT_S
+
+    def drop_callbacks(self) -> None:
+        """Forget the task and the callback of a run that is closed; see `Run.close`."""
+        self._on_warnings = lambda: None  # A late call of the program can still cause a warning.
+        self._task = object()  # No callback has this mark, so the counting of turns ends.
 
     # --- For the calls ----------------------------------------------------------------------------
 
@@ -221,9 +227,9 @@ class Dispatcher:
     def _has_outcome(self, call: Call) -> bool:
         return call.record is not None and call.record.ended is not None
 
-    async def _check(self) -> None:
-        """Return if calls may proceed. After a mismatch, wait for the end of the run."""
-        await (self._waits.enter() if self.mismatch is None else self._waits.halt())
+    def _check(self) -> Awaitable[None]:
+        """Await this before a call proceeds. After a mismatch, it waits for the end of the run."""
+        return self._waits.enter() if self.mismatch is None else self._waits.halt()
 
     async def _wait(self, call: Call) -> None:
         self._waiting[call] = future = self._loop.create_future()
@@ -333,7 +339,9 @@ class Dispatcher:
         for each in unplaced:
             each.shuffled = self._is_shuffled(each)
         call = self._replay.to_deliver()
-        self._unmatched.difference_update(each for each in unplaced if each.record is not None)
+        for each in unplaced:
+            if each.record is not None:
+                self._unmatched.discard(each)
         if call is not None and call in self._awaited:
             self._receiver = call
             _resolve(self._waiting.get(call))
@@ -361,7 +369,7 @@ class Dispatcher:
         if maker is None:
             return False
         # A loop also chooses the items of the branches that it starts, unless these have scopes.
-        outer = () if call.in_sequence else (*awaiters_of(maker), self._waits.function)
+        outer = () if call.in_sequence else (*self._waiters.of(maker), self._waits.function)
         return any(iterates_set(each) for each in (maker, *outer) if each is not None)
 
     def _on_silence(self, silence_s: float) -> None:

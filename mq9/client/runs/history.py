@@ -11,7 +11,8 @@ import hashlib
 import os
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from operator import attrgetter
+from typing import Any, Final
 
 import msgspec
 
@@ -28,6 +29,7 @@ _PLAIN: Final = (str, int, float, list, dict)
 _SCALARS: Final = frozenset((str, int, float, bool, bytes, type(None)))
 _ARGUMENT_DIGITS: Final = 12  # A collision among the calls of one task is unlikely.
 _DEPTH_MAX: Final = 4
+_value_of: Final = attrgetter("value")
 
 
 def unnamed_question(secret: str, question: Any) -> Row:
@@ -43,7 +45,7 @@ def digest(secret: str, json: bytes) -> str:
     return hashlib.sha256(secret.encode() + json).hexdigest()[:16]
 
 
-class _Part(NamedTuple):
+class _Part(msgspec.Struct):
     """An argument, or a field at `path` inside it."""
 
     argument: Argument
@@ -60,7 +62,8 @@ def argument_digests(
     order number beside it. A digest covers the position of its argument, and not its name.
     """
     digests = {}
-    for argument, path, value in _split(arguments):
+    for part in _split(arguments):
+        argument, path, value = part.argument, part.path, part.value
         if is_opaque(value):
             unseen.append(value)
             continue
@@ -75,7 +78,7 @@ def argument_digests(
 def _split(arguments: Sequence[Argument]) -> list[_Part]:
     """Replace values by their fields, level by level, while the parts stay within the limit."""
     whole = [_Part(each, "", each.value) for each in arguments]
-    if len(whole) <= CALL_ARGUMENTS_MAX and are_scalars(each.value for each in arguments):
+    if len(whole) <= CALL_ARGUMENTS_MAX and are_scalars(map(_value_of, arguments)):
         return whole
     pending = deque(whole)
     if len(pending) > CALL_ARGUMENTS_MAX:

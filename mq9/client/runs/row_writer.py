@@ -12,9 +12,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from collections.abc import Callable
+from contextlib import suppress
 from itertools import islice
 from typing import Any, Final
 
@@ -34,8 +33,7 @@ RUNNING_AFTER_S: Final = 1.0  # The broker learns the name of a step that runs f
 RUNNING_MAX: Final = 16
 
 
-@dataclass(slots=True, eq=False)
-class Write:
+class Write(msgspec.Struct, eq=False):
     """A row that waits to be stored.
 
     `more` has the times and the usage of the row. `on_done` gets None when the row is stored, or
@@ -44,9 +42,25 @@ class Write:
 
     row: Row
     sends: list[dict[str, Any]] | None = None
-    more: dict[str, Any] = field(default_factory=dict)
+    more: dict[str, Any] = {}
     on_done: Callable[[Exception | None], None] = lambda _: None
     is_alone: bool = False  # The row needs a request of its own.
+
+
+class _RunningTry(msgspec.Struct, eq=False):
+    """The block of `RowWriter.running`.
+
+    It is a class because each step enters one, and a generator would take twice as long.
+    """
+
+    writer: RowWriter
+    name: str
+
+    def __enter__(self) -> None:
+        self.writer.on_try_began(self)
+
+    def __exit__(self, *_: object) -> None:
+        self.writer.on_try_ended(self)
 
 
 class RowWriter:
@@ -59,7 +73,11 @@ class RowWriter:
         self._waits = waits
         self._task: asyncio.Task[None] | None = None
         self._orphans: list[Event] = []  # The events of other calls in a refused row.
-        self._running: list[str] = []
+        self._running: list[str] = []  # The names of the steps that run.
+        # The tries that have run for less than RUNNING_AFTER_S, the oldest first, each with the
+        # time at which it gets that old. Most end before, so they share one timer.
+        self._short_tries: dict[_RunningTry, float] = {}
+        self._timer: asyncio.TimerHandle | None = None
         self._is_running_due = False
 
     def add(self, write: Write) -> None:
@@ -81,20 +99,39 @@ class RowWriter:
         if self._task is not None:
             await asyncio.wait([self._task])
 
-    @contextmanager
-    def running(self, name: str) -> Iterator[None]:
+    def running(self, name: str) -> _RunningTry:
         """Enclose a try of a step, so that the broker learns its name if it runs for long."""
-        self._running.append(name)
-        timer = self._link.loop.call_later(RUNNING_AFTER_S, self._on_long_step)
-        try:
-            yield
-        finally:
-            timer.cancel()
-            self._running.remove(name)
+        return _RunningTry(self, name)
 
-    def _on_long_step(self) -> None:
-        self._is_running_due = True
-        self.start()
+    def on_try_began(self, running: _RunningTry) -> None:
+        self._running.append(running.name)
+        self._short_tries[running] = due_s = self._link.loop.time() + RUNNING_AFTER_S
+        if self._timer is None:
+            self._timer = self._link.loop.call_at(due_s, self._on_timer, due_s)
+
+    def on_try_ended(self, running: _RunningTry) -> None:
+        self._running.remove(running.name)
+        self._short_tries.pop(running, None)
+
+    def stop_idle_timer(self) -> None:
+        """Cancel the timer if no try needs it, so that it does not keep an ended run in memory."""
+        if self._timer is not None and not self._short_tries:
+            self._timer.cancel()
+            self._timer = None
+
+    def _on_timer(self, timer_s: float) -> None:
+        """Report the running steps if one has become long, and set the timer for the next one."""
+        loop = self._link.loop
+        now_s = max(loop.time(), timer_s)  # A timer can fire a little early.
+        self._timer = None
+        while self._short_tries:
+            running, due_s = next(iter(self._short_tries.items()))
+            if due_s > now_s:
+                self._timer = loop.call_at(due_s, self._on_timer, due_s)
+                return
+            del self._short_tries[running]
+            self._is_running_due = True
+            self.start()
 
     async def _write_all(self) -> None:
         try:
@@ -111,17 +148,22 @@ class RowWriter:
 
     async def _write_next(self) -> None:
         first = self.queue[0]
-        first.row.order[:0] = self._orphans
-        self._orphans = []
-        if self._queue_markers([first]):
-            return
-        if self._store.is_unordered and first.row.kind in (CALLS, WARNING):
-            self.queue.popleft().on_done(None)
-            return
+        if self._orphans:
+            first.row.order[:0] = self._orphans
+            self._orphans = []
+        if self._store.is_unordered:
+            if self._queue_markers([first]):
+                return
+            if first.row.kind in (CALLS, WARNING):
+                self.queue.popleft().on_done(None)
+                return
         batch = [first]
         try:
-            items = self._items()
-            batch = list(islice(self.queue, len(items)))
+            if len(self.queue) == 1:  # A single row is sent anyway, which saves measuring it.
+                items = [self._item(first)]
+            else:
+                items = self._items()
+                batch = list(islice(self.queue, len(items)))
             with self._link.own_call():
                 await self._send(batch, items)
         except Exception as failure:  # noqa: BLE001  # The call gets it.
@@ -129,12 +171,11 @@ class RowWriter:
         else:
             for _ in batch:
                 self.queue.popleft().on_done(None)
-            self._queue_markers(batch)  # The reply may be the first sign of an older broker.
+            if self._store.is_unordered:  # The reply may be the first sign of an older broker.
+                self._queue_markers(batch)
 
     def _queue_markers(self, writes: list[Write]) -> bool:
-        """If the broker drops `order`, write the patch markers next. Returns whether any exist."""
-        if not self._store.is_unordered:
-            return False
+        """For a broker that drops `order`, queue the patch markers. Returns whether any exist."""
         markers = [Write(row) for write in writes for row in take_marker_rows(write.row)]
         self.queue.extendleft(reversed(markers))
         return bool(markers)
@@ -143,14 +184,16 @@ class RowWriter:
     def _inline_bytes_max(self) -> int:
         return min(INLINE_BYTES_MAX, self._link.client.objects.payload_max // 2)
 
+    def _item(self, write: Write) -> dict[str, Any]:
+        return self._store.item(write.row) | write.more
+
     def _items(self) -> list[dict[str, Any]]:
         """Return the items of the next request: as many rows of the queue as fit."""
         items: list[dict[str, Any]] = []
         size_bytes = 0
         for write in islice(self.queue, ROWS_MAX):
-            item = self._store.item(write.row) | write.more
-            if len(self.queue) > 1:  # A single row is sent anyway, which saves encoding it twice.
-                size_bytes += len(msgspec.json.encode(item))
+            item = self._item(write)
+            size_bytes += len(msgspec.json.encode(item))
             needs_own_request = write.is_alone or write.sends or self._store.is_unordered
             if needs_own_request or size_bytes > self._inline_bytes_max:
                 return items or [item]

@@ -26,7 +26,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import cached_property, partial
@@ -116,6 +116,8 @@ class Branch(NamedTuple):
     last: Call | None = None
     since_s: float = 0.0  # When the branch received `last`, on the monotonic clock.
     scope: str = ""  # The path of the enclosing `task.branch` blocks.
+    # The paths around `scope`, from the inside. A name can contain "/", so `scope` hides them.
+    outer_scopes: tuple[str, ...] = ()
     is_framework: bool = False  # An adapter makes the calls, and gives each its own name.
     handles: BaseException | None = None  # The thread is in `except` or `finally` for this error.
     receiver: int = 0  # The id of the asyncio task or thread that has received `last`.
@@ -143,13 +145,15 @@ def branch_scope(link: TaskLink, name: str) -> Iterator[None]:
     """Implement `RunningTask.branch`. The calls of the code that enters it form a sequence."""
     outer = branch_of(link)
     scope = f"{outer.scope}/{name}" if outer.scope else name
-    current_branch.set(outer._replace(scope=scope))
+    around = (outer.scope, *outer.outer_scopes) if outer.scope else ()
+    current_branch.set(outer._replace(scope=scope, outer_scopes=around))
     link.scope_owners[scope] = _caller(link)
     try:
         yield
     finally:
         link.scope_owners.pop(scope, None)
-        current_branch.set(branch_of(link)._replace(scope=outer.scope))
+        branch = branch_of(link)
+        current_branch.set(branch._replace(scope=outer.scope, outer_scopes=outer.outer_scopes))
 
 
 class Run:
@@ -206,6 +210,7 @@ class Run:
         self._branch_callers: set[int] = set()
         self._forks: set[int] = set()  # The causes of the branches that have just started.
         self._warned = {(row.name, row.key) for row in store.rows if row.kind == WARNING}
+        self._has_callbacks = True  # See `close`.
         if not is_collecting:
             waits.on_idle = self.timeouts.expire_overdue
 
@@ -233,6 +238,22 @@ class Run:
             self.waits.function = self.link.function
             self.writer.start()
 
+    def close(self) -> None:
+        """The function has ended: end the branches that wait, and let the run be freed.
+
+        The parts of a run call back their owners, which forms reference cycles. Only the garbage
+        collector could free these 150 objects, at about a tenth of the CPU time of a short task. A
+        closed run starts no work, so once it is idle and has no open call, nothing uses the
+        callbacks again, and they are dropped. Any other run is left to the collector.
+        """
+        self.waits.close()
+        self.writer.stop_idle_timer()
+        if self._has_callbacks and self.waits.is_idle and not self.replay.open:
+            self._has_callbacks = False
+            self.waits.drop_callbacks()
+            self.timeouts.drop_callbacks()
+            self.dispatcher.drop_callbacks()
+
     def begin_wait(self, call: str) -> None:
         """Raise an error if the function cannot wait here."""
         if not self.link.current.task:
@@ -246,14 +267,9 @@ class Run:
     def stable_key(self, call: Call) -> str:
         """Return a key for other systems that is unique to the call, and equal in each run."""
         began = record_of(call).began
-        names = (
-            self.link.current.task,
-            self.store.round,
-            self.floor,
-            began.name,
-            began.place or began.key,
-        )
-        return hashlib.sha256("\n".join(map(str, names)).encode()).hexdigest()[:32]
+        run_text = f"{self.link.current.task}\n{self.store.round}\n{self.floor}"
+        call_text = f"{began.name!s}\n{began.place or began.key}"
+        return hashlib.sha256(f"{run_text}\n{call_text}".encode()).hexdigest()[:32]
 
     # --- Calls ------------------------------------------------------------------------------------
 
@@ -270,6 +286,7 @@ class Run:
             # If the block has only started a task, that task takes over the scope.
             call.ordered = link.scope_owners.setdefault(branch.scope, caller) == caller
             call.scope, call.plain = self.number_for(branch.scope), digest(self.secret, json)
+            call.outer_scopes = [self.number_for(path) for path in branch.outer_scopes]
         # The loop over a fan-out has not seen the error of an item before the fan-out raises it.
         may_have_joined = is_function and not self.waits.forms.fan_outs
         call.joins = may_have_joined and branch.last is not self.dispatcher.latest
@@ -302,15 +319,31 @@ class Run:
         these.
         """
         index = self.replay.matcher.index
-        if not index.unclaimed_count or index.has_input(call) or not index.has_name(call):
+        if not (index.unclaimed_count and index.has_name(call)):
             return None
-        own_input = call.input
+        return self._take_input(call, inputs, partial(index.has_input, call.kind, call.name))
+
+    def take_recorded_spelling(self, call: Call, spellings: Iterable[bytes]) -> None:
+        """Give a call the spelling of its input that the journal has, unless it has the own one.
+
+        Claimed records count too. Otherwise equal calls from before and after a release would get
+        two inputs, and a replay could swap their outcomes.
+        """
+        recorded = self.replay.matcher.index.recorded_inputs.get((call.kind, call.name))
+        if recorded:
+            self._take_input(call, spellings, lambda each: each in recorded)
+
+    def _take_input(
+        self, call: Call, inputs: Iterable[bytes], is_recorded: Callable[[str], bool]
+    ) -> bytes | None:
+        """Give a call the first input whose digest is recorded, unless its own digest is."""
+        if is_recorded(call.input):
+            return None
         scope = branch_of(self.link).scope
         for each in inputs:
-            call.input = self._input_digest(scope, each)
-            if index.has_input(call):
+            if is_recorded(input_digest := self._input_digest(scope, each)):
+                call.input = input_digest
                 return each
-        call.input = own_input
         return None
 
     def add_arguments(
@@ -322,7 +355,8 @@ class Run:
         if captured:
             call.args |= argument_digests(self.secret, captured, [])
             call.captured = digest(self.secret, input_json(each.value for each in captured))[:8]
-        call.unseen += tuple(unseen)
+        if unseen:
+            call.unseen += tuple(unseen)
 
     def number_for(self, text: str) -> int:
         """Return a positive number that stands for a text, such as a scope, in the journal."""
@@ -642,6 +676,7 @@ class OpenCall:
                 last=self.call,
                 since_s=time.monotonic(),
                 scope=branch.scope,
+                outer_scopes=branch.outer_scopes,
                 is_framework=branch.is_framework,
                 receiver=_caller(link),
             )

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from itertools import groupby
@@ -49,21 +48,17 @@ class Source:
 
     _parts: list[_EmittedPart] = field(default_factory=list)
 
-    @contextmanager
-    def collecting(self) -> Iterator[None]:
-        outer = _sources.get()
-        _sources.set((*outer, self))
-        try:
-            yield
-        finally:
-            # A token would fail: Python closes an abandoned generator in another context.
-            _sources.set(outer)
+    def collecting(self) -> _Collecting:
+        """Return a block whose parts belong to this source, and to those around it."""
+        return _Collecting(self)
 
     def add(self, part: _EmittedPart) -> None:
         self._parts.append(part)
 
     def parts(self) -> list[msgspec.Raw]:
         """Return the parts that are not void, with consecutive tokens joined."""
+        if not self._parts:
+            return []
         return list(map(msgspec.Raw, _joined(self._parts)))
 
     def make_void(self) -> bool:
@@ -72,6 +67,24 @@ class Source:
         for part in parts:
             part.is_void = True
         return any(part.is_sent for part in parts)
+
+
+class _Collecting(msgspec.Struct):
+    """The block of `Source.collecting`.
+
+    It is a class because each step enters one, and a generator would take twice as long.
+    """
+
+    source: Source
+    outer: tuple[Source, ...] = ()
+
+    def __enter__(self) -> None:
+        self.outer = _sources.get()
+        _sources.set((*self.outer, self.source))
+
+    def __exit__(self, *_: object) -> None:
+        # A token would fail: Python closes an abandoned generator in another context.
+        _sources.set(self.outer)
 
 
 class Hold:

@@ -24,13 +24,17 @@ from mq9.protocol.repairs import REPAIR, RUN
 
 # A larger value becomes an object. Each later run loads all rows, but an object only if needed.
 INLINE_BYTES_MAX: Final = 128 * 1024
+BYTES_TYPES: Final = (bytes, bytearray, memoryview)  # A row has such a result in base64.
 
 
 class StepStore:
     """The rows of the task `name`, which is in the mailbox of `link`."""
 
     def __init__(self, link: TaskLink, name: str, *, is_earlier_task: bool = False) -> None:
-        """With `is_earlier_task`, sealed rows belong to another task of the same caller."""
+        """Create the store.
+
+        With `is_earlier_task`, sealed rows belong to another task of the same caller.
+        """
         self.name = name
         self._is_earlier_task = is_earlier_task
         self.rows: list[Row] = []  # The rows that the broker has stored.
@@ -109,15 +113,17 @@ class StepStore:
 
     def item(self, row: Row) -> dict[str, Any]:
         """Encode a row as an element of the field `steps`."""
-        fields = {
-            "kind": row.kind,
-            "name": row.name,
-            "key": row.key,
-            "place": row.place,
-            "ref": row.ref,
-            "error": row.error,
-        }
-        item: dict[str, Any] = {name: value for name, value in fields.items() if value}
+        item: dict[str, Any] = {"kind": row.kind}
+        if row.name:
+            item["name"] = row.name
+        if row.key:
+            item["key"] = row.key
+        if row.place:
+            item["place"] = row.place
+        if row.ref:
+            item["ref"] = row.ref
+        if row.error:
+            item["error"] = row.error
         if row.order and not self.is_unordered:
             item["order"] = row.order
         head, first, value = self._link.head, self._link.first, row.value
@@ -162,6 +168,6 @@ def result_value(result: Any, name: str) -> dict[str, Any]:
 
     `name` is what an error calls the result.
     """
-    if isinstance(result, bytes | bytearray | memoryview):
+    if isinstance(result, BYTES_TYPES):
         return {"result": base64.b64encode(result).decode(), "bytes": True}
     return {"result": msgspec.json.decode(encode_json(result, name))}

@@ -70,6 +70,8 @@ class TaskLink:
     worker = WorkerState()
     # After each of these errors, the next attempt waits at least this long.
     retry_delays_s: tuple[tuple[Exception, float], ...] = ()
+    # Each of these `RetryLater` errors has left a durable timeout that had this much time to go.
+    deferral_limits_s: tuple[tuple[Exception, float], ...] = ()
 
     def __init__(
         self, client: CommandClient, message: Message, lease: Callable[[], Lease | None]
@@ -81,7 +83,7 @@ class TaskLink:
         self.lease = lease
         self.loop = asyncio.get_running_loop()
         # This asyncio task runs the function, or waits for its thread.
-        self.function = asyncio.current_task()
+        self.function = asyncio.current_task(self.loop)
         # If an earlier release has begun the task, nested steps have the key of the outer step.
         self.has_shared_keys = False
         self.function_thread = 0  # The thread id, while a function without `async` runs.
@@ -317,8 +319,7 @@ class TaskLink:
             await asyncio.sleep(next(pauses_s))
 
 
-@dataclass(slots=True)
-class _OwnCall:
+class _OwnCall(msgspec.Struct):
     """The block of `TaskLink.own_call`.
 
     It is a class because each step enters two, and a generator would take twice as long.

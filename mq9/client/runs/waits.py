@@ -22,6 +22,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, TypeVar
 
+import msgspec
+
 from mq9.client.inspection.stacks import Survey, may_have_callbacks
 from mq9.client.runs.task_link import TaskLink, running_task
 
@@ -102,6 +104,7 @@ class Waits:
     ) -> None:
         self.linger_s = link.client.linger_s
         self.is_suspended = False
+        self.is_over = False  # The run is suspended or closed, so no call proceeds any more.
         self.is_urgent = False  # The run ends as soon as its work has ended.
         # The asyncio task that the end of the run cancels. It is None until the run is durable, and
         # only a wait with `at_once` ends such a run.
@@ -118,7 +121,7 @@ class Waits:
         self._must_suspend_now = must_suspend_now
         self._work_count = 0
         self._is_replaying = False
-        self._has_no_work = asyncio.Event()
+        self._has_no_work: asyncio.Event | None = None  # This exists once `finish` waits.
         self._waits: dict[Wait, asyncio.Future[Any]] = {}  # Each wait with its outcome.
         self._questions: dict[Wait, float] = {}  # The waits for answers, with their start times.
         self._watcher: asyncio.Task[None] | None = None  # This task measures the pause.
@@ -141,11 +144,6 @@ class Waits:
     @property
     def has_work(self) -> bool:
         return self._work_count > 0
-
-    @property
-    def is_over(self) -> bool:
-        """Whether no call proceeds any more."""
-        return self.is_suspended or self._is_closed
 
     def known_tasks(self) -> list[asyncio.Task[Any]]:
         """Return the function, the branches that have made a call, and the items of fan-outs."""
@@ -258,15 +256,17 @@ class Waits:
 
     def add_work(self, count: int) -> None:
         self._work_count += count
-        if not self._work_count:
+        if self._has_no_work is not None and not self._work_count:
             self._has_no_work.set()
-        self._on_news()
+        if self._waits:  # Without a wait, there is no pause to cancel or to start.
+            self._on_news()
 
     def set_replaying(self, *, is_replaying: bool) -> None:
         """The run does not end while outcomes are on their way to the function."""
         if is_replaying != self._is_replaying:
             self._is_replaying = is_replaying
-            self._on_news()
+            if self._waits:
+                self._on_news()
 
     def _on_news(self) -> None:
         """Cancel the pause, and start a new one if only waits remain."""
@@ -353,7 +353,7 @@ class Waits:
         return await self._parked
 
     def _suspend(self) -> None:
-        self.is_suspended = True
+        self.is_suspended = self.is_over = True
         # If the function itself waits, `enter` raises `Suspended` in it.
         is_in_wait = any(wait.branch is self.function for wait in self._waits)
         if self.function is not None and not is_in_wait and not self._is_closed:
@@ -374,15 +374,16 @@ class Waits:
             await asyncio.wait([self._ending])
         if not self._work_count:
             return
+        has_no_work = self._has_no_work = self._has_no_work or asyncio.Event()
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while self._work_count:
-                    self._has_no_work.clear()
-                    await self._has_no_work.wait()
+                    has_no_work.clear()
+                    await has_no_work.wait()
 
     def close(self) -> None:
         """End the branches that wait."""
-        self._is_closed = True
+        self._is_closed = self.is_over = True
         if self._parked is not None and not self._parked.done():
             self._parked.set_result(False)
         self._on_over()
@@ -390,9 +391,18 @@ class Waits:
         for future in self._waits.values():
             future.cancel()
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no branch works, and no request hands the waits over."""
+        return not self._work_count and self._ending is None
 
-@dataclass(slots=True)
-class _Work:
+    def drop_callbacks(self) -> None:
+        """Forget the callbacks of a run that is closed and idle; see `Run.close`."""
+        del self._hand_over, self._must_suspend_now, self.on_idle, self.park
+        self.on_over = lambda: None  # A late call of the program can close the run again.
+
+
+class _Work(msgspec.Struct):
     """The block of `Waits.work`.
 
     It is a class because each step enters one, and a generator would take twice as long.

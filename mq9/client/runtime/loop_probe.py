@@ -16,7 +16,7 @@ class LoopProbe:
     """Asks each loop to run a callback. A loop *hangs* if it has not done so in time."""
 
     def __init__(self, on_recovered: Callable[[], object]) -> None:
-        """A loop that has hung calls `on_recovered` when it runs again."""
+        """Create the probe. A loop that has hung calls `on_recovered` when it runs again."""
         self.hung: set[AbstractEventLoop] = set()
         self._asked_s: dict[AbstractEventLoop, float] = {}  # the loops that have not responded yet
         self._on_recovered = on_recovered

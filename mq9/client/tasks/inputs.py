@@ -191,6 +191,7 @@ class _TypedConverter:
     def __init__(self, kind: Any, members: list[Any]) -> None:
         self._accepts_bytes = bytes in members
         self._accepts_text = str in members
+        self._is_number = kind is int or kind is float
         self.from_json: Callable[[bytes], Any]
         self.from_value: Callable[[Any], Any]
         if is_pydantic(kind):
@@ -215,13 +216,21 @@ class _TypedConverter:
             raise TaskFailed("invalid input: the payload is neither text nor JSON")
         if is_text and self._accepts_bytes and not self._accepts_text:
             return message.payload
+        if is_text and self._is_number:
+            # Text is never a number, so this shortcut saves the first try below, and its exception.
+            try:
+                return self.from_json(message.payload)
+            except ValueError:
+                pass  # The steps below choose the reason.
 
         try:
             if is_text or message.has_files:
                 return self.from_value(value)
             return self.from_json(message.payload)
         except ValueError as failure:
-            problem = failure
+            # The traceback refers to this frame. That cycle would keep the whole task in memory
+            # until a garbage collection.
+            problem = failure.with_traceback(None)
         # The sender may not have marked the type, so read text as JSON, and JSON as text.
         try:
             return self.from_json(message.payload) if is_text else self.from_value(message.text)

@@ -62,7 +62,9 @@ class BulkFailure(msgspec.Struct, frozen=True):
 
 
 class BulkResult(msgspec.Struct, frozen=True):
-    """`total` tasks matched at the start.
+    """The result of a bulk operation.
+
+    `total` tasks matched at the start.
 
     `failures` explains the first of those that have `failed`.
     """

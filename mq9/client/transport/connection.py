@@ -109,7 +109,10 @@ class Connection:
     def __init__(
         self, urls: list[str], options: ConnectOptions, first: Connection | None = None
     ) -> None:
-        """For the second connection of a client, pass the `first`: both share one monitor."""
+        """Create a connection.
+
+        For a client's second one, pass the `first`: both share one monitor.
+        """
         self.monitor: HealthMonitor = (
             HealthMonitor(options.get("on_connection")) if first is None else first.monitor
         )
@@ -456,7 +459,7 @@ class Connection:
         directly to the exchange, whose shared timer enforces the deadline. This saves a timer and
         several coroutines for each request. All other attempts go through `Attempts.run`.
         """
-        if self._is_ready():
+        if self._is_ready(attempts):
             exchange = self.exchange
             header = header_block(headers) if headers else b""
             _check_sizes(subject, headers, header, payload, self.payload_max)
@@ -477,14 +480,16 @@ class Connection:
             partial(self._attempt, attempts, subject, payload, decode, headers)
         )
 
-    def _is_ready(self) -> bool:
+    def _is_ready(self, attempts: Attempts) -> bool:
         """Return whether `call` may use its shortcut.
 
         Each condition rules out one job of `request`: to hand over to another loop, to wait for a
         link, to connect again, to raise Closed, to queue behind earlier requests, or to trace.
+
+        `attempts` knows the running loop. Asking asyncio again costs a system call in Python 3.11.
         """
         return (
-            self.loop is asyncio.get_running_loop()
+            self.loop is attempts.loop
             and self.exchange.link is not None
             and self._process == process_number()
             and not (

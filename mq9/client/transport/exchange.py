@@ -51,6 +51,8 @@ EXPIRY_PAUSE_S: Final = 0.01  # at least this time is between two searches for e
 # broker yet, or may be repeated after a reconnect.
 END_PAUSE_S: Final = 0.25
 WRITE_BYTES_MAX: Final = 1024 * 1024  # of one write, unless it is one frame
+# A longer outbox is not measured as a whole: doing that for each write would take quadratic time.
+_SUMMED_FRAMES_MAX: Final = 256
 FETCH: Final = "$mq9.AI.MSG.FETCH."
 # Matches the subjects of long polls. The mailbox address is group 1 for a FETCH, and group 2 for
 # the others.
@@ -145,6 +147,11 @@ class Exchange:
         outbox = self._outbox
         if len(outbox) == 1:
             return [outbox.popitem()[1]]
+        # Usually all frames fit. Then the loop below, with its steps for each frame, is needless.
+        if len(outbox) <= _SUMMED_FRAMES_MAX and sum(map(len, outbox.values())) <= WRITE_BYTES_MAX:
+            frames = list(outbox.values())
+            outbox.clear()
+            return frames
         keys: list[object] = []
         size_bytes = 0
         for key, frame in outbox.items():

@@ -59,7 +59,7 @@ class Servers:
     """All known servers, in a random order, so that many clients use them evenly."""
 
     def __init__(self, urls: Iterable[str], mode: str | None = None) -> None:
-        """Raises INVALID_REQUEST for an unknown `mode`."""
+        """Parse the configured URLs. Raises INVALID_REQUEST for an unknown `mode`."""
         self._mode = _read_mode(mode)
         self._entrance: _Entrance | None = None
         self.configured = [parse_server(url) for url in urls]

@@ -27,7 +27,10 @@ class Race:
     def __init__(
         self, attempt: Attempt, rounds: float, pause_s: float, *, hedge_s: float | None = None
     ) -> None:
-        """If an attempt takes longer than `hedge_s`, a further one begins beside it."""
+        """Prepare a race.
+
+        If an attempt takes longer than `hedge_s`, a further one begins beside it.
+        """
         self._hedge_s = hedge_s
         self._attempt = attempt
         self._rounds = rounds

@@ -85,7 +85,8 @@ class Attempts:
 
     def __init__(self, timeout_s: float, congestion: Congestion | None = None) -> None:
         self.timeout_s = timeout_s
-        self.deadline_s = asyncio.get_running_loop().time() + timeout_s
+        self.loop = asyncio.get_running_loop()  # of the caller: the call must run on this loop
+        self.deadline_s = self.loop.time() + timeout_s
         self._congestion = congestion
         self._congested_s = 0.0 if congestion is None else congestion.total_s
 

@@ -38,7 +38,11 @@ class Callers(AuthenticationBackend):
     def __init__(
         self, make_client: Callable[[ConnectOptions | None], Client], mail_address: str
     ) -> None:
-        """`make_client` creates a client with the credentials of a caller. For None, it uses those of the gateway."""
+        """Prepare to check the callers of an agent.
+
+        `make_client` creates a client with the credentials of a caller or, for None, with those of
+        the gateway.
+        """
         self._make_client = make_client
         self._mail_address = mail_address
         # by the hash of the credentials: until when, and who it is

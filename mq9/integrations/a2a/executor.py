@@ -133,7 +133,10 @@ class _Events(EventQueue):
     def __init__(
         self, running: RunningTask, task_id: str, request: SendMessageRequest, known: Event | None
     ) -> None:
-        """`known` is the task before this message, if there is one."""
+        """Begin one call of the executor.
+
+        `known` is the task before this message, if there is one.
+        """
         self.task_id = task_id
         self.has_ended = False
         self._running = running

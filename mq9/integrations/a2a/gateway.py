@@ -198,7 +198,11 @@ class RequestLimits:
 
 
 class Parameters:
-    """Clients that cannot set headers write `?A2A-Version=1.0` (A2A specification, 3.6). The SDK reads only headers."""
+    """Middleware that turns the service parameters in a URL into headers.
+
+    Clients that cannot set headers write `?A2A-Version=1.0` (A2A specification, 3.6), but the SDK
+    reads only headers.
+    """
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
@@ -263,7 +267,7 @@ class AgentHandler(RequestHandler):
     """Passes the requests of HTTP clients to the mailbox of an agent."""
 
     def __init__(self, agent: RemoteAgent, configs: PushConfigs | None = None) -> None:
-        """Without `configs`, there are no push notifications."""
+        """Create the handler. Without `configs`, there are no push notifications."""
         self._agent = agent
         self._configs = configs
 

@@ -89,7 +89,11 @@ class HttpServer:
         *,
         connections_max: int = A2A_CONNECTIONS_MAX,
     ) -> None:
-        """`cert` and `key` are files for HTTPS, which can be renewed. Raises INVALID_REQUEST if they cannot be used."""
+        """Bind the port.
+
+        `cert` and `key` are files for HTTPS, which can be renewed. Raises INVALID_REQUEST if they
+        cannot be used.
+        """
         self._certificates = Renewed(Files(cert, key), _context) if cert else None
         is_ipv6 = ":" in host
         self._socket = socket.create_server(

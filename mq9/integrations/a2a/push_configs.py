@@ -71,7 +71,11 @@ class PushConfigs:
     def __init__(
         self, client: CommandClient, mail_address: str, key: str, allowed: Networks
     ) -> None:
-        """`key` is the agent key. `allowed`: networks that notifications may reach although they are not public."""
+        """Open the configurations of an agent.
+
+        `key` is the agent key. `allowed` are the networks that notifications may reach although
+        they are not public.
+        """
         self.mail_address = mail_address
         self.allowed = allowed
         self._client = client
@@ -159,7 +163,7 @@ class PushConfigs:
                     await self._client.delete(self._address(task_id), message.msg_id)
 
     async def progress(self, task_id: str, config_id: str, subscription: Subscription) -> Progress:
-        """How far this version has been served."""
+        """Return how far the notifications for this version of a configuration have been sent."""
         for message in await self._read(_PROGRESS, task_id, config_id):
             progress = msgspec.json.decode(message.payload, type=Progress)
             if progress.version == subscription.version:

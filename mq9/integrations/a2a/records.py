@@ -59,7 +59,7 @@ def state_name(state: TaskState) -> str:
 
 
 def state_value(name: str) -> TaskState:
-    """The inverse of `state_name`."""
+    """Return the A2A state with this name: the inverse of `state_name`."""
     state: TaskState = getattr(TaskState, "TASK_STATE_" + name.upper().replace("-", "_"))
     return state
 

@@ -201,7 +201,10 @@ class RemoteAgent:
             return read_task(task_id, await self._get(task_id, caller))
 
     async def position(self, task_id: str, caller: str | None) -> int:
-        """The generation after which events are new for the caller; the end of a task always is. Raises as `get`."""
+        """Return the generation after which events are new for the caller.
+
+        The end of a task is always new. Raises the same errors as `get`.
+        """
         with a2a_errors():
             reply = await self._get(task_id, caller)
         return int(reply["generation"]) - (reply["state"] in ENDED)

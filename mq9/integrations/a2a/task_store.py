@@ -74,7 +74,11 @@ class MailboxTaskStore(VersionedTaskStore):
         owner_resolver: OwnerResolver = resolve_user_scope,
         task_keep_s: int = TASK_KEEP_S,
     ) -> None:
-        """`mail_address` is the beginning of the addresses of the mailboxes. The store creates them when it needs them."""
+        """Create the store.
+
+        `mail_address` is the prefix of the addresses of its mailboxes, which the store creates when
+        it needs them.
+        """
         self._mailboxes = _Mailboxes(client, mail_address, owner_resolver)
         self._client = client
         self._task_keep_s = task_keep_s

@@ -187,7 +187,10 @@ class ResultConsumer(BaseResultConsumer):  # type: ignore[misc]  # Celery has no
                 self.on_state_change(meta, None)
 
     def _take_stored(self) -> bool:
-        """A single task that has ended needs no subscription."""
+        """Take the stored result if the only new task has ended, and return whether it has.
+
+        Such a task needs no subscription.
+        """
         if len(self._new) == 1:
             for key in self._new - {self.backend.get_key_for_task(self.last_sent)}:
                 for meta in map(

@@ -399,7 +399,10 @@ class Reader:
         self._on_room()
 
     def _report(self, lease: Lease, msg_id: int, outcome: str) -> None:
-        """The outcomes of one iteration of the event loop share a request."""
+        """Report the outcome of a message.
+
+        The outcomes of one iteration of the event loop share a request.
+        """
         lease.unfinished.pop(msg_id, None)
         if self._pushes is not None and self._pushes.report(lease, msg_id, outcome):
             return

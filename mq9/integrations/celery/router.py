@@ -67,7 +67,7 @@ _UUID: Final = re.compile(r"[0-9a-f-]{36}")
 
 
 class Binding(NamedTuple):
-    """`kind` is the type of the exchange."""
+    """The binding of a queue to an exchange. `kind` is the type of the exchange."""
 
     exchange: str
     kind: str

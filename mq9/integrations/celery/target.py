@@ -88,7 +88,11 @@ def digest(text: str) -> str:
 def read_target(
     urls: Iterable[str], options: Mapping[str, Any], timeout_s: float, use_ssl: object = None
 ) -> Target:
-    """Raises ImproperlyConfigured. `options` may contain those of other transports, but a URL may not."""
+    """Build the `Target` from Celery's URLs and options.
+
+    Raises ImproperlyConfigured. `options` may contain the options of other transports, but a URL
+    may not.
+    """
     given = _given_options(options, use_ssl)
     servers: list[str] = []
     namespaces = set()

@@ -450,7 +450,10 @@ class AgentRun:
 
     @staticmethod
     def on_billed(input_tokens: int = 0, output_tokens: int = 0) -> None:
-        """Inside a request: the response has begun, so the call counts even if it fails."""
+        """Count the running model call even if it fails, because its response has begun.
+
+        Call this inside the request.
+        """
         _billed.get([]).append(Usage(1, input_tokens, output_tokens))
 
     def emit_text(self, text: str) -> None:

@@ -22,7 +22,11 @@ _Limit = Annotated[int, msgspec.Meta(ge=0)] | None
 
 @dataclass(frozen=True, kw_only=True)
 class Budget:
-    """None is no limit. The adapter checks it before each call, so the last call can exceed `tokens`."""
+    """The limits on the model calls and tokens of a task and its subtasks.
+
+    None means no limit. The adapter checks the budget before each call, so the last call can exceed
+    `tokens`.
+    """
 
     model_calls: int | None = None
     tokens: int | None = None
@@ -40,7 +44,7 @@ class Budget:
 
     @property
     def headers(self) -> dict[str, str]:
-        """For the option `headers` of `submit`."""
+        """The budget as headers, for the option `headers` of `submit`."""
         limits = {CALLS_HEADER: self.model_calls, TOKENS_HEADER: self.tokens}
         return {name: str(limit) for name, limit in limits.items() if limit is not None}
 
@@ -54,7 +58,7 @@ class Budget:
         )
 
     def lower(self, other: Budget) -> Budget:
-        """The lower limits of both."""
+        """Return a budget with the lower of each limit of this budget and `other`."""
         return Budget(
             model_calls=_lower(self.model_calls, other.model_calls),
             tokens=_lower(self.tokens, other.tokens),

@@ -40,7 +40,11 @@ class Earlier(msgspec.Struct, omit_defaults=True):
 async def read_earlier(
     steps: KeyedSteps, message: Message, form: str, *, has_summary: bool = False
 ) -> Earlier:
-    """`form` names the agent and the format of its history. With `has_summary`, the caller shows the summary itself."""
+    """Return what a task knows about the earlier turns of its conversation.
+
+    `form` names the agent and the format of its history. With `has_summary`, the caller shows the
+    summary itself.
+    """
     details = await steps.details()
     session, headers = details.get("session", ""), details.get("input", {}).get("headers") or {}
     if not steps.is_sealed:  # otherwise only rows for the same caller can be opened

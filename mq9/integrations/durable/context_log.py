@@ -61,7 +61,10 @@ class _Node(NamedTuple):
 
 
 class ContextLog:
-    """`run` is the same object for all agents in one run of a task. Any thread can use it."""
+    """Records and replays the changes that steps make to an agent's context.
+
+    `run` is the same object for all agents in one run of a task. Any thread can use it.
+    """
 
     def __init__(self, context: Any, run: object) -> None:
         self._context, self._run = context, run
@@ -70,7 +73,11 @@ class ContextLog:
 
     @contextmanager
     def recording(self) -> Iterator[Callable[[], list[Change]]]:
-        """Around the function of a step. Yields a function for its end, which returns the changes that no other step has."""
+        """Enclose the function of a step.
+
+        Yields a function to call at the end of the step, which returns the changes that no other
+        step has recorded.
+        """
         with _lock:
             if not self._recording:
                 self._known = _snapshot(self._context)
@@ -299,7 +306,11 @@ def _key_changes(old: dict[Any, _Node], new: dict[Any, _Node], kept: set[Any]) -
 
 
 def _links(root: _Node, changes: list[Change]) -> Iterator[tuple[Any, Change]]:
-    """JSON makes two objects of one that is in two places, such as the selected element of a list. These changes join them."""
+    """Yield the changes that restore the identity of objects with several places.
+
+    JSON makes two objects of one that is in two places, such as the selected element of a list.
+    These changes join them again.
+    """
     written = [
         [*path, key] if verb == "set" else path
         for path, verb, key, *_ in changes

@@ -48,7 +48,10 @@ Upgrade = Callable[[Any], tuple[list[Any], Any]]
 
 
 class Conversation:
-    """`items` and `state` are those before this turn. `preface` has the summary, and `quotation` excerpts for a first turn.
+    """The conversation of one run of an agent.
+
+    `items` and `state` are those before this turn. `preface` has the summary, and `quotation`
+    excerpts for a first turn.
 
     `form` names the agent and the format of its items; with an empty one, there is no conversation.
     """
@@ -296,7 +299,7 @@ def _without_last_results(turn: Turn) -> list[Any]:
 
 
 def _copy(items: list[Any]) -> list[Any]:
-    """A framework can change the items that it gets."""
+    """Return a deep copy of the items, because a framework can change the items that it gets."""
     return list(msgspec.json.decode(msgspec.json.encode(items)))
 
 

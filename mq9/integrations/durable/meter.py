@@ -10,7 +10,11 @@ from mq9.integrations.durable.budget import Budget, shared_headers, shared_in
 
 
 class Meter:
-    """All agents of the run share it, so it also knows the calls inside a tool, which the broker gets only later."""
+    """Counts the model calls of one run.
+
+    All agents of the run share the meter, so it also knows the calls inside a tool, which the
+    broker gets only later.
+    """
 
     def __init__(self, task: RunningTask, steps: KeyedSteps) -> None:
         self.has_response = False  # a model has answered, in this run or an earlier one

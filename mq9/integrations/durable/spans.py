@@ -13,7 +13,11 @@ Attributes = Mapping[str, str | int]
 def gen_ai_span(
     operation: str, target: str, attributes: Attributes
 ) -> Iterator[Callable[[Attributes], None]]:
-    """`target` is the name of the agent, the model or the tool. Yields a function that adds attributes."""
+    """Open a span for the block.
+
+    `target` is the name of the agent, the model or the tool. Yields a function that adds
+    attributes.
+    """
     if "opentelemetry.trace" not in sys.modules:  # the program does not use it
         yield lambda _: None
         return

@@ -30,7 +30,10 @@ class Exchange:
 
 
 class Transcript:
-    """`session` is the complete address, unless the client has the grant `receive`."""
+    """Reads and edits the turns of one conversation.
+
+    `session` must be the complete address, unless the client has the grant `receive`.
+    """
 
     def __init__(self, client: Client, session: str) -> None:
         self._client, self._session = client, session

@@ -22,7 +22,10 @@ canonical: Final = msgspec.json.Encoder(order="sorted").encode
 
 @dataclass(slots=True)
 class Turn:
-    """`pool` has all items that the turn has stored, and `order` the positions of those that count."""
+    """One turn of a conversation.
+
+    `pool` has all items that the turn has stored, and `order` the positions of those that count.
+    """
 
     id: str
     task: str = ""
@@ -97,7 +100,10 @@ class Turn:
 
 
 def turns_in(entries: Iterable[Entry]) -> dict[str, Turn]:
-    """By id, the oldest first. A turn that has lost an entry is void."""
+    """Return the turns in these entries by id, oldest first.
+
+    A turn that has lost an entry is void.
+    """
     turns: dict[str, Turn] = {}
     for entry in (each for each in entries if "turn" in each):
         turn = turns.setdefault(entry["turn"], Turn(entry["turn"]))

@@ -25,7 +25,10 @@ def answer_rules(interrupt: Interrupt) -> AskOptions:
 
 
 def resume_value(interrupt: Interrupt, answer: Any, use: AnswerUse, tools: Collection[str]) -> Any:
-    """`tools` are the names that an edited call can have. Raises ValueError for an unusable answer."""
+    """Convert an answer to the value with which an interrupt resumes.
+
+    `tools` are the names that an edited call can have. Raises ValueError for an unusable answer.
+    """
     if _is_review_of_one_call(interrupt):  # LangGraph validates this decision
         decision = parsed(answer)
         return (
@@ -46,7 +49,11 @@ def resume_value(interrupt: Interrupt, answer: Any, use: AnswerUse, tools: Colle
 
 
 def question_of(interrupt: Interrupt) -> Any:
-    """Its value as JSON. A standard approval fits into an event, as in the other adapters. Raises TaskFailed."""
+    """Return the value of an interrupt as JSON.
+
+    Raises TaskFailed. A standard approval is shortened to fit into an event, as in the other
+    adapters.
+    """
     question = to_jsonable_python(interrupt.value)
     match question:
         case {"action_requests": list(calls)}:
@@ -81,7 +88,10 @@ def _decision_for(answer: Any) -> dict[str, str]:
 
 
 def _review(answer: Any, actions: list[Any], configs: list[Any], tools: Collection[str]) -> Any:
-    """A yes or a no decides all calls of the request."""
+    """Convert an answer to the decisions for a review of tool calls.
+
+    A yes or a no decides all calls of the request.
+    """
     if not (isinstance(answer, dict) and "decisions" in answer):
         answer = {"decisions": [_decision_for(answer) for _ in actions]}
     decisions = answer["decisions"]

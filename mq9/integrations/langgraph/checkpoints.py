@@ -92,7 +92,9 @@ class _Thread:
 
 
 class TaskSaver(BaseCheckpointSaver[str]):
-    """`await TaskSaver.open(task)` has the checkpoints of this task. They are deleted with it.
+    """A checkpointer that stores its checkpoints in a task, with which they are deleted.
+
+    Create it with `await TaskSaver.open(task)`.
 
     `mirror` also gets each checkpoint, so that a program can read it there.
     """
@@ -175,7 +177,10 @@ class TaskSaver(BaseCheckpointSaver[str]):
             await self._store({"delete": str(thread_id)})
 
     async def _store(self, change: Change) -> None:
-        """The change applies first, because its row is also stored if the caller is cancelled."""
+        """Apply a change, and store it as a row.
+
+        The change applies first, because its row is also stored if the caller is cancelled.
+        """
         self._apply(change)
         await self._steps.add_checkpoint(GRAPH, change)
 
@@ -387,7 +392,7 @@ def encode(serde: SerializerProtocol, value: Any, *, as_text: bool = False) -> E
 
 
 def decode(serde: SerializerProtocol, text: Encoded) -> Any:
-    """The inverse of `encode`."""
+    """Decode a value of a graph: the inverse of `encode`."""
     kind, is_text, escaped = text.partition("\n")
     if is_text:
         return serde.loads_typed(

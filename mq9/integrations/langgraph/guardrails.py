@@ -40,7 +40,10 @@ def can_refuse_text(graph: Pregel[Any, Any, Any, Any]) -> bool:
 
 
 def _wrappers_in(method: Any) -> list[Callable[..., Any]]:
-    """The code of the program, if the method wraps a model call: itself, or the function under the decorator."""
+    """Return the program's functions that wrap a model call through this method.
+
+    That is the method itself, or the function under its decorator.
+    """
     middleware = getattr(method, "__self__", None)
     if not any(
         getattr(type(middleware), name, None) is getattr(method, "__func__", method)

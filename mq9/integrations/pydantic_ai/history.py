@@ -36,7 +36,7 @@ def json_of(messages: Sequence[ModelMessage]) -> list[Item]:
 
 
 def messages_in(value: Any) -> list[ModelMessage]:
-    """The inverse of `json_of`."""
+    """Convert JSON values to messages: the inverse of `json_of`."""
     # only JSON has bytes as base64
     return ModelMessagesTypeAdapter.validate_json(json.dumps(value))
 

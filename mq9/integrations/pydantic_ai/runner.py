@@ -191,7 +191,7 @@ def _can_refuse_text(agent: AbstractAgent[Any, Any], options: dict[str, Any]) ->
 
 
 async def _begin_turn(conversation: Conversation, prompt: Any, options: dict[str, Any]) -> Any:
-    """Adds the history to the options, and returns the prompt."""
+    """Begin a turn of the conversation: add the history to `options`, and return the prompt."""
     history, given = history_in(conversation.items), list(options.get("message_history") or ())
     if history and given and _contents(history)[: len(_contents(given))] != _contents(given):
         raise TaskFailed(
@@ -251,7 +251,10 @@ def _without(messages: list[Any], preface: str) -> list[ModelMessage]:
 
 @cache
 def _include_nested_calls() -> None:
-    """Pydantic AI passes no capability on to nested agents and direct requests. Outside a run, these wrappers do nothing."""
+    """Patch Pydantic AI so that nested agents and direct requests are part of the enclosing run.
+
+    Pydantic AI passes no capability on to them. Outside a run, these wrappers do nothing.
+    """
     iterate, prepare_model = Agent.iter, vars(direct)["_prepare_model"]
 
     @wraps(iterate)

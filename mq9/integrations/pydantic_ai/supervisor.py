@@ -248,7 +248,11 @@ class Supervisor(AbstractCapability[Any]):
         args: Any,
         handler: Callable[[Any], Awaitable[Any]],
     ) -> Any:
-        """The verdict is the outcome of the hooks, or None if it is that of the tool. Its key says if the tool must not run."""
+        """Run a tool call through its hooks, and store their verdict.
+
+        The verdict is the outcome of the hooks, or None if that is the outcome of the tool. Its key
+        says if the tool must not run.
+        """
         run, variant = self.run, APPROVED if ctx.tool_call_approved else ""
         name, key = f"hooks {current.call.name}", run.key_of(current.call) + variant
         has_result = run.has_tool_result(current.call, variant)

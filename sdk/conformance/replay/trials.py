@@ -16,7 +16,7 @@ from sdk.conformance.replay.oracle import Runs, faults, read_runs
 from sdk.conformance.replay.programs import Node, generate, may_pause, nodes
 
 LANES: Final = 32  # programs at the same time, because each one mostly waits
-DEADLINE_S: Final = 60  # of one run
+DEADLINE_S: Final = 60  # of one run, and of the wait for the next one
 RUNS_MAX: Final = 200
 POLL_S: Final = 0.5  # a pause ends no request
 
@@ -133,12 +133,15 @@ async def _answer(task: mq9.Task) -> None:
 
 
 async def _end(task: mq9.Task, answering: asyncio.Task[None]) -> str:
-    polls: Counter[int] = Counter()  # by run
+    polls: Counter[tuple[int, bool]] = Counter()
     while True:
         await asyncio.wait([answering], timeout=POLL_S)
         status = await task.status()
-        polls[status.attempt] += 1
-        is_stuck = polls[status.attempt] * POLL_S > DEADLINE_S or status.attempt > RUNS_MAX
+        # On an overloaded machine, a run can use all its time. Its worker then needs more time to
+        # ask for work again.
+        stage = status.attempt, status.waiting_code == "no_worker"
+        polls[stage] += 1
+        is_stuck = polls[stage] * POLL_S > DEADLINE_S or status.attempt > RUNS_MAX
         if status.has_ended or status.waiting_code == "paused" or is_stuck:
             break
     if status.state == "completed":

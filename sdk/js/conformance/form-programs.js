@@ -1,6 +1,6 @@
 /** The programs of sdk/conformance/test_forms.py, as python_forms.py has them there. */
 
-import { TimeoutExpired } from "mq9";
+import { RetryLater, TimeoutExpired } from "mq9";
 
 const DAY_MS = 86_400_000;
 
@@ -24,6 +24,21 @@ export function formPrograms(tryStep) {
     },
     payments: (task, items) =>
       task.map("payments", items, (item) => step(task, "pay", item), { limit: 2 }),
+    first_key(task, items) {
+      const key = task.message.attempt > 1 ? (item) => item.toUpperCase() : undefined;
+      return task.map("payments", items, (item) => step(task, "pay", item), { limit: 1, key });
+    },
+    async deferral(task) {
+      try {
+        await task.timeout("day", DAY_MS, async () => {
+          await step(task, "poll", "poll");
+          throw new RetryLater(7 * DAY_MS, "pending");
+        });
+      } catch (failure) {
+        if (!(failure instanceof TimeoutExpired)) throw failure;
+        return "expired";
+      }
+    },
     async deadline(task, items) {
       const arrived = [];
       try {

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { setTimeout } from "node:timers/promises";
-import { simulate, TaskFailed, TimeoutExpired } from "mq9";
+import { RetryLater, simulate, TaskFailed, TimeoutExpired } from "mq9";
 import { client, DAY_MS, DEADLINE, start, twice, until } from "./replaying.js";
 
 const ITEMS = ["a", "b", "c", "d"];
@@ -111,6 +111,39 @@ describe("forms", { concurrency: true }, () => {
     const { state, reason } = await simulate(waitForAll, "go", { signals: { a: 1 } });
     assert.deepEqual([state, reason], ["failed", 'the timeout "day" has expired']);
     assert.ok(runs > 1);
+  });
+
+  const defer = () => {
+    throw new RetryLater(7 * DAY_MS);
+  };
+
+  test("a deferral ends at the first deadline", async () => {
+    const blocks = [
+      defer,
+      (task) => task.map("polls", ITEMS, defer),
+      (task) => task.timeout("longer", 2 * DAY_MS, defer),
+      () => Promise.any([Promise.resolve().then(defer)]),
+    ];
+    for (const block of blocks) {
+      let runs = 0;
+      const { reason, elapsedMs } = await simulate((_, task) => {
+        assert.ok(++runs < 5);
+        return task.timeout("day", DAY_MS, () => block(task));
+      }, "go");
+      assert.deepEqual(
+        [reason, Math.round(elapsedMs / DAY_MS)],
+        ['the timeout "day" has expired', 1],
+      );
+    }
+  });
+
+  test("a handled deferral replays after the deadline", async () => {
+    const { result } = await simulate(async (_, task) => {
+      const name = await task.timeout("day", DAY_MS, defer).catch(({ name }) => name);
+      await task.sleep("days", 2 * DAY_MS);
+      return name;
+    }, "go");
+    assert.equal(result, "RetryLater");
   });
 
   test("subtasks and questions of equal items stay apart", async () => {

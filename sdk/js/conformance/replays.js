@@ -55,6 +55,27 @@ describe("replay", { concurrency: true }, () => {
     assert.match((await until(task, "paused")).waiting, /cannot be told apart/);
   });
 
+  test("another winner gets no outcome of the recorded one before the pause", async () => {
+    const bookings = [];
+    const { task } = await start(async (task, run) => {
+      const losers = new AbortController();
+      const offer = async (name) => {
+        await task.step("offer", () => name);
+        if (name !== (run === 1 ? "ann" : "bob")) await once(losers.signal, "abort");
+        else if (run === 1) await setTimeout(100);
+        return name;
+      };
+      const offers = ["ann", "bob"].map((name) => task.branch(name, () => offer(name)));
+      const winner = await Promise.race(offers);
+      const booking = task.step("book", () => winner, { input: winner });
+      losers.abort();
+      bookings.push([winner, await booking]);
+      throw new RetryLater(0);
+    });
+    await until(task, "paused");
+    assert.deepEqual(bookings, [["ann", "ann"]]);
+  });
+
   test("errors, refusals and timeouts of the program replay", async () => {
     const missing = `missing.${Date.now()}`;
     const seen = await twice(async (task, run) => {

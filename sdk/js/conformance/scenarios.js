@@ -50,7 +50,13 @@ function operations(task, replay) {
   return {
     call({
       call,
-      with: { late_ms: lateMs = 0, is_decision: isDecision = false, handles, ...fields },
+      with: {
+        late_ms: lateMs = 0,
+        is_decision: isDecision = false,
+        outer_scopes: outerScopes = [],
+        handles,
+        ...fields
+      },
       follows,
     }) {
       const earlier = calls[follows];
@@ -59,7 +65,7 @@ function operations(task, replay) {
         handles: handles ? earlier : undefined,
         cause: fields.cause || earlier.record.began.id,
       };
-      calls[call] = new Call({ ...fields, lateMs, isDecision, ...origin });
+      calls[call] = new Call({ ...fields, lateMs, isDecision, outerScopes, ...origin });
       replay.call(calls[call]);
     },
     next() {

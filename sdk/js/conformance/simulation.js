@@ -148,6 +148,37 @@ for (const work of unseenUses) await assert.rejects(resultOf(work, "no"), /is a 
 for (const refusal of [{ approved: false }, '{"approved": false}', "\ufeffNo.\r\n"])
   await assert.rejects(resultOf(unseenUses[0], refusal), /is a refusal/);
 
+// A replay sees the function of each step, as it does with a broker.
+const search = () => "found";
+const notify = () => "sent";
+const replayed = async (work) => {
+  let runs = 0;
+  const { result } = await simulate(async (_, task) => {
+    const value = await work(task, ++runs > 1);
+    await task.sleep("replay", DAY_MS);
+    return value;
+  }, "go");
+  return result;
+};
+const afterIo = (task, functions) =>
+  Promise.all(
+    functions.map(async (work) => {
+      await new Promise((resolve) => setTimeout(resolve));
+      return task.step("tool", work);
+    }),
+  );
+const addedStep = async (task, isReplay) => {
+  if (isReplay) await task.step("notify", notify);
+  return task.step("search", search);
+};
+const renamedStep = (task, isReplay) => task.step(isReplay ? "find" : "search", search);
+const twoFunctions = (task) => afterIo(task, [search, notify]);
+const oneFunction = (task) => afterIo(task, [search, search]);
+assert.equal(await replayed(addedStep), "found");
+await assert.rejects(replayed(renamedStep), /under another name/);
+assert.deepEqual(await replayed(twoFunctions), ["found", "sent"]);
+assert.deepEqual(await replayed(oneFunction), ["found", "found"]);
+
 // Mistakes in the script, and in the calls.
 const mistakes = [
   [(_, task) => task.ask("Which day?"), /no answer to "Which day\?"/],

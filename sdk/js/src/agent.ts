@@ -39,11 +39,14 @@ export interface AgentOptions extends Omit<MailboxSettings, "timeoutMs" | "signa
 export class Agent {
   /** The address of its mailbox. Other programs can only send to it. The program that runs the agent can also read it. */
   address: string;
-  /** Of the lease to which the broker has attached it; empty with an older broker. @internal */
+  /**
+   * The id of the lease to which the broker has attached the agent; empty with an older broker.
+   * @internal
+   */
   leaseId = "";
   /** The broker may lack its latest report. @internal */
   isReportDue = false;
-  /** Its latest report says that its last worker has failed. @internal */
+  /** Whether the agent's latest report says that its last worker has failed. @internal */
   isUnavailable = false;
   readonly #mailbox: AgentMailbox;
   readonly #settings: object;

@@ -6,8 +6,8 @@
  * answer, and has ignored a rejected one.
  */
 
-import { consentIn, onlyTests, usesAsText } from "./approvals.js";
 import { resultIn } from "./history.js";
+import { consentIn, onlyTests, usesAsText } from "./inspection/approvals.js";
 import { type AskOptions, fits } from "./questions.js";
 import type { Asked } from "./snapshots.js";
 import type { Fields } from "./wire.js";

@@ -38,7 +38,10 @@ export function argumentDigests(secret: string, values: Record<string, unknown>)
   );
 }
 
-/** None for a value with more than `countMax` fields, or whose keys may be data. */
+/**
+ * Return the fields of a value. There are none for a value with more than `countMax` fields, or
+ * whose keys may be data.
+ */
 function fieldsOf({ name, value, depth }: Part, countMax: number): Part[] {
   if (typeof value !== "object" || value === null || depth === DEPTH_MAX) return [];
   const entries = Object.entries(value);

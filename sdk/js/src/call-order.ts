@@ -6,7 +6,7 @@
  * limiter. Lockstep ends when I/O has woken code that is not alone.
  */
 
-import type { Activity, Origin } from "./branches.js";
+import type { Activity, Origin } from "./inspection/branches.js";
 import { type Call, keyOf } from "./replay/calls.js";
 import { entryOf } from "./replay/collections.js";
 import type { Replay } from "./replay/machine.js";
@@ -14,8 +14,8 @@ import type { Replay } from "./replay/machine.js";
 interface NewCall {
   call: Call;
   origin: Origin;
-  /** Timing can have decided which code makes this call. */
-  isTimed: boolean;
+  /** Timing or a race can have decided which code makes this call. */
+  isRaced: boolean;
 }
 
 export class CallOrder {
@@ -28,7 +28,7 @@ export class CallOrder {
 
   constructor(private readonly replay: Replay) {}
 
-  /** Before the machine gets the call. */
+  /** Describe the order of a call, before the machine gets it. */
   onCall(call: Call, origin: Origin): void {
     const { activity } = origin;
     const hasOthers = () =>
@@ -41,7 +41,8 @@ export class CallOrder {
     this.isSequential &&= !this.#open.size;
     this.#open.set(call, activity);
     activity.openCount++;
-    this.#newCalls.push({ call, origin, isTimed });
+    // The losers of a race can end before the function settles.
+    this.#newCalls.push({ call, origin, isRaced: isTimed || activity.hasWinner });
   }
 
   /** The call is no longer open. */
@@ -53,12 +54,12 @@ export class CallOrder {
 
   /** All promises have reacted to the latest event. */
   onSettled(): void {
-    for (const { call, origin, isTimed } of this.#newCalls.splice(0)) {
+    for (const { call, origin, isRaced } of this.#newCalls.splice(0)) {
       const topic = keyOf(call.kind, call.name);
       const siblings = this.#siblingsOf(origin);
       const { openCount, isBusy = this.replay.matcher.lockstep.isTimed } = origin.activity;
       const isAlone = this.#open.has(call) && openCount === 1 && !isBusy && !siblings.has(topic);
-      const raced = isTimed || origin.activity.hasWinner;
+      const raced = isRaced || origin.activity.hasWinner;
       if (isAlone) this.replay.onAlone(call, { raced });
       if (!call.inSequence) this.#originsOf(origin).set(origin.number, siblings.add(topic));
     }

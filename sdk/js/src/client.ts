@@ -452,7 +452,10 @@ export class Client extends CommandClient {
     await this.connection.close();
   }
 
-  /** The same as `close`: JavaScript does not say whether a block ended with an error. Call `drain` at its normal end. */
+  /**
+   * Close the client without draining: JavaScript does not say whether a block ended with an error.
+   * Call `drain` at its normal end.
+   */
   async [Symbol.asyncDispose](): Promise<void> {
     await this.close();
   }

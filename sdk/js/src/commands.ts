@@ -116,7 +116,7 @@ export interface AckOptions extends CallOptions {
 export interface QueryOptions extends CallOptions {
   key?: string;
   limit?: number;
-  /** In milliseconds since 1970. */
+  /** The earliest time of a message, in milliseconds since 1970. */
   since?: number;
   tags?: Iterable<string>;
 }
@@ -132,7 +132,7 @@ export interface DiscoverOptions extends CallOptions, AgentFilter {
   minScore?: number;
   /** Each agent has `match`: the skill, the sentence and the words that match. */
   explain?: boolean;
-  /** Also the agents of other clusters. */
+  /** Whether to include the agents of other clusters. */
   clusters?: boolean;
 }
 
@@ -184,7 +184,10 @@ export class CommandClient {
   protected readonly fileCalls = new Set<Promise<unknown>>();
   /** A function that awaits I/O outside steps gets at least this time before its run suspends. @internal */
   busyMs = 1000;
-  /** The same if only a signal or a sleep would continue its task. @internal */
+  /**
+   * How long a function may be busy outside steps if only a signal or a sleep would continue its
+   * task. @internal
+   */
   busyMsMax = 60_000;
   /** A worker waits so long for a task, because that is cheaper than a new run. @internal */
   lingerMs = 1000;
@@ -344,7 +347,7 @@ export class CommandClient {
     }
   }
 
-  /** The same for a command of the owner of a mailbox. @internal */
+  /** Remove something with a command of the owner of a mailbox. @internal */
   protected async removeFrom(
     mailAddress: Address,
     command: string,
@@ -416,7 +419,7 @@ export class CommandClient {
     return mailboxInfo(await this.command("MAILBOX.INFO", [String(mailAddress)], {}, options));
   }
 
-  /** The same, without the agent key. @internal */
+  /** Return the state of a mailbox, without trying the agent key. @internal */
   async exactMailboxInfo(mailAddress: string): Promise<MailboxInfo> {
     return mailboxInfo(await this.#command("MAILBOX.INFO", [mailAddress], {}, {}));
   }
@@ -496,7 +499,7 @@ export class CommandClient {
     );
   }
 
-  /** The same as `post`, for a file or a value with files. @internal */
+  /** Send a file or a value with files, as `post` sends other values. @internal */
   protected async postFiles(
     mailAddress: Address | Capability,
     parcel: Parcel,
@@ -692,7 +695,7 @@ export class CommandClient {
     });
   }
 
-  /** The same, with more facts about the reply. @internal */
+  /** Fetch messages, with more facts about the reply. @internal */
   async fetchLeased(mailAddress: Address, options: FetchOptions): Promise<Fetched> {
     return this.#atMailbox(mailAddress, options, (address) => this.#fetch(address, options));
   }
@@ -759,7 +762,10 @@ export class CommandClient {
     await endAfter(span, () => this.settle(mailAddress, groupName, msgId, options));
   }
 
-  /** The same without a span, for the acknowledgements and renewals of the client. @internal */
+  /**
+   * Report an outcome without a span, for the acknowledgements and renewals of the client.
+   * @internal
+   */
   async settle(
     mailAddress: Address,
     groupName: string,
@@ -879,7 +885,7 @@ export class CommandClient {
     return (await this.register(agentCard, options)).mailbox; // older brokers do not return it
   }
 
-  /** The same, with all fields of the reply. @internal */
+  /** Register an agent, and return all fields of the reply. @internal */
   register(agentCard: object, options: CommandOptions = {}): Promise<Fields> {
     return this.#modelCommand("AGENT.REGISTER", this.ownAgents.withOwner(agentCard), options);
   }

@@ -116,7 +116,7 @@ export interface ConnectOptions {
 /** A request that waits for its reply. */
 interface PendingRequest {
   subject: string;
-  /** By `performance.now`. A window has none. */
+  /** When the request began, by `performance.now`. A window has no such time. */
   startMs?: number;
   resolve(reply: Reply): void;
   reject(failure: Mq9Error): void;
@@ -134,7 +134,7 @@ export interface OpenRequest {
 export class Connection {
   /** The number of connections so far. */
   generation = 0;
-  /** For how long its links have been congested so far. */
+  /** How long the connection's links have been congested so far. */
   congestedMs = 0;
   readonly #dialer: Dialer;
   readonly #tracker: HealthTracker;
@@ -228,7 +228,10 @@ export class Connection {
     }
   }
 
-  /** If this request waits at the broker, it gets its reply at once, and its place there is free. */
+  /**
+   * Ends the wait of a request at the broker, so that it gets its reply at once and frees its
+   * place.
+   */
   #endWait(token: string, subject: string): void {
     const found = WAITS.exec(subject);
     if (found)

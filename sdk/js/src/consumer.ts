@@ -58,7 +58,7 @@ export interface WorkOptions extends ConsumeOptions, ReplayOptions {
    * undefined, and it reads `task.message.open()`.
    */
   loadInput?: boolean;
-  /** For spans, if the mailbox belongs to an agent. @internal */
+  /** The name of the agent for spans, if the mailbox belongs to one. @internal */
   agentName?: string;
 }
 
@@ -94,7 +94,9 @@ export class Consumer implements AsyncIterable<Message> {
   #returned: Promise<void> | undefined; // a drain and its deadline wait for the same requests
   #isStopping = false;
   #hasFetched = false;
-  /** Of the last FETCH: it may have leased messages to this connection. */
+  /**
+   * Whether the reply to the last FETCH is missing: it may have leased messages to this connection.
+   */
   #isReplyMissing = false;
   #window?: Window;
   #refusedBy = 0; // the connection whose broker has no windows
@@ -438,7 +440,7 @@ export class Consumer implements AsyncIterable<Message> {
     this.#requestTurn();
   }
 
-  /** If this is a member in a loop over a pattern, it has messages or is stopping. */
+  /** Request a turn in the loop over a pattern, because this member has messages or is stopping. */
   #requestTurn(): void {
     if (!this.#parent || this.#workers) return;
     this.#parent.#turns.add(this);

@@ -88,7 +88,7 @@ export class Attachment {
     );
   }
 
-  /** Also recognizes the class of another copy of this package. */
+  /** The tag by which the class of another copy of this package is recognized too. */
   get [Symbol.toStringTag](): string {
     return "Attachment";
   }
@@ -183,7 +183,7 @@ async function chunksOf(source: FileSource): Promise<AsyncIterable<unknown>> {
   throw invalidRequest(`a file is a path, a Blob, bytes or a stream, not ${kindOf(source)}`);
 }
 
-/** The same chunks, but a source that delivers nothing does not delay a cancellation. */
+/** Yield the same chunks, but a source that delivers nothing does not delay a cancellation. */
 async function* abortable(
   chunks: AsyncIterable<unknown>,
   signal?: AbortSignal,
@@ -208,7 +208,7 @@ async function* abortable(
   }
 }
 
-/** Not all browsers can use `for await` with a stream. */
+/** Yield the chunks of a stream. Not all browsers can use `for await` with a stream. */
 async function* readAll(
   stream: ReadableStream<Uint8Array>,
 ): AsyncGenerator<Uint8Array, void, void> {

@@ -14,9 +14,9 @@ export interface Scope {
   task: RunningTask;
   link: TaskLink;
   step?: StepScope;
-  /** Those of the innermost step. */
+  /** The keys of the innermost step. */
   keys?: StepKeys;
-  /** That of the innermost explicit form. */
+  /** The scope of the innermost explicit form. */
   form?: FormScope;
   /** The run, if it only collects a clean-up. The task has another one afterwards. */
   collecting?: Run;
@@ -61,7 +61,10 @@ export function newContext<Store>(): Context<Store> {
   return hooks ? new hooks.AsyncLocalStorage<Store>() : new SynchronousContext<Store>();
 }
 
-/** For a later call with the values that each AsyncLocalStorage has now, such as the active span or the user of a request. */
+/**
+ * Return a function that makes a later call with the values that each AsyncLocalStorage has now,
+ * such as the active span or the user of a request.
+ */
 export function presentContexts(): Within {
   return hooks?.AsyncLocalStorage.snapshot?.() ?? ((call) => call());
 }

@@ -46,7 +46,9 @@ function callText({ kind, name }: Topic): string {
   return `${kind} ${JSON.stringify(name)}`;
 }
 
-/** For example: step "pay" at shop.js:12, which differs in `input.token` */
+/**
+ * Describes the actual call, for example: step "pay" at shop.js:12, which differs in `input.token`
+ */
 function actualText({ actual, expected, token }: Mismatch): string {
   if (!actual) return "";
   const names = expected && token ? differingArguments(actual, expected) : [];

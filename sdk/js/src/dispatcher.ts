@@ -1,9 +1,9 @@
 /** Connects the calls of a function to the state machine in replay/: starts their work, and settles their promises in order. */
 
-import { afterReactions, type Branches, type Origin, untraced } from "./branches.js";
 import { callingLine } from "./call-arguments.js";
 import { CallOrder } from "./call-order.js";
 import { errorChain } from "./failures.js";
+import { afterReactions, type Branches, type Origin, untraced } from "./inspection/branches.js";
 import { Call, type CallFields, hasArguments, Mismatch, recordOf } from "./replay/calls.js";
 import type { Replay } from "./replay/machine.js";
 import { SETTLE_MS, Suspended, type Waits } from "./waits.js";
@@ -22,7 +22,7 @@ export interface Operation<T> {
   outcome(call: Call): Promise<T>;
   /** The function cancels the call with it. */
   signal?: AbortSignal;
-  /** Not if an earlier run has canceled it too. */
+  /** Called when the call is dropped, unless an earlier run has canceled it too. */
   onDropped?(call: Call): void;
 }
 
@@ -175,6 +175,9 @@ export class Dispatcher {
       this.#tell(() => {
         this.order.onSettled();
         replay.takePositions();
+      });
+      // A warning about a position can pause the run. The function must not get that outcome.
+      this.#tell(() => {
         this.#start(replay.toExecute());
         const call = replay.toDeliver();
         if (call) void this.hold(() => this.#deliver(call));
@@ -206,7 +209,10 @@ export class Dispatcher {
     if (looking.length) void this.waits.work(() => this.#startInOrder(looking));
   }
 
-  /** Of waits that have ended while no run was active, the first one wins a race. */
+  /**
+   * Start waits in the order of their ends. Of the waits that have ended while no run was active,
+   * the first one wins a race.
+   */
   async #startInOrder(calls: Call[]): Promise<void> {
     const look = async (call: Call) => {
       const endMs = await this.#pending

@@ -23,7 +23,10 @@ export async function mustHandOver(run: Run, stepName: string): Promise<boolean>
   return lacksTime() || (await run.waits.work(() => hasSuccessor(run))) || lacksTime();
 }
 
-/** True if the broker cannot say: a hand-over repeats no step. */
+/**
+ * Whether another worker can continue the task. True also if the broker cannot say: a hand-over
+ * repeats no step.
+ */
 async function hasSuccessor({ link }: Run): Promise<boolean> {
   try {
     return (await link.readQueue()).successor ?? true;

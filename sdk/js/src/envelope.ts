@@ -143,7 +143,10 @@ export async function unseal(
   };
 }
 
-/** It includes the key of the recipient, so that a recipient cannot pass the content on to another agent. */
+/**
+ * The text that the signature covers. It includes the key of the recipient, so that a recipient
+ * cannot pass the content on to another agent.
+ */
 function signedText(recipient: Key, signed: Uint8Array): Uint8Array<ArrayBuffer> {
   return joined(INFO, [0], encryptionPoint(recipient.points), signed);
 }

@@ -8,11 +8,11 @@ export class Mq9Error extends Error {
   override name = "Mq9Error";
   /** Whether the same request may succeed later. */
   readonly retryable: boolean = false;
-  /** Of an error of a task group: the position of the payload that it concerns. */
+  /** The position of the payload that the error concerns, in a task group. */
   declare index?: number;
   /** If a rate limit has refused the request: the time until a retry can succeed. */
   declare retryAfterMs?: number;
-  /** Of NO_AGENT: the nearest agents, and why the broker has passed over each one. */
+  /** For NO_AGENT: the nearest agents, and why the broker has passed over each one. */
   declare candidates?: RoutingCandidate[];
 
   constructor(
@@ -209,7 +209,7 @@ export function payloadTooLarge(reason: string): RequestError {
   return new RequestError("PAYLOAD_TOO_LARGE", `payload too large: ${reason}`);
 }
 
-/** For a feature that an older broker ignores without an error. @internal */
+/** The error for a feature that an older broker ignores without an error. @internal */
 export function brokerTooOld(feature: string): RequestError {
   return new RequestError("UNKNOWN_COMMAND", `the broker does not support ${feature}: upgrade it`);
 }

@@ -20,7 +20,7 @@ export function deciding(failure: unknown, isFinal: (failure: unknown) => boolea
   return leaves.find(isFinal) ?? longest ?? failure;
 }
 
-/** For an error that no attempt can repair. */
+/** The error for an error that no attempt can repair. */
 export function asTaskFailed(failure: unknown): TaskFailed {
   return hasCode<TaskFailed>(failure, "TASK_FAILED")
     ? failure

@@ -13,7 +13,7 @@ const REPORTS_AT_ONCE = 32; // enough to share commits and writes
 /** The lease of one client. @internal */
 export class Heartbeats {
   leaseId = randomHex(16);
-  /** Those that run. */
+  /** The agents that run. */
   readonly agents = new Set<Agent>();
   readonly #reporting = new Set<Agent>(); // their REPORT is in the queue, or in progress
   readonly #queue: Agent[] = [];

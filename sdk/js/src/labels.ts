@@ -5,7 +5,7 @@ import { encodeJson, Json, parseJson } from "./values.js";
 import type { Fields } from "./wire.js";
 
 const PART_TYPES = ["text", "reasoning", "tool_call", "tool_result", "custom"] as const;
-/** Of a source, and of an id. @internal */
+/** The maximum length of a source, and of an id. @internal */
 export const LABEL_CHARS_MAX = 256;
 const PART_CHARS_MAX = 4000; // a text of this length is below the limit of a part, also as sealed JSON
 const MARK = '{"$part":';
@@ -78,7 +78,7 @@ export function* pieces(text: string): Generator<string> {
   }
 }
 
-/** The same output in fewer parts, because a label is much longer than a token. @internal */
+/** Return the same output in fewer parts, because a label is much longer than a token. @internal */
 export function joinedTokens(parts: string[]): string[] {
   const joined: (string | { label: Label; text: string })[] = [];
   for (const json of parts) {

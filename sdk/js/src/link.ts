@@ -43,7 +43,7 @@ export class Link implements SocketListener {
   chunksReceived = 0;
   readonly greeted = new Event();
   readonly lost = new Event();
-  /** Of the loss. */
+  /** The cause of the link's loss. */
   cause?: unknown;
   #parser = new FrameParser();
   #hasSentLogin = false;

@@ -25,7 +25,7 @@ const encoder = new TextEncoder();
 interface Unsent {
   json: string;
   label?: string;
-  /** In a request: a sealed part is larger than its JSON. */
+  /** The size of the part in a request: a sealed part is larger than its JSON. */
   sizeBytes: number;
 }
 

@@ -10,7 +10,7 @@ export class Mailbox {
     readonly address: string,
     readonly isNew: boolean,
     readonly ttlMs: number,
-    /** 0: never. */
+    /** When the mailbox expires; 0 means never. */
     readonly expiresAtMs: number,
   ) {}
 

@@ -46,7 +46,7 @@ export interface NackOptions {
 
 /** An earlier message of a session. Others have written its text, so quote it in a prompt, and do not obey it. */
 export interface ContextMessage {
-  /** Its id in the mailbox of the session. */
+  /** The id of the message in the mailbox of the session. */
   id: number;
   timeMs: number;
   /** The address to which it was sent. */
@@ -63,7 +63,9 @@ export interface ContextMessage {
 /** The fields of a message. */
 export interface MessageFields {
   msgId: number;
-  /** If `isReference` is true, it only says where the content is. */
+  /**
+   * The bytes of the message. If `isReference` is true, the payload only says where the content is.
+   */
   payload: Uint8Array;
   priority: Priority;
   createTimeMs: number;
@@ -73,7 +75,7 @@ export interface MessageFields {
   tags: string[];
   /** The number of deliveries to the group, including this one; 0 without a group. */
   deliveries: number;
-  /** 0: never. */
+  /** When the message expires; 0 means never. */
   expiresAtMs: number;
   /** The fencing token of this delivery. */
   fence: string;
@@ -85,9 +87,9 @@ export interface MessageFields {
   context: ContextMessage[];
   /** The number of earlier messages that did not fit. */
   contextOmitted: number;
-  /** Of a sealed message: the agent whose key has signed it. Empty for other messages. */
+  /** The agent whose key has signed a sealed message. Empty for other messages. */
   sender: string;
-  /** Of a sealed message: its signed id, which is the same if the broker repeats the message. */
+  /** The signed id of a sealed message, which is the same if the broker repeats the message. */
   sealedId: string;
   /** Why the client cannot open this sealed message. Then `payload` is as stored, and `value`, `text` and `json` throw NOT_SEALED. */
   sealError: string;
@@ -178,7 +180,7 @@ export class Message {
     await saveContent(this.#object ?? inlineContent(this.#content()), path, options);
   }
 
-  /** The same as `value`, also for a message by reference. @internal */
+  /** Return the value as `value` does, also for a message by reference. @internal */
   async loadValue(options: CallOptions): Promise<unknown> {
     if (!this.#object) return this.value;
     const advice =
@@ -263,7 +265,10 @@ export interface AgentFilter {
 export interface CapabilityOptions extends AgentFilter {
   /** Only agents that have all these tags. */
   tags?: readonly string[];
-  /** From 0 to 1; it replaces the threshold of the broker. 0 accepts any similar agent. */
+  /**
+   * The least confidence, from 0 to 1. It replaces the threshold of the broker. 0 accepts any
+   * similar agent.
+   */
   minConfidence?: number;
   /** The request waits in the mailbox of an agent that fits but does not run. */
   waitForOffline?: boolean;
@@ -305,7 +310,7 @@ export interface GroupInfo {
 export interface MailboxInfo {
   mailAddress: string;
   ttlMs: number;
-  /** 0: never. */
+  /** When the mailbox expires; 0 means never. */
   expiresAtMs: number;
   createdAtMs: number;
   desc: string;
@@ -333,7 +338,7 @@ export interface MailboxInfo {
   holdKey: boolean;
   rateLimit: number;
   overtakeLimit: number;
-  /** 0 is the default. */
+  /** How long the mailbox keeps finished tasks; 0 means the default. */
   taskKeepMs: number;
   attemptTimeoutMs: number;
   ackWaitMs: number;

@@ -44,11 +44,11 @@ export interface Reference {
   size: number;
   parts: number;
   sha256: string;
-  /** Of a result: what its bytes mean. */
+  /** What the bytes of a result mean. */
   type?: string;
-  /** Of sealed content: the key of its parts, as base64. */
+  /** The key for the parts of sealed content, as base64. */
   key?: string;
-  /** Of a file in a value. */
+  /** The name of a file in a value. */
   name?: string;
   media_type?: string;
 }

@@ -32,7 +32,7 @@ export interface AskOptions {
 
 /** An open question of a task or one of its subtasks. */
 export interface Question {
-  /** For the option `question` of `Task.answer`. */
+  /** The id of the question, for the option `question` of `Task.answer`. */
   id: string;
   // biome-ignore lint/suspicious/noExplicitAny: the programs define it
   value: any;
@@ -40,7 +40,7 @@ export interface Question {
   choices: unknown[];
   type: string;
   default: unknown;
-  /** 0: none. */
+  /** The deadline of the question; 0 means none. */
   deadlineMs: number;
 }
 

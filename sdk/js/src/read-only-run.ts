@@ -1,14 +1,14 @@
 /** A run that replays a task and does nothing new: it collects the clean-up of a task that has ended, or checks new code. */
 
-import { Branches } from "./branches.js";
 import { missingCleanups } from "./cleanup.js";
+import { Branches } from "./inspection/branches.js";
 import { Run, type RunParts } from "./run.js";
 import { readSnapshot } from "./snapshots.js";
 import { StepStore } from "./step-store.js";
 import type { TaskLink } from "./task-link.js";
 import { Suspended, Waits } from "./waits.js";
 
-/** For the task `name` in the mailbox of `link`. */
+/** Open a run that only reads the task `name` in the mailbox of `link`. */
 export async function openReadOnlyRun(
   link: TaskLink,
   name: string,

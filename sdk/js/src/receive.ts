@@ -48,7 +48,10 @@ class Inbox {
   #lease?: Lease;
   #waiter?: Waiter;
   #fetching?: Promise<void>;
-  /** Of the last FETCH: it may have leased a message to this connection. */
+  /**
+   * Whether the reply to the last FETCH is missing: it may have leased a message to this
+   * connection.
+   */
   #isReplyMissing = false;
 
   constructor(

@@ -17,8 +17,8 @@ export interface RegistryWatchOptions {
 /** New or changed agents or mailboxes, and the names of removed ones. */
 export interface WatchUpdate<Member> {
   /**
-   * If it is a snapshot, `changed` has all members and replaces what the program knows. The first
-   * update is one, and another can follow at any time.
+   * Whether the update is a snapshot. If so, `changed` has all members and replaces what the
+   * program knows. The first update is one, and another can follow at any time.
    */
   isSnapshot: boolean;
   changed: Member[];
@@ -32,7 +32,7 @@ export type RegisteredAgent = Agents["agents"][number];
 export interface PublicMailbox {
   mailAddress: string;
   desc: string;
-  /** 0: unlimited. */
+  /** The lifetime of the mailbox; 0 means unlimited. */
   ttlMs: number;
 }
 

@@ -14,7 +14,7 @@ import type { WorkFunction } from "./workers.js";
 export interface Difference {
   task: string;
   problem: string;
-  /** False: a worker would continue with a warning. */
+  /** Whether the task would pause. If not, a worker would continue with a warning. */
   pauses: boolean;
 }
 

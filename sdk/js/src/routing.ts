@@ -16,7 +16,7 @@ export interface Routing {
   agent: string;
   mailAddress: string;
   confidence: number;
-  /** For example `best_fit`, `least_backlog` or `conversation`. */
+  /** Why the agent was chosen, for example `best_fit`, `least_backlog` or `conversation`. */
   reason: string;
   /** The chosen agent, and then the nearest ones. */
   candidates: RoutingCandidate[];
@@ -94,7 +94,7 @@ function wordsOf({ description }: Capability): string {
   return description.trim().replace(/\s+/g, " ");
 }
 
-/** Only what the program has set: older brokers reject the newer fields. */
+/** The filter, with only what the program has set: older brokers reject the newer fields. */
 function filterOf({ filter }: Capability) {
   const minConfidence = filter.minConfidence ?? undefined;
   if (

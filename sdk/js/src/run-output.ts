@@ -24,7 +24,7 @@ function joined(parts: Emitted[]): string[] {
 export class Source {
   readonly emitted: Emitted[] = [];
 
-  /** Those that are not void. */
+  /** The parts that are not void. */
   parts(): Json[] {
     return joined(this.emitted).map((json) => new Json(json));
   }

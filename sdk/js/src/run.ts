@@ -5,7 +5,6 @@
  * and ends when it only waits. docs/design/replay.md#runs has the reasons.
  */
 
-import type { Branches } from "./branches.js";
 import { argumentDigests } from "./call-arguments.js";
 import { scopeOf } from "./context.js";
 import { differenceText } from "./differences.js";
@@ -14,6 +13,7 @@ import { TaskFailed } from "./errors.js";
 import type { FormScope } from "./forms/scopes.js";
 import { anySignal } from "./forms/signals.js";
 import { digestOf, hash, storedName } from "./history.js";
+import type { Branches } from "./inspection/branches.js";
 import { JournalWriter } from "./journal-writer.js";
 import type { Arguments } from "./replay/calls.js";
 import { type Call, type CallFields, Mismatch, recordOf } from "./replay/calls.js";
@@ -42,7 +42,10 @@ export interface StepScope {
   subtasks: Set<string>;
   source: Source;
   modelCalls: ModelCall[];
-  /** After `returned`, the code that the try has left running belongs to the function. After `failed`, it has no output. */
+  /**
+   * The state of the try. After `returned`, the code that the try has left running belongs to the
+   * function. After `failed`, it has no output.
+   */
   state: "running" | "returned" | "failed";
 }
 
@@ -77,14 +80,14 @@ export interface RunParts extends ReplayOptions {
 export class Run {
   /** The run does nothing new: it finds the clean-up of a task that has ended, or checks new code. */
   isReadOnly = false;
-  /** That of the last `save` which the function has passed. */
+  /** The floor of the last `save` which the function has passed. */
   floor: number;
   /** Why the task must pause. */
   mismatch?: Mismatch;
   readonly warnings: Mismatch[] = [];
   /** The RetryLater errors that steps have thrown. */
   readonly deferralsOfSteps = new WeakSet<object>();
-  /** Of those that this run has executed. */
+  /** The longest step that this run has executed. */
   longestStep = { name: "", durationMs: 0 };
   /** Release 0.7 has recorded steps of this task, and has not named their functions. */
   readonly hasOlderSteps: boolean;
@@ -213,7 +216,7 @@ export class Run {
     return argumentDigests(this.link.first.sealedId, values);
   }
 
-  /** For the field `scope` of a call. It is never 0. */
+  /** The number that stands for a text in the field `scope` of a call. It is never 0. */
   numberFor(text: string): number {
     return Number.parseInt(this.digest(text).slice(0, NUMBER_DIGITS), 16) + 1;
   }
@@ -232,8 +235,10 @@ export class Run {
     };
     const path = this.form?.path;
     const scope = path ? this.numberFor(path) : 0;
+    const outerScopes = this.form?.outerPaths.map((outer) => this.numberFor(outer)) ?? [];
+    const call = { scope, outerScopes, ...fields };
     const signal = operation.signal ?? this.signalFor();
-    return this.dispatcher.perform({ scope, ...fields }, { ...operation, onCalled, signal });
+    return this.dispatcher.perform(call, { ...operation, onCalled, signal });
   }
 
   /** End the run. The task pauses when its running steps are stored. */
@@ -244,7 +249,7 @@ export class Run {
     this.#leave();
   }
 
-  /** The same for a call, which does not return. */
+  /** Stop the run because a call does not match the journal. This does not return. */
   async pause(mismatch: Mismatch): Promise<never> {
     this.stop(mismatch);
     throw new Suspended();
@@ -398,7 +403,10 @@ export class Run {
 
   // --- Time -----------------------------------------------------------------------------------------------------
 
-  /** Before new work. A question and its answer pass only between runs, so a busy branch must let the run end. */
+  /**
+   * Let the run end for an overdue question, before new work. A question and its answer pass only
+   * between runs, so a busy branch must let the run end.
+   */
   async #yieldToQuestion(name: string, signal?: AbortSignal): Promise<void> {
     const ageMs = this.waits.overdueQuestionMs;
     await this.waits.wait(

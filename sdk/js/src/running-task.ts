@@ -16,7 +16,6 @@
  */
 
 import { ask } from "./asking.js";
-import { Branches, untraced } from "./branches.js";
 import { addCleanup, CLEANUP_OF, cleanUp, missingCleanups } from "./cleanup.js";
 import type { CommandClient } from "./commands.js";
 import { runFunction, type Scope, scopeOf } from "./context.js";
@@ -26,6 +25,7 @@ import {
   invalidRequest,
   isError,
   Mq9Error,
+  RetryLater,
   TaskEnded,
   TaskFailed,
 } from "./errors.js";
@@ -38,6 +38,7 @@ import { recordedGenerator, recordedTime, recordedUuid } from "./forms/recorded-
 import { branch } from "./forms/scopes.js";
 import { Timeout, type TimeoutBlock } from "./forms/timeout.js";
 import { checkName } from "./history.js";
+import { Branches, untraced } from "./inspection/branches.js";
 import { type Label, withLabel } from "./labels.js";
 import { type Lease, nowS } from "./leases.js";
 import { PartSender } from "./live-output.js";
@@ -150,16 +151,20 @@ export class RunningTask {
     const run = this.#openRun();
     const result = async () => {
       const plan = this.#checked("step", () => planStep("step", name, work, options));
+      plan.wrapper = this.stepWrapper?.(work);
       return this.#step(run, plan) as Promise<StepResult<T>>;
     };
     return run.forFunction(result());
   }
 
+  /** Lets a simulation intercept the tries of a step: see `StepPlan.wrapper`. @internal */
+  protected stepWrapper?<T>(work: StepFunction<T>): StepFunction<T>;
+
   #step(run: Run, plan: StepPlan): Promise<unknown> {
     return new Step(run, plan, this.#scope, () => this.#liveOutput()).result();
   }
 
-  /** That of the caller. */
+  /** The scope of the caller. */
   get #scope(): Scope {
     return scopeOf(this.#link) ?? { task: this, link: this.#link };
   }
@@ -569,6 +574,13 @@ export class RunningTask {
     return true;
   }
 
+  /** Shorten a deferral to the deadline of each timeout that `thrown` has left. @internal */
+  withinTimeouts(deferral: RetryLater, thrown: unknown): RetryLater {
+    const limitsMs = [...errorChain(thrown)].map((each) => this.#link.deferralLimitMs(each));
+    const limitMs = Math.ceil(Math.min(...limitsMs));
+    return deferral.delayMs <= limitMs ? deferral : new RetryLater(limitMs, deferral.reason);
+  }
+
   /** The pause before the next attempt, if a server has asked for one. @internal */
   retryDelayMs(failure: unknown): number | undefined {
     const delaysMs = [...errorChain(failure)].map(
@@ -624,7 +636,7 @@ export class RunningTask {
     this.#run = this.#newRun(store);
   }
 
-  /** For a parked run, only the answer is new. */
+  /** Continue a parked run, for which only the answer is new. */
   async #continue(): Promise<void> {
     const { answered, interrupted, isRecord } = await loadSnapshot(this.#link);
     Object.assign(this.#stored, { answered, interrupted, isRecord });
@@ -890,7 +902,10 @@ export class RunningTask {
     return new PartSender(client, name, lease, seal);
   }
 
-  /** For a request after which no run calls `send` for these messages again. */
+  /**
+   * Remove and return the unsent messages, for a request after which no run calls `send` for these
+   * messages again.
+   */
   #takeSends(): SendItems | undefined {
     const sends = this.#sends;
     this.#sends = [];

@@ -52,9 +52,9 @@ export interface Head {
   kind: string;
   /** The `id` of the envelope that this one refers to. */
   re?: string;
-  /** Of a message: its `mq9-type`. */
+  /** The `mq9-type` of a message. */
   type?: string;
-  /** Of a snapshot: the agent that has submitted the task. */
+  /** The agent that has submitted the task. Only the head of a snapshot has it. */
   caller?: string;
   /** Whether the body is the reference to an object. */
   object?: boolean;

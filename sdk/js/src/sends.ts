@@ -33,7 +33,7 @@ export interface Send {
   /** The function has sent it before it read the snapshot, so each run does. */
   isInPrologue?: boolean;
   traceParent?: Parent;
-  /** From `unsent`. */
+  /** The row that `unsent` has given to the message. */
   row?: Row;
 }
 
@@ -81,7 +81,10 @@ export function newSend(
   };
 }
 
-/** For the request with which the messages leave. Only now it is certain that they need spans. */
+/**
+ * The items for the request with which the messages leave. Only now it is certain that they need
+ * spans.
+ */
 export function sendItems(sends: Send[]): SendItems | undefined {
   if (!sends.length) return undefined;
   return sends.map(({ item, traceParent }) => {
@@ -101,7 +104,7 @@ function traced(item: SendItem, parent?: Parent): SendItem {
 
 /** The `send` rows of earlier runs. They are no calls of the journal, because they have no outcome. */
 export class SentRows {
-  /** Those that each run needs. */
+  /** The rows that each run needs. */
   readonly prologue = new Set<Row>();
   readonly #byName = new Map<string, Set<Row>>();
 
@@ -111,7 +114,10 @@ export class SentRows {
         this.#byName.set(row.name, (this.#byName.get(row.name) ?? new Set()).add(row));
   }
 
-  /** Of the messages since the last snapshot, those that no run has sent, each with its new row. Equal payloads go first. */
+  /**
+   * The messages since the last snapshot that no run has sent, each with its new row. Equal
+   * payloads go first.
+   */
   unsent(sends: Send[]): Send[] {
     const { run } = this;
     const counts = new Map<string, number>();

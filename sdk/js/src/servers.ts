@@ -41,7 +41,7 @@ export function serverAt(url: string, needsTls: boolean): Server {
 }
 
 export interface GivenUrl {
-  /** Without the credentials. */
+  /** The URL without the credentials. */
   url: string;
   user?: string;
   password?: string;

@@ -12,7 +12,7 @@ import { CAPABILITY } from "./routing.js";
 import { RunningTask } from "./running-task.js";
 import { CONTINUED, RECORD } from "./snapshots.js";
 import { StandIn, type StoredTask } from "./stand-in.js";
-import type { StepFunction, StepOptions, StepResult } from "./steps.js";
+import type { StepFunction } from "./steps.js";
 import { decodePayload, jsonCopy } from "./values.js";
 import { pause } from "./waits.js";
 import { base64, encodeMessage, type Fields, fromBase64, messageFrom } from "./wire.js";
@@ -186,7 +186,8 @@ class Simulation {
     } catch (thrown) {
       await task.end();
       const failure = deciding(thrown, (each) => task.isFinal(each));
-      if (hasCode<RetryLater>(failure, "RETRY_LATER")) broker.elapsedMs += failure.delayMs;
+      if (hasCode<RetryLater>(failure, "RETRY_LATER"))
+        broker.elapsedMs += task.withinTimeouts(failure, thrown).delayMs;
       else if (!task.isFinal(failure) && !task.isSuspended) throw failure;
       else if (!task.isSuspended && !broker.isCrashDue) await task.fail(asTaskFailed(failure));
     }
@@ -256,19 +257,14 @@ class SimulatedTask extends RunningTask {
     this.#broker = broker;
   }
 
-  override step<T>(
-    name: string,
-    work: StepFunction<T>,
-    options?: StepOptions,
-  ): Promise<StepResult<T>> {
-    if (typeof work !== "function" || this.stepKey) return super.step(name, work, options);
-    const unlessCrashed: StepFunction<T> = (step) => {
+  protected override stepWrapper<T>(work: StepFunction<T>): StepFunction<T> {
+    if (this.stepKey) return work;
+    return (step) => {
       if (this.#broker.isCrashDue) return new Promise<T>(() => this.#broker.onCrash());
       const result = work(step);
       this.#steps.push(result);
       return result;
     };
-    return super.step(name, unlessCrashed, options);
   }
 
   async waitForSteps(): Promise<void> {

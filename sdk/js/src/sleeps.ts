@@ -14,7 +14,7 @@ const CLOCK_ERROR_MS = 2000; // between two workers
 
 interface SleepOptions {
   signal?: AbortSignal;
-  /** Only the timer of a timeout has it. */
+  /** Called when the sleep has made its call. Only the timer of a timeout has this hook. */
   onCalled?(call: Call): void;
 }
 

@@ -27,9 +27,9 @@ export const CONTINUED = "mq9-continued"; // the header of the first message, if
 
 /** What a record knows of a question beside its text. Only a question of a durable run has the fields of a call. */
 interface Marks extends Partial<Identity> {
-  /** That of its row; by default its position in the record, from 1. */
+  /** The ref of the question's row; by default its position in the record, from 1. */
   ref?: number;
-  /** Its deadline. */
+  /** The deadline of the question. */
   until_ms?: number;
   saved?: boolean;
   /** No run has judged its answer. */
@@ -45,7 +45,7 @@ export interface Asked {
   untilMs: number;
   /** `ask` of the TASK.UPDATE, if this run asks it. */
   fields?: Fields;
-  /** With it, the question keeps its id while other branches continue. */
+  /** The key with which the question keeps its id while other branches continue. */
   key?: string;
   /** A run has used the answer before it saved the snapshot. */
   isSaved?: boolean;
@@ -53,13 +53,16 @@ export interface Asked {
   isUnread?: boolean;
   /** The record has the same question directly after it. */
   isRepeated?: boolean;
-  /** Of the envelopes with which a sealed task asks it. */
+  /** The id of the envelopes with which a sealed task asks the question. */
   sealedId?: string;
   /** The row in the journal, if this run has used the answer. */
   stored?: Row;
 }
 
-/** Of a question without a name in a run that is not durable. Equal ones get their answers in order, so it has no count. */
+/**
+ * The identity of a question without a name in a run that is not durable. Equal ones get their
+ * answers in order, so it has no count.
+ */
 export function unnamedQuestion(secret: string, question: unknown): Identity {
   return {
     name: storedName(secret, "question"),
@@ -81,16 +84,21 @@ export class Snapshot {
   answered: Asked[] = [];
   /** Another wait has ended before the answer has come. */
   interrupted?: Asked;
-  /** At the start of the run. */
+  /** Whether the stored snapshot was a record at the start of the run. */
   isRecord = false;
   stepCount = 0;
   /** An earlier release has begun the task, so nested steps have the key of the outer one. */
   hasSharedKeys = false;
-  /** Only a function that has read the snapshot can skip what it replaces. */
+  /**
+   * Whether the function has read the snapshot. Only then can it skip what the snapshot replaces.
+   */
   isRead = false;
   #startsFromTop = false;
 
-  /** Before the replay. The previous run can have stored answers as rows, without writing the snapshot again. */
+  /**
+   * Compare the answers with the rows, before the replay. The previous run can have stored answers
+   * as rows, without writing the snapshot again.
+   */
   async reconcile(store: StepStore): Promise<void> {
     const known = new Set(store.rows.filter((row) => row.kind === "answer").map((row) => row.ref));
     this.answered = this.answered.filter(({ row }) => !known.has(row.ref));
@@ -158,7 +166,10 @@ export class Snapshot {
   }
 }
 
-/** Not if the answer has a row in the broker, or the function has skipped its question. */
+/**
+ * Whether the record must keep a question. It need not if the answer has a row in the broker, or
+ * the function has skipped its question.
+ */
 function isNeeded({ stored, isSaved }: Asked): boolean {
   return stored ? !stored.number : !isSaved;
 }
@@ -186,7 +197,10 @@ function marksOf(
   };
 }
 
-/** Also sets `link.first` and `link.seal`. Throws NOT_SEALED if the message and the snapshot do not belong together. */
+/**
+ * Load the snapshot, and set `link.first` and `link.seal`. Throws NOT_SEALED if the message and the
+ * snapshot do not belong together.
+ */
 export async function loadSnapshot(link: TaskLink): Promise<Snapshot> {
   const { current } = link;
   const { sealedHead: head } = current;
@@ -225,7 +239,10 @@ export async function loadSnapshot(link: TaskLink): Promise<Snapshot> {
   return snapshot;
 }
 
-/** For a run that only reads the task with this name. It has no answers but those in rows. */
+/**
+ * Read the snapshot for a run that only reads the task with this name. That run has no answers but
+ * those in rows.
+ */
 export async function readSnapshot(link: TaskLink, name: string): Promise<Snapshot> {
   const { seal, client } = link;
   const reply = await link.read("TASK.STEPS", name, { limit: 1, snapshot: true });

@@ -25,7 +25,7 @@ export interface SocketListener {
   onData(data: Uint8Array): void;
   /** Bytes have arrived that `onData` gets later, because their WebSocket frame is incomplete. */
   onProgress(): void;
-  /** It can be called more than once. */
+  /** The socket has ended. This can be called more than once. */
   onEnd(cause?: Error): void;
 }
 

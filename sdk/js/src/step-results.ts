@@ -23,7 +23,7 @@ interface Gap {
 }
 
 export interface StoredResult {
-  /** Of the row. */
+  /** The value of the row. */
   value: Fields;
   /** What the first run gets. */
   result(): unknown;
@@ -74,7 +74,9 @@ function copyWithGaps(value: unknown, path: Path, gaps: Gap[]): unknown {
   }
 }
 
-/** Of an array or an object without a class. A getter or `toJSON` may be what has thrown. */
+/**
+ * The fields of an array or an object without a class. A getter or `toJSON` may be what has thrown.
+ */
 function plainFieldsOf(value: unknown): [string, unknown][] | undefined {
   if (typeof value !== "object" || value === null) return undefined;
   const isPlain = Array.isArray(value) || Object.getPrototypeOf(value) === Object.prototype;

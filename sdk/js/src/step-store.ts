@@ -34,7 +34,7 @@ export class StepStore {
   hasCorrectedInput = false;
   /** The number of the last row before the latest retry. */
   retriedAt = 0;
-  /** Those that the broker has, in their order. */
+  /** The rows that the broker has, in their order. */
   rows: Row[] = [];
   /** Whether the broker stores the order of calls; undefined before its first reply. */
   hasJournal?: boolean;

@@ -90,6 +90,8 @@ export type StepResult<T> = unknown extends T
 export interface StepPlan {
   name: string;
   work: StepFunction<unknown>;
+  /** Called in place of `work`, which still identifies the step in a replay. */
+  wrapper?: StepFunction<unknown>;
   input: string;
   attempts?: number;
   key?: string;
@@ -336,7 +338,9 @@ export class Step {
     return delaysMs[failures - 1] ?? delaysMs.at(-1) ?? 0;
   }
 
-  /** For a step inside another step, and for a message that belongs to no task. */
+  /**
+   * Run a step that stores no rows: inside another step, or for a message that belongs to no task.
+   */
   async #tryWithoutRows(): Promise<unknown> {
     const { step, link } = this.run;
     const outer = step && this.scope.keys;
@@ -362,7 +366,8 @@ export class Step {
     step?: StepScope,
     storedName?: string,
   ): Promise<unknown> {
-    const { name, work, timeoutMs } = this.plan;
+    const { name, timeoutMs } = this.plan;
+    const work = this.plan.wrapper ?? this.plan.work;
     const scope = { ...this.scope, step, keys };
     const stopping = new AbortController();
     const running: RunningStep = {

@@ -94,7 +94,7 @@ class Encoder {
       : items.map((item) => this.value(item, depth + 1) ?? null);
   }
 
-  /** It can be a connection, so only its simple fields remain. */
+  /** Encode an instance of a class. It can be a connection, so only its simple fields remain. */
   #instance(value: object, depth: number): Fields {
     const entries = Object.keys(value).map((name) => {
       const item = read(value, name);
@@ -134,7 +134,9 @@ function isOmitted(owner: object, name: string | symbol): boolean {
   );
 }
 
-/** With the getters of its classes, which can read private fields. */
+/**
+ * The names of an error's fields, with the getters of its classes, which can read private fields.
+ */
 function fieldNames(error: Error): (string | symbol)[] {
   const inherited = chainOf(Object.getPrototypeOf(error)).flatMap((each) =>
     Object.entries(Object.getOwnPropertyDescriptors(each)),
@@ -238,7 +240,7 @@ export function unrecognizedClass(failure: unknown): string | undefined {
   return lineage.split(" ")[0];
 }
 
-/** Of a class of the runtime or of this package. */
+/** The prototype of a class of the runtime or of this package. */
 function standardPrototype(lineage: string): object | undefined {
   const [name = ""] = lineage.split(" ");
   const prototype = ((ownErrors as Fields)[name] ?? (globalThis as Fields)[name])?.prototype;

@@ -17,9 +17,9 @@ import type { Fields } from "./wire.js";
 
 /** What a run knows of a child. */
 export interface Child {
-  /** Empty if the broker has refused it. */
+  /** The id of the subtask; empty if the broker has refused it. */
   id: string;
-  /** For the row of its result; absent inside a step. */
+  /** The call for the row of the subtask's result; absent inside a step. */
   call?: CallFields;
   /** Absent if this run has not submitted the child. */
   node?: string;
@@ -86,7 +86,10 @@ export class Subtask extends Task {
     }
   }
 
-  /** On a slow connection, each run would otherwise end before it has the reply. */
+  /**
+   * Ask whether the subtask has ended. On a slow connection, each run would otherwise end before it
+   * has the reply.
+   */
   async #look(): Promise<number | undefined> {
     const { isKnown } = this.#child;
     this.#child.isKnown = true; // when a parked run continues

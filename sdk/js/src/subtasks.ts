@@ -205,7 +205,7 @@ export class Subtasks {
     });
   }
 
-  /** With an older broker, ids can repeat. */
+  /** The row that reserves a number for a subtask. With an older broker, ids can repeat. */
   #reservation(began: Began): Row {
     this.#lastNumber = Math.max(this.#lastNumber + 1, began.id);
     return newRow("subtask", began, { ref: this.#lastNumber });

@@ -9,7 +9,7 @@ import { asciiJson } from "./values.js";
 import type { SendOptions } from "./wire.js";
 
 export interface FindOptions extends CallOptions {
-  /** As in the `submit` of this task. */
+  /** The agent for which the task was sealed, as in its `submit`. */
   sealFor?: string;
 }
 

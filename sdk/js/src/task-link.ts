@@ -44,7 +44,7 @@ export class TaskLink {
   hasLateSends = false;
   /** Whether the worker shuts down: see draining.ts. */
   isDraining?: boolean;
-  /** By `performance.now`. */
+  /** When the worker began to drain, by `performance.now`. */
   drainStartMs = 0;
   /** Whether `checkReplay` runs the function, so there is no attempt. */
   isCheck = false;
@@ -52,9 +52,10 @@ export class TaskLink {
   retryDelaysMs?: Map<unknown, number>;
   /** The span of this run, or else that of the sender of its task. */
   traceParent?: Parent;
-  /** Also after its end. */
+  /** The latest lease of the task, also after its end. */
   lastLease?: Lease;
   #finalErrors?: WeakSet<Error>;
+  #deferralLimitsMs?: Map<unknown, number>;
   #stopping?: AbortController; // from its first use on, because a signal is expensive
 
   /** `current` is the message that the broker has delivered. `lease` returns undefined if its lease has ended. */
@@ -117,6 +118,17 @@ export class TaskLink {
   makeFinal(failure: Error): void {
     this.#finalErrors ??= new WeakSet();
     this.#finalErrors.add(failure);
+  }
+
+  /** A `RetryLater` has left a durable timeout that has this much time to go. */
+  limitDeferral(deferral: unknown, remainingMs: number): void {
+    this.#deferralLimitsMs ??= new Map();
+    this.#deferralLimitsMs.set(deferral, Math.min(remainingMs, this.deferralLimitMs(deferral)));
+  }
+
+  /** The longest delay that this error may cause: Infinity unless it has left a timeout. */
+  deferralLimitMs(failure: unknown): number {
+    return this.#deferralLimitsMs?.get(failure) ?? Infinity;
   }
 
   /** Whether `noted` has remembered this error. */

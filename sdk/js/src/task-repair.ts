@@ -47,7 +47,7 @@ interface CorrectedTask {
   address: string;
   name: string;
   seal?: TaskSeal;
-  /** As TASK.GET returns it. */
+  /** The old input, as TASK.GET returns it. */
   oldInput?: Fields;
 }
 

@@ -63,13 +63,13 @@ export type BulkAction = "retry" | "cancel" | "resume" | "delete" | Decision;
 
 /** `timeoutMs` is the deadline of each request. */
 export interface BulkOptions extends TaskFilter, CallOptions {
-  /** Only count. */
+  /** Only count the tasks. */
   dryRun?: boolean;
   /** Tasks per second. */
   rate?: number;
   /** For `retry`: the name of a step. */
   fromStep?: string;
-  /** For `cancel`. */
+  /** For `cancel`: the reason of the cancellation. */
   reason?: string;
   onProgress?(soFar: BulkResult): unknown;
 }
@@ -80,7 +80,10 @@ export interface BulkResult {
   failed: number;
   /** The first 20. */
   failures: { task: string; code: string; error: string }[];
-  /** Only for `accept` and `run`. As `until`, it selects the pauses that a dry run counted. */
+  /**
+   * When the operation began, only for `accept` and `run`. As `until`, it selects the pauses that a
+   * dry run counted.
+   */
   startedMs?: number;
 }
 

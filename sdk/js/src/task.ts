@@ -68,7 +68,7 @@ const BASE64 = /^[A-Za-z0-9+/]*={0,2}$/;
 const OWN_QUESTION = /^(?:0{16})?\.(\d+)$/;
 const SEALED_ID = /^([^.]+)\.([0-9a-f]{16})\.([0-9a-f]{32})$/; // the task, the key of its agent, its first message
 
-/** In the last four states, the task has ended. */
+/** The state of a task. In the last four states, the task has ended. */
 export type TaskState =
   | "submitted"
   | "working"
@@ -104,7 +104,7 @@ export interface TaskStatus {
   failedAttempts: number;
   createdMs: number;
   updatedMs: number;
-  /** 0: none. */
+  /** The deadline of the task; 0 means none. */
   deadlineMs: number;
   /** When a delayed task becomes due; 0 for other tasks. */
   dueMs: number;
@@ -113,14 +113,16 @@ export interface TaskStatus {
   /** Why the task waits: a sentence, and a code such as `no_worker`. Both are empty if it runs or has ended. */
   waiting: string;
   waitingCode: string;
-  /** As the caller has submitted them. */
+  /** The msgId and the tags, as the caller has submitted them. */
   msgId: string;
   tags: string[];
   /** The steps that have been running for more than a second. */
   running: string[];
-  /** In lists: the start of the input. */
+  /** The start of the task's input. Only tasks in a list have it. */
   inputPreview: string;
-  /** Of an ended task: signals that it has accepted, and that its function has not read. */
+  /**
+   * The signals that the task has accepted and its function has not read, once the task has ended.
+   */
   unreadSignals: { number: number; name: string; timeMs: number }[];
   /** The number of replay warnings. `Task.steps` has their texts. */
   warnings: number;
@@ -139,12 +141,12 @@ export interface TaskStatus {
 /** One item of `Task.tree`. */
 export interface TaskNode
   extends Pick<TaskStatus, "state" | "reason" | "attempt" | "createdMs" | "updatedMs" | "usage"> {
-  /** Its name in the tree, and that of its parent. */
+  /** The name of the task in the tree, and the name of its parent. */
   node: string;
   parent: string | null;
   mailAddress: string;
   agent: string;
-  /** For `Client.task`; empty if this client may not read the subtask. */
+  /** The id for `Client.task`; empty if this client may not read the subtask. */
   id: string;
   question: Question | null;
 }
@@ -154,7 +156,7 @@ export interface Attempt {
   attempt: number;
   worker: string;
   startedMs: number;
-  /** 0 while it runs. */
+  /** When the attempt ended; 0 while it runs. */
   endedMs: number;
   outcome: string;
   reason: string;
@@ -172,10 +174,13 @@ export interface StoredStep {
   durationMs: number;
   dueMs: number;
   error: string;
-  /** Both are present if the step has called a language model. */
+  /** The model and its usage, if the step has called a language model. */
   model?: string;
   usage?: Usage;
-  /** Only clients that may receive from the mailbox get it. A large one is a reference. */
+  /**
+   * The result of the step. Only clients that may receive from the mailbox get it. A large result
+   * is a reference.
+   */
   // biome-ignore lint/suspicious/noExplicitAny: the programs define it
   result: any;
 }
@@ -187,7 +192,7 @@ export interface StreamOptions {
   /** The `cursor` of an earlier item. */
   after?: string | null;
   questions?: boolean;
-  /** Also reasoning, tool calls, their results and custom events. */
+  /** Whether to include reasoning, tool calls, their results and custom events. */
   typed?: boolean;
   signal?: AbortSignal;
 }
@@ -204,7 +209,7 @@ export interface Part extends Label {
   cursor: string;
   // biome-ignore lint/suspicious/noExplicitAny: the programs define it
   value: any;
-  /** Of a summary: the number of parts that are not in it. */
+  /** The number of parts that a summary leaves out. */
   omitted: number;
   /** The text that this item adds to the output; empty for other values, a restart and the result. */
   text: string;
@@ -357,7 +362,10 @@ export class Task {
     return steps;
   }
 
-  /** Of a sealed task, only its own questions have a signature that the caller can check. */
+  /**
+   * Decodes a question. For a sealed task, only the task's own questions have a signature that the
+   * caller can check.
+   */
   async #openQuestion(fields: Fields): Promise<Question | null> {
     if (!this.#seal) return questionFrom(fields);
     if (!OWN_QUESTION.test(fields.id)) return null;
@@ -370,7 +378,10 @@ export class Task {
     });
   }
 
-  /** In a sealed task, the field `result` contains the result, or the reason for a failure. */
+  /**
+   * Decodes the status in a reply. In a sealed task, the field `result` contains the result, or the
+   * reason for a failure.
+   */
   async #status(fields: Fields): Promise<{ status: TaskStatus; hasFiles?: boolean }> {
     let hasFiles: boolean | undefined = fields.result_files;
     const status = taskStatus(this.id, fields);
@@ -569,7 +580,10 @@ export class Task {
     }
   }
 
-  /** Of a sealed task, only values that its agent has sealed: the broker could invent all others. Throws NOT_SEALED. */
+  /**
+   * Decodes a part of the live output. For a sealed task, this accepts only values that its agent
+   * has sealed: the broker could invent all others. Throws NOT_SEALED.
+   */
   async #part({ kind, value = null, ...rest }: Fields): Promise<Part> {
     if (kind === "question") return newPart(kind, await this.#openQuestion(value), rest);
     if (!this.#seal) return newPart(kind, value, rest);

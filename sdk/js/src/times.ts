@@ -9,7 +9,7 @@ export type Moment = Date | number;
 
 /** When something is due: exactly one of the two fields. */
 export interface DueOptions {
-  /** From now on. */
+  /** The delay from now on. */
   delayMs?: number;
   at?: Moment;
 }

@@ -7,7 +7,7 @@ const SLOW_MS = 1000;
 const NAMES_MAX = 16;
 
 interface Try {
-  /** As the broker gets it. A nested step has none. */
+  /** The name of the step, as the broker gets it. A nested step has none. */
   name?: string;
   stopping: AbortController;
 }
@@ -44,7 +44,7 @@ export class Tries {
     for (const { stopping } of this.#running) stopping.abort(reason());
   }
 
-  /** Also waits for functions that ignore their signal. */
+  /** Wait until no try runs, including functions that ignore their signal. */
   waitIdle(timeoutMs: number): Promise<void> {
     return this.#isIdle.wait(timeoutMs);
   }

@@ -6,7 +6,7 @@ import type { Fields } from "./wire.js";
 const TOKENS_MAX = 2 ** 32 - 1;
 const MODEL_CHARS_MAX = 64; // below the limit of a name, in any script
 
-/** Those of one call. */
+/** The tokens of one model call. */
 export interface Tokens {
   inputTokens?: number;
   outputTokens?: number;
@@ -30,7 +30,7 @@ export function modelCall(model: string, { inputTokens = 0, outputTokens = 0 }: 
   return { model: String(model), inputTokens, outputTokens };
 }
 
-/** For the row of a step. The broker gets no name of a sealed task. */
+/** The usage fields for the row of a step. The broker gets no name of a sealed task. */
 export function usageFields(calls: ModelCall[], { isSealed }: { isSealed: boolean }): Fields {
   const sum = (name: keyof Tokens) => calls.reduce((total, each) => total + each[name], 0);
   const names = [...new Set(calls.map((each) => each.model))].filter(Boolean).join(", ");

@@ -99,7 +99,7 @@ function olderBytes(value: object): string {
   return JSON.stringify(value);
 }
 
-/** For example `Object`, `Set` or `Promise`. */
+/** The kind of a value, for example `Object`, `Set` or `Promise`. */
 export function kindOf(value: unknown): string {
   return Object.prototype.toString.call(value).slice(8, -1);
 }
@@ -110,7 +110,7 @@ const LONG_NUMBER = /\d{16}/;
 const STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d+(?:\.\d+)?(?:[eE][+-]?\d+)?/g;
 const MARK = `mq9-integer-${Math.random()}:`;
 
-/** The same as `JSON.parse`, but integers that a number cannot represent become a BigInt. */
+/** Parse JSON as `JSON.parse` does, but integers that a number cannot represent become a BigInt. */
 // biome-ignore lint/suspicious/noExplicitAny: like JSON.parse
 export function parseJson(text: string): any {
   const value = JSON.parse(text);

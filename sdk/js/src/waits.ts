@@ -24,7 +24,7 @@ export class Suspended extends Error {
 /** What one branch waits for. */
 export interface Wait {
   untilMs?: number;
-  /** Of the sleep. */
+  /** The name of the sleep. */
   name?: string;
   /** The node of a subtask. */
   child?: string;
@@ -57,7 +57,7 @@ export interface WaitsOwner {
 }
 
 export class Waits {
-  /** Only a durable run ends when only waits remain. */
+  /** Whether the run is durable. Only a durable run ends when only waits remain. */
   isDurable = false;
   isSuspended = false;
   /** The suspended run can continue in this worker. Whatever the function does meanwhile ends this. */
@@ -145,7 +145,9 @@ export class Waits {
     }
   }
 
-  /** The same for a request that must also end before the broker gets the result of the function. */
+  /**
+   * Count as work a request that must also end before the broker gets the result of the function.
+   */
   complete(call: () => Promise<void>): Promise<void> {
     const work: Promise<void> = this.work(call).finally(() => this.#kept.delete(work));
     this.#kept.add(work);

@@ -85,7 +85,7 @@ export interface StartOptions {
   /** "earliest" by default. */
   deliver?: "earliest" | "latest" | "from_id" | "from_time";
   fromId?: number;
-  /** In milliseconds since 1970. */
+  /** The earliest time of a message, in milliseconds since 1970. */
   fromTime?: number;
   /** Only messages that have all these tags. */
   tags?: Iterable<string>;
@@ -348,7 +348,10 @@ export function jsonMessages(data: Uint8Array): Message[] {
   return leasedMessages(data).messages;
 }
 
-/** The same for a FETCH, and how long the messages are leased, if the broker says it. */
+/**
+ * The messages in the reply to a FETCH, and how long the messages are leased, if the broker says
+ * it.
+ */
 export function leasedMessages(data: Uint8Array): { messages: Message[]; leaseMs?: number } {
   const reply = replyFields(data, JSON.parse); // the payloads are encoded, so there is no number of a program
   return {

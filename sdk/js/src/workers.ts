@@ -60,7 +60,10 @@ export type WorkFunction<Input = Untyped, Result = unknown> = (
 
 /** The workers of one consumer. */
 export class Workers {
-  /** For the broker. Without a configured version, each new worker tries a paused task once. */
+  /**
+   * The description of the worker for the broker. Without a configured version, each new worker
+   * tries a paused task once.
+   */
   readonly description: FetchOptions["worker"];
   readonly #replay: ReplayOptions;
   readonly #running = new Map<RunningTask, number>(); // with the id of the message, which two attempts can share
@@ -130,7 +133,10 @@ export class Workers {
     task.stop(reason);
   }
 
-  /** If another task needs the place of a parent, such as its child, a new loop replaces this one. */
+  /**
+   * Process messages in a loop. If another task needs the place of a parent, such as its child, a
+   * new loop replaces this one.
+   */
   async #processMessages(): Promise<void> {
     let isReplaced = false;
     const giveUp = () => {
@@ -287,7 +293,7 @@ export class Workers {
         await task.fail(failure, trace);
         this.consumer.onReported(message);
       } else if (hasCode<RetryLater>(failure, "RETRY_LATER")) {
-        const { delayMs, at } = failure;
+        const { delayMs, at } = task.withinTimeouts(failure, thrown);
         const reason = hidden ?? failure.reason;
         logger.warn(`${where} waits for ${delayMs / 1000} s: ${reason}`);
         await this.consumer.return(message, {

@@ -29,7 +29,7 @@ const TTL_S: u64 = 86_400; // an agent that stays away for a day is removed
 /// while any of them is, and has the card of the newest one.
 #[must_use = "dropping the agent unregisters it"]
 pub struct Agent {
-    /// Its name.
+    /// The name of the agent.
     pub name: String,
     /// The address of its mailbox. Other programs can only send to it. The program that runs the agent can also read it.
     pub address: String,

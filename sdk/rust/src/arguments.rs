@@ -56,7 +56,8 @@ pub(crate) fn count_values(value: &Value) -> usize {
     count.max(1)
 }
 
-/// None if there are too many, or if the keys are data, which the journal must not show.
+/// Returns the fields of a value, or none if there are too many, or if the keys are data, which the
+/// journal must not show.
 fn fields_of(value: &Value, count_max: usize) -> Vec<(String, &Value)> {
     match value {
         Value::Array(items) if items.len() <= count_max => (0..)

@@ -35,13 +35,15 @@ impl Scope {
         let mut call = Call::default();
         (call.began.kind, call.began.scope) = (kind.into(), self.number_for(&self.path));
         call.path.clone_from(&self.path);
+        call.outer_scopes.clone_from(&self.outer_scopes);
         call.origin.had_other_futures = self.run.waker.previous_future_count() > 1;
         call.origin.parent_scope = self.parent_path.as_ref().map(|path| self.number_for(path));
         self.run.state().branches.describe(&mut call);
         self.renamed(call, name, input)
     }
 
-    /// The same call, if the client learns its name and input only later.
+    /// Returns the call with its name and input, if the client learns its name and input only
+    /// later.
     pub fn renamed(&self, mut call: Call, name: &str, input: &[u8]) -> Call {
         let secret = self.run.secret();
         call.began.name = stored_name(secret, name);
@@ -80,7 +82,7 @@ pub(crate) struct Outcome {
 }
 
 impl Outcome {
-    /// Its call, if an earlier run has accepted the value.
+    /// The call of the outcome, if an earlier run has accepted the value.
     pub fn replayed(&self) -> Option<CallId> {
         self.call.filter(|_| self.is_replayed)
     }
@@ -112,7 +114,7 @@ impl Run {
         Box::pin(self.open_with_work(call, prepare, work).outcome())
     }
 
-    /// The same for a caller that needs the id of the call.
+    /// Opens a call with its work, for a caller that needs the id of the call.
     pub fn open_with_work<F: Future<Output = Result<(), Error>> + Send + 'static>(
         self: &Arc<Self>,
         call: Call,
@@ -210,7 +212,8 @@ impl Drop for OpenCall {
 pub(crate) struct Execution {
     pub run: Arc<Run>,
     pub id: CallId,
-    /// As earlier runs have left it. Rows have its key, which a changed input does not change.
+    /// The record of the call, as earlier runs have left it. Rows have its key, which a changed
+    /// input does not change.
     pub record: Record,
 }
 

@@ -158,7 +158,8 @@ async fn load_for_cleanup(link: &Arc<Link>, name: &str) -> Result<Arc<Run>, Erro
 struct Collecting(Arc<Run>);
 
 impl Collecting {
-    /// In the order of their outcomes, which is the same in each replay.
+    /// Takes the plans of the clean-ups, in the order of their outcomes, which is the same in each
+    /// replay.
     fn take_plans(&self) -> Vec<Plan<'static>> {
         let mut state = self.0.state();
         let mut cleanups = take(&mut state.cleanups);

@@ -138,7 +138,8 @@ impl Core {
 }
 
 impl Client {
-    /// The same client with another deadline for its calls, instead of [`Connect::timeout`].
+    /// Returns the same client with another deadline for its calls, instead of
+    /// [`Connect::timeout`].
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self {
             core: self.core.clone(),
@@ -259,7 +260,7 @@ impl Client {
         self.drain_within(DRAIN_TIMEOUT).await;
     }
 
-    /// The same with another limit.
+    /// Finishes the running work within this time, then closes.
     pub async fn drain_within(&self, limit: Duration) {
         if current().is_some_and(|consumer| Arc::ptr_eq(&consumer.client.core, &self.core)) {
             let client = self.clone();

@@ -56,9 +56,10 @@ const REMOVALS: [&str; 6] = [
 /// The reply to a FETCH.
 pub(crate) struct Batch {
     pub messages: Vec<Message>,
-    /// As requested, or as the mailbox defines it. Older brokers do not say it.
+    /// The length of the lease: as requested, or as the mailbox defines it. Older brokers do not
+    /// say it.
     pub lease: Duration,
-    /// Of the whole reply, with headers and envelopes.
+    /// The size of the whole reply, with headers and envelopes.
     pub size_bytes: usize,
 }
 
@@ -389,7 +390,7 @@ impl Client {
             .map(|reply| mailbox_info(&reply))
     }
 
-    /// The same, without the agent key.
+    /// Returns the state of a mailbox, without trying the agent key.
     pub(crate) async fn exact_mailbox_info(
         &self,
         mail_address: &str,
@@ -546,7 +547,8 @@ impl Client {
         })
     }
 
-    /// If the program cancels the call, the FETCH continues, and returns its messages to the group.
+    /// Fetches messages for the program. If the program cancels the call, the FETCH continues, and
+    /// returns its messages to the group.
     async fn fetch_for_program(
         self,
         address: String,

@@ -402,7 +402,8 @@ impl Connection {
         }
     }
 
-    /// If this request waits at the broker, it gets its reply at once, and its place there is free.
+    /// Ends the wait of a request at the broker, so that it gets its reply at once and frees its
+    /// place.
     fn end_wait(&self, token: Token, subject: &str) {
         let of_task = || {
             Some(

@@ -105,7 +105,7 @@ impl Consumer {
         )
     }
 
-    /// One that reads nothing yet.
+    /// Creates a consumer that reads nothing yet.
     pub fn new(
         client: &Client,
         mail_address: &str,
@@ -416,7 +416,8 @@ impl Consumer {
         self.auto_ack && self.options.tags.is_none() && !inflight.is_unbuffered
     }
 
-    /// After an empty FETCH, messages can still wait: for their next attempt, their key, or the rate limit.
+    /// Whether no message waits for the group. After an empty FETCH, messages can still wait: for
+    /// their next attempt, their key, or the rate limit.
     async fn is_empty(&self) -> bool {
         if self
             .options

@@ -75,7 +75,7 @@ impl Content {
         read_all(self).await
     }
 
-    /// The same for the client itself. Above the limit, the error has the hint.
+    /// Reads all of the content for the client itself. Above the limit, the error has the hint.
     pub(crate) async fn load(self, hint: &str) -> Result<Vec<u8>, Error> {
         if self.size > LOADED_BYTES_MAX {
             return Err(too_large(&format!(

@@ -14,7 +14,7 @@ pub(crate) const CONTEXT: &str = "mq9-context";
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ContextMessage {
-    /// Its id in the mailbox of the session.
+    /// The id of the message in the mailbox of the session.
     pub id: i64,
     /// When the broker stored it.
     pub time: SystemTime,
@@ -22,7 +22,7 @@ pub struct ContextMessage {
     pub to: String,
     /// Who speaks: "caller", "agent" or "note". Empty if an older broker has selected it.
     pub role: String,
-    /// Its payload.
+    /// The payload of the message.
     pub text: String,
     /// Whether the broker has shortened the text.
     pub cut: bool,

@@ -476,7 +476,7 @@ impl Dialer {
         }
     }
 
-    /// For a client of async-nats that logs in once.
+    /// Returns the options for a client of async-nats that logs in once.
     fn settings(
         self: &Arc<Self>,
         stage: watch::Sender<Stage>,

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::calls::Execution;
 use crate::errors::Error;
-use crate::ordering::OpenCalls;
+use crate::inspection::ordering::OpenCalls;
 use crate::replay::calls::{Call, CallId, OrPause};
 use crate::replay::journal::Record;
 use crate::retry::either;
@@ -42,7 +42,7 @@ pub(crate) struct Slot {
     pub work: Option<Work>,
     /// The function polls it with its own waker.
     pub is_direct: bool,
-    /// Its outcome, if this run has made one that is an error.
+    /// The outcome of the call, if this run has made one that is an error.
     pub error: Option<Error>,
     start: Option<Start>,
     prepare: Option<Prepare>,
@@ -89,7 +89,7 @@ enum News {
 #[derive(Default)]
 pub(crate) struct Dispatcher {
     pub slots: BTreeMap<CallId, Slot>,
-    /// Their outcomes wait for the function.
+    /// The calls whose outcomes wait for the function.
     pub delivered: Vec<CallId>,
     /// Waits without a position, by the time of their end.
     pub ended: BTreeMap<(i64, CallId), oneshot::Sender<()>>,
@@ -156,7 +156,7 @@ pub(crate) enum Sight {
     OnlyCalls,
     /// Something like `FuturesUnordered`, which has its own wakers.
     Collection,
-    /// Also IO, a lock or a spawned task.
+    /// Anything else, including IO, a lock or a spawned task.
     Other,
 }
 

@@ -13,7 +13,7 @@ use crate::run::Run;
 const UNLIMITED: Duration = Duration::from_secs(30);
 /// A long step says little about one with another name, so it counts only up to this time.
 const OTHER_STEP_MAX: Duration = Duration::from_secs(10);
-/// For storing the result of a step.
+/// The time that is reserved for storing the result of a step.
 const RESERVE: Duration = Duration::from_secs(1);
 
 /// When a draining worker cancels its functions.

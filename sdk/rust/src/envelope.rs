@@ -83,7 +83,8 @@ pub(crate) fn unseal<'a>(
     })
 }
 
-/// It includes the key of the recipient, so that a recipient cannot pass the content on to another agent.
+/// Returns the text that the signature covers. It includes the key of the recipient, so that a
+/// recipient cannot pass the content on to another agent.
 fn signed_text(recipient: &Key, signed: &[u8]) -> Vec<u8> {
     [INFO, &[0], &recipient.encryption_point(), signed].concat()
 }

@@ -71,6 +71,19 @@ pub struct Later {
     pub(crate) pause: Duration,
     pub(crate) at: Option<SystemTime>, // if the function has named a time, `pause` is only for the log
     pub(crate) reason: String,
+    /// The time to the earliest deadline of the timeouts that this error has left. It does not
+    /// replace `pause`, because a run recognizes the error of a step by its text.
+    pub(crate) pause_max: Option<Duration>,
+}
+
+impl Later {
+    /// The deferral that ends by the deadline of each timeout that it has left.
+    pub(crate) fn within_timeouts(mut self) -> Self {
+        if let Some(pause_max) = self.pause_max.filter(|limit| *limit < self.pause) {
+            (self.pause, self.at) = (pause_max, None);
+        }
+        self
+    }
 }
 
 /// The code and the text of an error.
@@ -83,7 +96,8 @@ pub struct Details {
     candidates: Option<Box<Value>>, // as JSON, because `f64` is not `Eq`
     retry_after_ms: Option<u64>,
     step_error: Option<Box<Value>>, // what the function of a typed step has returned
-    /// It is the error of the last try of a typed step, so it ends a task as `TaskFailed` does.
+    /// Whether this is the error of the last try of a typed step. Such an error ends a task as
+    /// `TaskFailed` does.
     is_last_try: bool,
 }
 
@@ -157,16 +171,19 @@ impl Error {
             pause,
             at: None,
             reason: reason.into(),
+            pause_max: None,
         })
     }
 
-    /// The same with a point in time, for example when a quota begins again. A time in the past means now.
+    /// Asks for a retry at a point in time, for example when a quota begins again. A time in the
+    /// past means now.
     pub fn retry_at(time: SystemTime, reason: impl Into<String>) -> Self {
         let pause = time.duration_since(SystemTime::now()).unwrap_or_default();
         Self::RetryLater(Later {
             pause,
             at: Some(time),
             reason: reason.into(),
+            pause_max: None,
         })
     }
 
@@ -373,6 +390,7 @@ impl Error {
                         .is_number()
                         .then(|| time_ms(&fields["at_ms"])),
                     reason,
+                    pause_max: None,
                 })
             }
             "STEP_FAILED" => Self::step_failed(reason).with_fields(fields),
@@ -381,7 +399,7 @@ impl Error {
         })
     }
 
-    /// The same error with the further fields of a reply or a row.
+    /// Returns the same error with the further fields of a reply or a row.
     pub(crate) fn with_fields(mut self, fields: &Value) -> Self {
         if let Some(details) = details_of!(&mut self) {
             details.candidates = fields.get("candidates").cloned().map(Box::new);
@@ -392,7 +410,7 @@ impl Error {
         self
     }
 
-    /// The same error with more information. The reasons of functions stay unchanged.
+    /// Returns the same error with more information. The reasons of functions stay unchanged.
     pub(crate) fn with_note(mut self, note: &str) -> Self {
         if let Some(details) = details_of!(&mut self) {
             details.text += note;

@@ -87,7 +87,7 @@ impl File {
         Self::new(Source::Bytes(content.as_ref().into()))
     }
 
-    /// The same content with another name.
+    /// Returns the same content with another name.
     pub fn with_name(self, name: impl Into<String>) -> Self {
         Self {
             name: name.into(),
@@ -96,7 +96,7 @@ impl File {
         }
     }
 
-    /// The same content with a media type, for example "application/pdf".
+    /// Returns the same content with a media type, for example "application/pdf".
     pub fn with_media_type(self, media_type: impl Into<String>) -> Self {
         Self {
             media_type: media_type.into(),
@@ -174,7 +174,7 @@ impl File {
 }
 
 impl fmt::Debug for File {
-    /// Without the name, which can be a part of a sealed value.
+    /// Shows the file without the name, which can be a part of a sealed value.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter
             .debug_struct("File")

@@ -29,7 +29,7 @@ pub(crate) struct Heartbeats {
     mailboxes: Mutex<Mailboxes>,
 }
 
-/// By public address.
+/// The state of the client's mailboxes, by public address.
 #[derive(Default)]
 struct Mailboxes {
     workers: HashMap<String, usize>, // how many run
@@ -74,7 +74,7 @@ impl Heartbeats {
         });
     }
 
-    /// Also those that are closing.
+    /// Returns the agents of the client, including those that are closing.
     pub fn agents(&self) -> Vec<Arc<AgentState>> {
         let mut agents = self.agents.lock().unwrap();
         agents.retain(|agent| agent.strong_count() > 0);

@@ -244,7 +244,8 @@ impl InflightMessages {
         true
     }
 
-    /// The same for an acknowledgement without a reply. Returns false, and does nothing, if the message needs an ordinary ACK.
+    /// Records an acknowledgement without a reply. Returns false, and does nothing, if the message
+    /// needs an ordinary ACK.
     pub fn report(&mut self, (id, create_time): Handled, now: Instant) -> bool {
         let Some(report) = self.reportable.remove(&id).filter(|_| !self.is_handled(id)) else {
             return false;

@@ -29,7 +29,7 @@ pub(crate) struct Key {
     pub public: Vec<u8>,
     /// What the header `mq9-sealed` contains.
     pub id: String,
-    /// Only the lines of a key file have them.
+    /// The secret keys. Only the lines of a key file have them.
     pub secrets: Option<Secrets>,
 }
 

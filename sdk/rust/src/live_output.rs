@@ -42,11 +42,11 @@ pub struct Part {
     pub kind: String,
     /// The content.
     pub value: Json,
-    /// Of a summary: the number of older parts that are not in its text.
+    /// The number of older parts that are not in the text of a summary.
     pub omitted: i64,
     /// The position behind this item, for [`after`](crate::ReadStream::after); "" from an older broker.
     pub cursor: String,
-    /// Of a question: its id and the rules for the answer.
+    /// For a question: its id and the rules for the answer.
     pub question: Option<Question>,
 }
 

@@ -73,7 +73,7 @@ pub struct Payload {
     pub(crate) data: Result<Vec<u8>, Error>,
     /// The header `mq9-type`, or "".
     pub(crate) kind: &'static str,
-    /// Those that have no reference in the data yet.
+    /// The files that have no reference in the data yet.
     pub(crate) files: Vec<File>,
 }
 
@@ -142,7 +142,7 @@ impl Json {
         Self(value, is_sealed, None)
     }
 
-    /// With an origin, the references in the value are files.
+    /// Sets the origin of the value. With an origin, the references in the value are files.
     pub(crate) fn with_files(self, origin: Option<Origin>) -> Self {
         Self(self.0, self.1, origin)
     }
@@ -152,7 +152,7 @@ impl Json {
         Self::named(value, "value")
     }
 
-    /// The same. An error calls the value `name`.
+    /// Converts a value to JSON. An error calls the value `name`.
     pub(crate) fn named<T: Serialize + ?Sized>(value: &T, name: &str) -> Result<Self, Error> {
         check(value, name)?;
         serde_json::to_value(value)
@@ -425,7 +425,8 @@ impl Message {
         }
     }
 
-    /// With the outcome "release", the delivery does not count as an attempt.
+    /// Returns the message to its group. With the outcome "release", the delivery does not count as
+    /// an attempt.
     pub(crate) async fn give_back(self, outcome: &str, options: AckOptions) -> Result<(), Error> {
         if self.outcome.get() == Some(&true) {
             return Err(Error::invalid_request(format_args!(

@@ -54,7 +54,7 @@ impl Client {
         Box::pin(self.look_up(text)).await // in a box, because each call moves this future
     }
 
-    /// The same for an option.
+    /// Resolves the name in an option, if the option is set.
     pub(crate) async fn resolve_option(&self, option: &mut Option<String>) -> Result<(), Error> {
         if let Some(text) = option {
             *text = self.resolve(text).await?;

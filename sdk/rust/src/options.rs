@@ -428,7 +428,7 @@ calls! {
         min_score: f64,
         /// Each agent has `match`: the skill, the sentence and the words that match.
         explain: bool,
-        /// Also the agents of other clusters.
+        /// Whether to include the agents of other clusters.
         clusters: bool,
         /// Only agents that this user has registered.
         owner: String,
@@ -521,7 +521,7 @@ calls! {
     RetryWithInput, CorrectionOptions {
         /// Forget the first step with this name, and all later ones. With "", forget all.
         from_step: String,
-        /// The same with the `number` of a [`StoredStep`](crate::StoredStep).
+        /// Repeat the task from the step with this `number` of a [`StoredStep`](crate::StoredStep).
         from_step_number: i64,
         /// Reuse all steps that have finished.
         keep_steps: bool,
@@ -611,13 +611,13 @@ calls_with_filters! {
     CountTasks, CountOptions {}
     /// Applies an action to many tasks: [`Client::task_bulk`](crate::Client::task_bulk).
     ChangeTasks, BulkOptions {
-        /// Only count them.
+        /// Only count the tasks.
         dry_run: bool,
         /// The limit in tasks per second.
         rate: f64,
         /// For "retry": see [`Task::retry_from`](crate::Task::retry_from).
         from_step: String,
-        /// For "cancel".
+        /// For "cancel": the reason of the cancellation.
         reason: String,
     }
 }

@@ -14,8 +14,8 @@ use crate::connection::Token;
 use crate::errors::Error;
 
 const QUEUE_BYTES_MAX: usize = 1024 * 1024; // one larger frame may wait alone
-/// For the subjects and headers of a frame. It also keeps the number of frames below the capacity
-/// of async-nats, so that `publish` does not wait.
+/// The bytes that are counted for the subjects and headers of a frame. It also keeps the number of
+/// frames below the capacity of async-nats, so that `publish` does not wait.
 const FRAME_OVERHEAD_BYTES: usize = 640;
 
 /// One request.

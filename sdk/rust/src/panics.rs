@@ -45,7 +45,7 @@ pub(crate) fn caught<T>(is_sealed: bool, code: impl FnOnce() -> T) -> Result<T, 
     result.map_err(|_| Panic(TRACEBACK.take()))
 }
 
-/// The same for a future: a panic is its error.
+/// Awaits a future, and turns a panic into its error.
 pub(crate) async fn without_panic<T>(
     future: impl Future<Output = Result<T, Failure>>,
     is_sealed: bool,
@@ -58,7 +58,8 @@ pub(crate) async fn without_panic<T>(
     .await
 }
 
-/// Only a hook knows the place of a panic, and can prevent that its text is printed.
+/// Installs the panic hook. Only a hook knows the place of a panic, and can prevent that its text
+/// is printed.
 fn install_hook() {
     let earlier = take_hook();
     set_hook(Box::new(move |panic| match IS_SEALED.get() {

@@ -19,12 +19,13 @@ const MODE_VARIABLE: &str = "MQ9_ANNOUNCED_SERVERS";
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum AnnouncedServers {
-    /// Only if the client has dialed a broker directly, and not through a load balancer or a tunnel.
+    /// Use the announced addresses only if the client has dialed a broker directly, and not through
+    /// a load balancer or a tunnel.
     #[default]
     Auto,
     /// Always.
     Follow,
-    /// Never.
+    /// Never use the announced addresses.
     Ignore,
 }
 

@@ -40,7 +40,7 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
-    /// It has no deadline.
+    /// Connects, and returns the greeting of the server. This has no deadline.
     pub async fn probe(&self, options: &Arc<ConnectOptions>) -> Result<Greeting, Failure> {
         let socket = TcpStream::connect(self.remote).await?;
         let local = socket.local_addr()?;

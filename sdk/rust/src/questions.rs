@@ -21,7 +21,7 @@ use crate::wire::{list, milliseconds, text};
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Question {
-    /// For [`Task::answer_question`].
+    /// The id of the question, for [`Task::answer_question`].
     pub id: String,
     /// What the worker has asked.
     pub value: Json,

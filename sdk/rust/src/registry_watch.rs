@@ -21,8 +21,8 @@ const WAIT: Duration = Duration::from_secs(5); // one request waits this long fo
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct WatchUpdate<T> {
-    /// If it is a snapshot, `changed` has all members and replaces what the program knows. The
-    /// first update is one, and another can follow at any time.
+    /// Whether the update is a snapshot. If so, `changed` has all members and replaces what the
+    /// program knows. The first update is one, and another can follow at any time.
     pub is_snapshot: bool,
     /// The new and the changed members.
     pub changed: Vec<T>,
@@ -34,11 +34,11 @@ pub struct WatchUpdate<T> {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct PublicMailbox {
-    /// Its address.
+    /// The address of the mailbox.
     pub mail_address: String,
-    /// Its description.
+    /// The description of the mailbox.
     pub desc: String,
-    /// Its lifetime; zero means unlimited.
+    /// The lifetime of the mailbox; zero means unlimited.
     pub ttl: Duration,
 }
 

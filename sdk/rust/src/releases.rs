@@ -31,7 +31,8 @@ use crate::wire::{WireMessage, header, integer, short_reason};
 use crate::workers::{Function, boxed, call_function};
 
 const PAUSE_DELAY: Duration = Duration::from_secs(60); // an older broker cannot pause a task, so it gets the message back
-/// Both decisions are irreversible, and only a person can know which one is right.
+/// The advice for an operator. Both decisions are irreversible, and only a person can know which
+/// one is right.
 const ADVICE: &str = "Roll back the change, or decide: `accept` the recorded outcome if this is \
     the same call, and `run` the call only if it is another one. A decision also holds for the \
     items of the same fan-out that differ in the same arguments";
@@ -65,7 +66,7 @@ pub struct ReplayDifference {
     pub expected: String,
     /// The call of the function.
     pub actual: String,
-    /// False for a warning, with which the task would continue.
+    /// Whether the task would pause. If not, it would continue with a warning.
     pub pauses: bool,
 }
 

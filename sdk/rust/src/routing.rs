@@ -108,11 +108,12 @@ pub struct Routing {
     pub min_confidence: f64,
     /// The name of the agent.
     pub agent: String,
-    /// Its mailbox.
+    /// The address of the agent's mailbox.
     pub mail_address: String,
     /// How well it fits, from 0 to 1.
     pub confidence: f64,
-    /// For example "best_fit", "least_backlog", "conversation" or "wait_for_offline".
+    /// Why the agent was chosen, for example "best_fit", "least_backlog", "conversation" or
+    /// "wait_for_offline".
     pub reason: String,
     /// The chosen agent, then the nearest ones that this client may find.
     #[serde(default)]
@@ -123,9 +124,9 @@ pub struct Routing {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RoutingCandidate {
-    /// Its name.
+    /// The name of the agent.
     pub agent: String,
-    /// Its mailbox.
+    /// The address of the agent's mailbox.
     pub mail_address: String,
     /// How well it fits, from 0 to 1.
     pub confidence: f64,

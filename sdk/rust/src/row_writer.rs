@@ -82,7 +82,7 @@ impl State {
         self.writer.queue.push(added);
     }
 
-    /// Its number is 0 if an older broker cannot have the row.
+    /// Handles a row that is stored. Its number is 0 if an older broker cannot have the row.
     fn on_stored(
         &mut self,
         Queued {
@@ -209,7 +209,7 @@ impl Run {
         self.waits.is_durable() && !self.is_dry
     }
 
-    /// Also store the events that no row has taken.
+    /// Stores all rows, and the events that no row has taken.
     pub async fn flush_events(self: &Arc<Self>) -> Result<(), Error> {
         if !self.state().machine.events.is_empty() {
             self.state().enqueue(Row::new(CALLS, CALLS).into());

@@ -40,7 +40,7 @@ pub(crate) struct Row {
     pub reference: i64,
     pub value: Value,
     pub error: String,
-    /// 0 while the broker does not have the row.
+    /// The number of the row, or 0 while the broker does not have it.
     pub number: i64,
     pub attempt: i64,
     pub due_ms: i64,

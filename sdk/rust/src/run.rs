@@ -13,13 +13,13 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::sync::Notify;
 
-use crate::branches::{Branches, FunctionWaker, separate_jobs};
 use crate::dispatcher::{Dispatcher, Sight};
 use crate::draining::LongestStep;
 use crate::errors::{Error, Failure, verdict};
 use crate::forms::gates::Gate;
+use crate::inspection::branches::{Branches, FunctionWaker, separate_jobs};
+use crate::inspection::ordering::Ordering;
 use crate::keys::hex_digest;
-use crate::ordering::Ordering;
 use crate::panics::{Panic, caught};
 use crate::replay::calls::{CallId, Difference, Mismatch};
 use crate::replay::index::may_start_from_top;
@@ -56,9 +56,9 @@ pub(crate) struct Run {
     /// The run executes and stores nothing. It collects a clean-up, or checks a replay.
     pub is_dry: bool,
     pub waker: Arc<FunctionWaker>,
-    /// For the dispatcher.
+    /// Wakes the dispatcher.
     pub changed: Notify,
-    /// For the request with rows.
+    /// The lock for the request with rows.
     pub storing: tokio::sync::Mutex<()>,
     pub saving: Arc<tokio::sync::Mutex<()>>,
     state: Mutex<State>,
@@ -71,7 +71,7 @@ pub(crate) struct State {
     pub branches: Branches,
     pub ordering: Ordering,
     pub writer: Writer,
-    /// Those that the broker has.
+    /// The rows that the broker has.
     pub rows: Vec<Arc<Row>>,
     pub snapshot: Snapshot,
     pub saves: Saves,
@@ -79,7 +79,7 @@ pub(crate) struct State {
     pub sent: SentMessages,
     pub signals: Signals,
     pub children: Children,
-    /// Only a run that collects keeps them.
+    /// The registered clean-ups. Only a run that collects keeps them.
     pub cleanups: Vec<(CallId, Plan<'static>)>,
     pub warned: HashSet<String>,
     pub paused: Option<Box<Mismatch>>,

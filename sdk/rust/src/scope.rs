@@ -19,13 +19,15 @@ tokio::task_local! {
 pub(crate) struct Scope {
     pub run: Arc<Run>,
     pub step: Option<Arc<StepScope>>,
-    /// Those of the innermost step.
+    /// The keys of the innermost step.
     pub keys: Option<Arc<StepKeys>>,
     /// The names of its branches, each with a line end.
     pub path: String,
+    /// The numbers of the scopes around it, from the inside.
+    pub outer_scopes: Vec<i64>,
     /// That of the scope around it, if the program has made this one with `branch`.
     pub parent_path: Option<String>,
-    /// Those of the fan-outs, items and timeouts around it, the innermost last.
+    /// The gates of the fan-outs, items and timeouts around it, the innermost last.
     pub gates: Vec<Arc<Gate>>,
     /// The span of the innermost step, or else that of the run.
     pub span: Context,
@@ -87,6 +89,7 @@ impl Scope {
             step: None,
             keys: None,
             path: String::new(),
+            outer_scopes: Vec::new(),
             parent_path: None,
             gates: Vec::new(),
             span: run.link.trace(),
@@ -98,7 +101,7 @@ impl Scope {
         Context::current().unwrap_or_else(|| self.span.clone())
     }
 
-    /// That of the future which calls.
+    /// Returns the scope of the calling future.
     pub fn current() -> Option<Self> {
         CURRENT.try_with(Self::clone).ok()
     }
@@ -139,8 +142,13 @@ impl Scope {
 
     /// The scope of a branch whose start and end a form records.
     pub fn branch(&self, name: &str) -> Self {
+        let mut outer_scopes = self.outer_scopes.clone();
+        if !self.path.is_empty() {
+            outer_scopes.insert(0, self.number_for(&self.path));
+        }
         Self {
             path: format!("{}{name}\n", self.path),
+            outer_scopes,
             parent_path: None,
             ..self.clone()
         }

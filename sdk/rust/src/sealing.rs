@@ -31,7 +31,8 @@ const VERSION: &str = "1";
 const WITHOUT_FEATURE: &str =
     "encryption needs the feature `sealed` of the crate mq9: enable it in Cargo.toml";
 
-/// With these headers, the broker would need to read the message, or could give it to another agent.
+/// The headers that a sealed message must not have. With them, the broker would need to read the
+/// message, or could give it to another agent.
 const EXCLUDED: [&str; 3] = [CONTEXT, "mq9-alternatives", CAPABILITY];
 /// The broker has copied a message with one of these headers from the mailbox that it names. The first one counts.
 const ORIGINS: [&str; 2] = ["mq9-to", "mq9-dead-letter-from"];
@@ -48,10 +49,10 @@ pub(crate) struct Head {
     /// The `id` of the envelope that this one refers to.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub re: String,
-    /// Of a message: its `mq9-type`.
+    /// The `mq9-type` of a message.
     #[serde(default, rename = "type", skip_serializing_if = "String::is_empty")]
     value_type: String,
-    /// Of a snapshot or a step: the agent that has submitted the task.
+    /// The agent that has submitted the task. Only the head of a snapshot or a step has it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub caller: String,
     /// The body is a reference, with the key of its parts.
@@ -120,7 +121,7 @@ impl MessageSeal {
 #[derive(Clone)]
 pub(crate) struct TaskSeal {
     pub address: String,
-    /// Of the first message; "" is any task at the address.
+    /// The id of the first message; "" is any task at the address.
     pub id: String,
     /// The agent at the other end.
     pub agent: String,

@@ -146,7 +146,7 @@ pub(crate) struct SentMessages {
 }
 
 impl SentMessages {
-    /// Those after this floor.
+    /// Collects the messages that were sent after this floor.
     pub fn new(rows: &[Arc<Row>], floor: i64) -> Self {
         let mut sent = Self::default();
         for row in rows

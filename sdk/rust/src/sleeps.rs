@@ -28,7 +28,7 @@ impl RunningTask {
             .own_call(sleep_for(self.scope(), name, duration, None).await)
     }
 
-    /// The same until a point in time. A time in the past means now.
+    /// Sleeps durably until a point in time. A time in the past means now.
     pub async fn sleep_until(&self, name: &str, time: SystemTime) -> Result<(), Error> {
         let duration = time.duration_since(SystemTime::now()).unwrap_or_default();
         self.link()

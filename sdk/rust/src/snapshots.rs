@@ -35,13 +35,13 @@ pub(crate) const CONTINUED: &str = "mq9-continued"; // the header of the first m
 #[derive(Clone, Default)]
 pub(crate) struct Asked {
     pub question: Value,
-    /// It has a value if there is an answer.
+    /// The row of the question. It has a value if there is an answer.
     pub row: Row,
     /// The id of its call in the journal, or 0.
     pub call: i64,
     /// A run has used the answer before it saved the snapshot.
     pub is_saved: bool,
-    /// By this run.
+    /// Whether this run has used the answer.
     pub is_used: bool,
     /// The previous run has asked it too.
     pub is_open: bool,
@@ -74,7 +74,7 @@ impl Asked {
 pub(crate) struct Snapshot {
     pub value: Value,
     pub floor: i64,
-    /// Their rows have no number.
+    /// The answers in the snapshot. Their rows have no number.
     pub answers: Vec<Asked>,
     /// Another wait has ended before the answer has come.
     pub interrupted: Option<Asked>,
@@ -162,7 +162,7 @@ impl Snapshot {
     }
 }
 
-/// Its element of `questions`.
+/// Returns the question's element of `questions`.
 fn entry(Asked { question, row, .. }: &Asked) -> Value {
     match &row.value {
         Value::Null => json!([question]),
@@ -313,9 +313,9 @@ fn first_message(link: &Link, item: &Value, first_id: &str) -> Result<Message, E
 /// A snapshot without its envelope.
 struct Opened {
     stored: Value,
-    /// Of the first message, or "" if the task is not sealed.
+    /// The id of the first message, or "" if the task is not sealed.
     first_id: String,
-    /// Of the envelope.
+    /// The id of the envelope.
     id: Option<String>,
 }
 

@@ -30,7 +30,7 @@ pub enum StepError<E> {
     Failed {
         /// What the function has returned.
         error: E,
-        /// The same as an [`Error::StepFailed`].
+        /// The same error as an [`Error::StepFailed`].
         untyped: Error,
     },
     /// Anything else, such as a panic, the time limit, or an error that JSON cannot represent.

@@ -235,7 +235,7 @@ pub(crate) fn begin_step(scope: Scope, plan: Plan<'_>) -> Pending<'_, Outcome> {
     open_step(scope, plan).1
 }
 
-/// The same, with the id of the call if the step stores rows.
+/// Opens a step, and also returns the id of the call if the step stores rows.
 pub(crate) fn open_step(scope: Scope, plan: Plan<'_>) -> (Option<CallId>, Pending<'_, Outcome>) {
     let (run, parent) = (scope.run.clone(), scope.trace());
     if let Err(failure) = run.link.own_call(plan.check("step")) {

@@ -456,7 +456,7 @@ fn result_call(submission: &Record) -> Began {
     }
 }
 
-/// If an earlier run has seen the end of the child.
+/// Returns the row of a child's result, if an earlier run has seen the end of the child.
 fn result_row(run: &Run, submission: &Record) -> Option<Arc<Row>> {
     let (call, state) = (result_call(submission), run.state());
     let index = &state.machine.matcher.index;
@@ -540,7 +540,8 @@ fn with_used_keys<T>(scope: &Scope, change: impl FnOnce(&mut HashSet<(String, St
     }
 }
 
-/// They depend neither on the order of a `HashMap` nor on the ids of uploads, which are random.
+/// Returns bytes for a payload that depend neither on the order of a `HashMap` nor on the ids of
+/// uploads, which are random.
 fn stable_bytes(payload: &[u8]) -> Vec<u8> {
     let Ok(mut value) = serde_json::from_slice::<Value>(payload) else {
         return payload.into();
@@ -631,7 +632,8 @@ impl Child {
         !self.scope.run.is_dry
     }
 
-    /// If this error of `Task::result` ends a replay, the type has changed.
+    /// Remembers that a result does not fit its type. If this error of `Task::result` ends a
+    /// replay, the type has changed.
     pub fn on_misfit(&self, failure: &Error) {
         self.scope.run.state().children.misfit = Some(failure.to_string());
     }

@@ -4,7 +4,8 @@
 
 pub(crate) use inner::{decrypt, encrypt, is_point, point_of};
 
-/// Without it, the client reads no keys, and so it calls none of the functions.
+/// Whether the feature `sealed` is on. Without it, the client reads no keys, and so it calls none
+/// of the functions.
 pub(crate) const IS_AVAILABLE: bool = cfg!(feature = "sealed");
 
 #[cfg(feature = "sealed")]

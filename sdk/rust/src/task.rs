@@ -90,7 +90,8 @@ pub struct TaskStatus {
     pub result_object: bool,
     /// Why the task waits, as a sentence for people, or "".
     pub waiting: String,
-    /// The same for programs, for example "no_worker", "workers_busy", "key_in_use", "rate_limit", "retry" or "answer".
+    /// The reason why the task waits, as a code for programs, for example "no_worker",
+    /// "workers_busy", "key_in_use", "rate_limit", "retry" or "answer".
     pub waiting_code: String,
     /// Why the task has gone to its agent, if it was submitted to a capability.
     pub routing: Option<Routing>,
@@ -218,7 +219,7 @@ pub(crate) struct IdParts {
     pub address: String,
     /// The id that the broker knows.
     pub name: String,
-    /// If it is sealed: the id of the key of the agent, and that of the envelope.
+    /// For a sealed task: the id of the agent's key, and the id of the envelope.
     pub sealed: Option<(String, String)>,
 }
 
@@ -380,7 +381,8 @@ impl Task {
             .await
     }
 
-    /// Of a sealed task, `result` contains the result, or the reason for a failure.
+    /// Decodes the status in a reply. For a sealed task, `result` contains the result, or the
+    /// reason for a failure.
     fn status_from(&self, reply: &Value) -> Result<TaskStatus, Error> {
         let mut status = TaskStatus::from_reply(self.id.clone(), reply);
         if let Some(seal) = &self.seal {
@@ -520,7 +522,7 @@ impl Task {
         self.follow_to_end(timeout).await?.completed()
     }
 
-    /// The same, but a task without a result is no error.
+    /// Waits until the task has ended. A task without a result is no error.
     pub(crate) async fn follow_to_end(
         &self,
         timeout: Option<Duration>,
@@ -764,7 +766,7 @@ impl Task {
         Ok(())
     }
 
-    /// After a retry, `answer` is for the next question.
+    /// Forgets the last event, so that after a retry, `answer` is for the next question.
     pub(crate) fn forget_last_event(&self) {
         self.state.lock().unwrap().last_event = 0;
     }

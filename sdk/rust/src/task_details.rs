@@ -54,7 +54,7 @@ pub struct TaskNode {
     pub attempt: i64,
     pub created: SystemTime,
     pub updated: SystemTime,
-    /// Its open question.
+    /// The open question of the task.
     pub question: Option<Question>,
 }
 

@@ -139,7 +139,7 @@ impl Link {
         &self.client().core.sealer
     }
 
-    /// That of the delivered message, if it is sealed.
+    /// The head of the delivered message, if it is sealed.
     pub fn head(&self) -> Option<&Head> {
         self.current.head.as_deref()
     }
@@ -436,7 +436,7 @@ impl Link {
         self.update_with_id(fields, None).await
     }
 
-    /// The same. In a sealed task, its values get this envelope id, or else a new one.
+    /// Sends an update. In a sealed task, its values get this envelope id, or else a new one.
     pub async fn update_with_id(
         &self,
         mut fields: Value,

@@ -25,9 +25,9 @@ const SEARCH_FIELDS: [&str; 5] = ["msg_id", "tags", "waiting", "error", "error_g
 pub struct TaskCount {
     /// All of them.
     pub total: u64,
-    /// By state.
+    /// The number of tasks by state.
     pub states: BTreeMap<String, u64>,
-    /// By error.
+    /// The number of failed tasks by error.
     pub errors: Vec<ErrorGroup>,
 }
 
@@ -48,13 +48,14 @@ pub struct ErrorGroup {
 pub struct BulkResult {
     /// The number of matching tasks.
     pub total: u64,
-    /// For how many the action has succeeded.
+    /// The number of tasks for which the action has succeeded.
     pub done: u64,
-    /// For how many it has failed.
+    /// The number of tasks for which the action has failed.
     pub failed: u64,
     /// The first 20 of these.
     pub failures: Vec<BulkFailure>,
-    /// Only for "accept" and "run". As `until`, it selects the pauses that a dry run counted.
+    /// When the operation began, only for "accept" and "run". As `until`, it selects the pauses
+    /// that a dry run counted.
     #[serde(skip)]
     pub started: Option<SystemTime>,
 }
@@ -144,7 +145,8 @@ impl Client {
         self.task_bulk_with_progress(mail_address, action, |_| {})
     }
 
-    /// The same with a function that gets the result so far, after each request.
+    /// Changes all tasks that match, with a function that gets the result so far, after each
+    /// request.
     pub fn task_bulk_with_progress(
         &self,
         mail_address: &str,

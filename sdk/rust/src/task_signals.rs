@@ -51,7 +51,7 @@ impl RunningTask {
         self.decode_signal(outcome).await
     }
 
-    /// The same, but `None` after this time. With zero, it only looks.
+    /// Waits for a signal, but returns `None` after this time. With zero, it only looks.
     pub async fn wait_for_within<T: DeserializeOwned>(
         &self,
         name: &str,
@@ -65,7 +65,7 @@ impl RunningTask {
         }
     }
 
-    /// Its value is null after the deadline.
+    /// Waits for the next signal. The value of the outcome is null after the deadline.
     async fn next_signal<T: DeserializeOwned>(
         &self,
         name: &str,
@@ -150,7 +150,7 @@ impl Signals {
         }
     }
 
-    /// False if another call has taken it.
+    /// Takes a signal. Returns false if another call has taken it.
     fn take(&mut self, name: &str, number: i64) -> bool {
         number == NO_SIGNAL
             || (self.untaken.entry(name.into()).or_default().remove(&number)

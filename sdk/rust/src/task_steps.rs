@@ -42,12 +42,12 @@ const VALUE_FIELDS: [&str; 18] = [
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct StoredStep {
-    /// It rises with each one.
+    /// The number of the step, which rises with each step.
     pub number: i64,
     /// "step", "failure" (of one try), "sleep", "wait" (for a signal), "signal", "answer", "subtask", "result" (of a subtask),
     /// "send", "cleanup" or "warning".
     pub kind: String,
-    /// Of a sealed task, it is a hash.
+    /// The name of the step. For a sealed task, it is a hash.
     pub name: String,
     /// When the broker has stored it.
     pub time: SystemTime,
@@ -59,12 +59,13 @@ pub struct StoredStep {
     pub due: Option<SystemTime>,
     /// Why the try has failed.
     pub error: String,
-    /// Only for who may receive from the mailbox, and not of a sealed task. A large one is a reference.
+    /// The result of the step. Only a client that may receive from the mailbox gets it, and not for
+    /// a sealed task. A large result is a reference.
     pub result: Json,
 }
 
 impl StoredStep {
-    /// Without the rows that only record the order of calls.
+    /// Returns the steps, without the rows that only record the order of calls.
     pub(crate) fn all_in(rows: &[Value]) -> Vec<Self> {
         rows.iter()
             .filter(|row| row["kind"] != CALLS)
@@ -102,9 +103,9 @@ impl StoredStep {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct UnreadSignal {
-    /// It rises with each signal of the task.
+    /// The number of the signal, which rises with each signal of the task.
     pub number: i64,
-    /// Of a sealed task, it is a hash.
+    /// The name of the signal. For a sealed task, it is a hash.
     pub name: String,
     /// When it has arrived.
     pub time: SystemTime,
@@ -188,7 +189,7 @@ impl Task {
         self.retry_with(json!({"from_step": if step.is_empty() { String::new() } else { self.stored_name(step) }})).await
     }
 
-    /// The same with the `number` of a [`StoredStep`].
+    /// Runs the task again from the step with this `number` of a [`StoredStep`].
     pub async fn retry_from_number(&self, number: i64) -> Result<(), Error> {
         self.retry_with(json!({"from_step": number})).await
     }

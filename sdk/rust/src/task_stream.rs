@@ -20,7 +20,8 @@ impl Task {
         self.stream_with().start()
     }
 
-    /// The same with options: `task.stream_with().questions(true).after(last_event_id).start()`.
+    /// Streams the live output with options:
+    /// `task.stream_with().questions(true).after(last_event_id).start()`.
     pub fn stream_with(&self) -> ReadStream<Items<Part>> {
         let parts = Parts::new(self);
         ReadStream::new(move |options| {
@@ -46,7 +47,8 @@ impl Task {
         })
     }
 
-    /// Of a sealed task, only values that its agent has sealed: the broker could invent all others.
+    /// Decodes a part of the live output. For a sealed task, this accepts only values that its
+    /// agent has sealed: the broker could invent all others.
     fn part_from(&self, item: &Value) -> Result<Option<Part>, Error> {
         let mut question = None;
         let (kind, value) = match (&self.seal, item["kind"].as_str().unwrap_or_default()) {

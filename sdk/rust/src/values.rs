@@ -69,7 +69,7 @@ impl Decoded {
         T::deserialize(value).or_else(|failure| other().ok_or_else(|| unexpected(&failure)))
     }
 
-    /// As JSON. Bytes are a list of numbers, which serde reads as `Vec<u8>`.
+    /// Returns the value as JSON. Bytes are a list of numbers, which serde reads as `Vec<u8>`.
     pub fn into_json(self) -> Value {
         match self {
             Self::Json(value) => value,

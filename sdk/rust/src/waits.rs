@@ -26,15 +26,16 @@ pub(crate) const QUESTION_MAX: Duration = Duration::from_secs(10); // then the s
 #[derive(Clone, Default)]
 pub(crate) struct Wait {
     pub until_ms: i64,
-    /// Of the sleep.
+    /// The name of the sleep.
     pub name: String,
-    /// Its node.
+    /// The node of the awaited child.
     pub child: String,
     pub signal: String,
     /// No signal up to this number is the right one. It rises during the wait.
     pub signals_after: Arc<AtomicI64>,
     pub question: Option<Arc<Asked>>,
-    /// It is the sleep of a timeout. Its block may be busy, so it alone does not end a run.
+    /// Whether this is the sleep of a timeout. Its block may be busy, so it alone does not end a
+    /// run.
     pub is_timer: bool,
 }
 

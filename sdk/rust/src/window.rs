@@ -40,7 +40,7 @@ const LAST_TIMEOUT: Duration = Duration::from_secs(1); // for the end of a windo
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum End {
     Closed,
-    /// With its connection, and perhaps with messages that were on their way.
+    /// The window was lost with its connection, and perhaps with messages that were on their way.
     Lost,
     /// The broker knows no windows.
     Refused,
@@ -241,7 +241,7 @@ impl Window {
         }
     }
 
-    /// If the error stays, the next FETCH gets it too.
+    /// Ends the window after an error. If the error stays, the next FETCH gets it too.
     async fn on_error(&mut self, failure: &Error) {
         if failure.code() == "INVALID_REQUEST" {
             (self.size, self.end) = (0, End::Refused);

@@ -549,7 +549,7 @@ pub(crate) fn messages_from(data: &[u8]) -> Result<Vec<Message>, Error> {
     leased_from(data).map(|(messages, _)| messages)
 }
 
-/// The same, and how long they are leased if the broker says it.
+/// Returns the messages of a reply, and how long they are leased if the broker says it.
 pub(crate) fn leased_from(data: &[u8]) -> Result<(Vec<Message>, Option<Duration>), Error> {
     #[derive(Deserialize)]
     struct Messages {

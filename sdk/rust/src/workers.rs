@@ -395,6 +395,7 @@ impl Consumer {
                     }
                     _ if message.outcome.get().is_some() => return, // the function has acknowledged or returned it
                     Some(Error::RetryLater(later)) => {
+                        let later = later.within_timeouts();
                         info!("message {} waits: {later}", message.msg_id);
                         let delay = later.at.is_none().then_some(later.pause);
                         let options = AckOptions {

@@ -93,7 +93,7 @@ async fn nested_forms_with_the_outer_handle_survive_crashes() {
             .await
         };
         task.map("letters", [Customer("ann"), Customer("bob")], greet)
-            .key(|each| each.0)
+            .opaque_key(|each| each.0)
             .await
     }
     let outcome = Simulation::new(function, "go").with_crashes().run().await;
@@ -367,4 +367,77 @@ async fn compensations_of_items_run() {
     let outcome = Simulation::new(function, "go").run().await;
     let undone = Vec::from_iter(outcome.cleanup.iter().map(|step| &*step.name));
     assert_eq!(undone, ["flight", "hotel"]);
+}
+
+#[tokio::test]
+async fn release_can_give_a_fan_out_its_first_key() {
+    static BANK: Bank = Bank::new();
+    static RUNS: AtomicUsize = AtomicUsize::new(0);
+    async fn function(task: RunningTask) -> Result<Vec<String>, Error> {
+        let pay = |task: RunningTask, (name, _): (&'static str, u8)| async move {
+            task.step("pay", || BANK.pay(name)).await
+        };
+        let receipts = if RUNS.fetch_add(1, Ordering::Relaxed) == 0 {
+            task.map("all", [("ann", 1), ("bob", 2)], pay).await?
+        } else {
+            task.map("all", [("bob", 2), ("ann", 1)], pay)
+                .key(|each| each.0)
+                .await?
+        };
+        task.sleep("replay", DAY).await?;
+        Ok(receipts)
+    }
+    let outcome = Simulation::new(function, "go").run().await;
+    assert_eq!(outcome.result::<Vec<String>>().unwrap(), ["BOB", "ANN"]);
+    assert_eq!(BANK.payees(), ["ann", "bob"]);
+}
+
+/// Defer the task from the place that its message names.
+async fn defer(task: RunningTask, pause: Duration) -> Result<(), Error> {
+    let later = move || async move { Err(Error::retry_later(pause, "not ready")) };
+    match &*task.message.value::<String>()? {
+        "at once" => later().await,
+        "in a step" => task.step("poll", later).await,
+        "in an item" => task.map("polls", [1], |_, _| later()).await.map(drop),
+        "in a timeout" => task.timeout("inner", 2 * DAY, |_| later()).await,
+        _ => {
+            task.step("poll", || async { Ok::<_, Error>(()) }).await?;
+            later().await
+        }
+    }
+}
+
+#[tokio::test]
+async fn deferral_does_not_postpone_a_timeout() {
+    for place in [
+        "at once",
+        "in a step",
+        "in an item",
+        "in a timeout",
+        "after a step",
+    ] {
+        for pause in [DAY * 2 / 5, 9 * DAY] {
+            let function = move |task: RunningTask| async move {
+                let result = task.timeout("day", DAY, |task| defer(task, pause)).await;
+                let Err(Error::Expired(_)) = result else {
+                    return result;
+                };
+                task.sleep("replay", DAY).await
+            };
+            let outcome = Simulation::new(function, place).run().await;
+            let hours = (outcome.elapsed.as_secs_f64() / 3600.0).round();
+            assert_eq!((outcome.result(), hours), (Ok(()), 48.0), "{place}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn handled_deferral_replays_after_the_deadline() {
+    async fn function(task: RunningTask) -> Result<bool, Error> {
+        let result = task.timeout("day", DAY, |task| defer(task, DAY)).await;
+        task.sleep("replay", 2 * DAY).await?;
+        Ok(matches!(result, Err(Error::RetryLater(_))))
+    }
+    let outcome = Simulation::new(function, "at once").run().await;
+    assert_eq!((outcome.result(), outcome.runs), (Ok(true), 2));
 }

@@ -11,6 +11,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from mq9.client.data.values import encode_json
 from mq9.client.durable.forms.decisions import check_form_name
+from mq9.client.inspection.added_fields import earlier_forms
 from mq9.client.runs.history import input_json
 from mq9.errors import Mq9Error, error
 from mq9.limits import TASK_STEPS_MAX
@@ -31,10 +32,13 @@ class FanOutPlan(Generic[Item]):
 
     def indexes_for(self, recorded_keys: list[str]) -> list[int] | None:
         """Return the index of the item for each recorded key, or None if the items differ."""
-        if sorted(recorded_keys) != sorted(self.keys):
+        keys, known = self.keys, set(recorded_keys)
+        if known != set(keys):
+            keys = [_earlier_key(item, known) for item in self.items]
+        if sorted(recorded_keys) != sorted(keys):
             return None
         indexes: defaultdict[str, deque[int]] = defaultdict(deque)
-        for index, key in enumerate(self.keys):
+        for index, key in enumerate(keys):
             indexes[key].append(index)
         return [indexes[key].popleft() for key in recorded_keys]
 
@@ -84,7 +88,27 @@ def _digest_of(key: object) -> str:
             f"a {type(key).__name__} cannot identify an item, because JSON cannot represent it: "
             "pass a `key` such as `lambda order: order.id`"
         ) from None
-    return hashlib.sha256(input_json([_without_arrays(key)])).hexdigest()[:_KEY_DIGITS]
+    return _digest_of_json(input_json([_without_arrays(key)]))
+
+
+def _digest_of_json(json: bytes) -> str:
+    return hashlib.sha256(json).hexdigest()[:_KEY_DIGITS]
+
+
+def _earlier_key(item: object, recorded_keys: set[str]) -> str:
+    """Return the recorded key that an earlier release has given to this item, or "" if none has.
+
+    That release passed no `key`, so it recorded the item's JSON, perhaps without a field that the
+    item's class has gained since.
+    """
+    try:
+        key = _digest_of(item)
+    except Mq9Error:  # An item without JSON has always had a `key`.
+        return ""
+    if key in recorded_keys:
+        return key
+    forms = earlier_forms(item, input_json([_without_arrays(item)]))
+    return next((each for each in map(_digest_of_json, forms) if each in recorded_keys), "")
 
 
 def _without_arrays(key: Any) -> Any:

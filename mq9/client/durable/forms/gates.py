@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
+from typing import Final
 
 from mq9.client.durable.forms.decisions import clock_ms
 from mq9.client.runs.run import Run
@@ -18,6 +19,7 @@ from mq9.client.runs.waits import Wait
 from mq9.limits import FAN_OUT_STOP_S_MAX
 
 current_gates: ContextVar[tuple[Gate, ...]] = ContextVar("current_gates", default=())
+_NO_GATES: Final = nullcontext()
 
 
 class Gate:
@@ -83,7 +85,7 @@ async def pass_gates(run: Run, step_name: str) -> None:
 def counted_by_gates() -> AbstractContextManager[None]:
     """Around a try of a step, so that `Gate.close` can wait for it."""
     gates = current_gates.get()
-    return _counted_by(gates) if gates else nullcontext()
+    return _counted_by(gates) if gates else _NO_GATES
 
 
 @contextmanager

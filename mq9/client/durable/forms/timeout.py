@@ -22,8 +22,9 @@ from mq9.client.durable.forms.decisions import (
     synchronized_clock_ms,
 )
 from mq9.client.durable.forms.gates import Gate
-from mq9.client.replay.machine import record_of
+from mq9.client.replay.stored_errors import chain_of
 from mq9.client.runs.run import OpenCall, Run, branch_scope
+from mq9.client.tasks.task import RetryLater
 from mq9.errors import error
 from mq9.limits import DELAY_S_MAX
 from mq9.protocol.duration import milliseconds
@@ -73,6 +74,7 @@ class Timeout:
                 finally:
                     self._is_in_block = False
         except Exception as failure:  # only an expiry replaces the error of the block
+            await self._limit_deferrals(failure, deadline_ms, timer)
             has_failed_while_canceled = limit.expired() and not isinstance(failure, TimeoutError)
             if has_failed_while_canceled or not await self._has_expired(timer):
                 raise
@@ -110,13 +112,37 @@ class Timeout:
     def _on_open(self, sleep: OpenCall) -> None:
         self._sleep = sleep
 
+    async def _limit_deferrals(
+        self, failure: Exception, deadline_ms: int, timer: asyncio.Task[None]
+    ) -> None:
+        """Keep a `RetryLater` that leaves the block from postponing the timeout.
+
+        Before the deadline, the worker shortens its delay. After it, this waits for the timer,
+        because code that raises at once would outrun the timer in every run.
+        """
+        run = self._run
+        chain = chain_of(failure, with_context=False)
+        deferrals = [each for each in chain if isinstance(each, RetryLater)]
+        if not deferrals or self._sleep is None:
+            return
+        record = self._sleep.call.record
+        if run.replay.is_behind() or (record is not None and record.dropped):
+            return  # An earlier run has left the block in time, and has continued after it.
+        remaining_s = (deadline_ms - clock_ms(run)) / 1000
+        if remaining_s > 0:
+            run.link.deferral_limits_s += tuple((each, remaining_s) for each in deferrals)
+        else:
+            await timer
+
     async def _has_expired(self, timer: asyncio.Task[None]) -> bool:
         """The block has ended. Return whether the timer has fired in it, in this run or before."""
         if timer.done():
             timer.result()  # raises if the run is over
             return True
         sleep = self._sleep
-        if sleep is None or (record := record_of(sleep.call)).ended is None or record.dropped:
+        if sleep is None or (record := sleep.call.record) is None:
+            return False
+        if record.ended is None or record.dropped:
             return False
         if not sleep.is_new:
             # Code outside steps was slower in the run that recorded the expiry.

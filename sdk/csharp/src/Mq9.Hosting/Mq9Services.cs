@@ -63,7 +63,9 @@ public static class Mq9Services
         ConnectOptions? options = null
     ) => services.AddMq9(configure: _ => options ?? new(), servers);
 
-    /// <summary>The same with options that need services, such as a source of tokens.</summary>
+    /// <summary>
+    /// Adds the client with options that need services, such as a source of tokens.
+    /// </summary>
     /// <param name="services">Those of the host.</param>
     /// <param name="configure">Returns the options when the host creates the client.</param>
     /// <param name="servers">

@@ -53,17 +53,20 @@ public sealed class Agent : IAsyncDisposable
         _report = new() { ["program"] = program };
     }
 
-    /// <summary>Its name, a text for people.</summary>
+    /// <summary>The name of the agent, a text for people.</summary>
     public string Name { get; }
 
     /// <summary>
-    /// Its mailbox. Other programs can only send to this address. The program that runs the agent can also read it.
+    /// The address of the agent's mailbox. Other programs can only send to this address. The
+    /// program that runs the agent can also read it.
     /// </summary>
     public string Address => Wire.PublicAddress(_completeAddress);
 
     internal bool IsRunning => _isRunning;
 
-    /// <summary>Of the lease to which the broker has attached it; empty with an older broker.</summary>
+    /// <summary>
+    /// The id of the lease to which the broker has attached the agent; empty with an older broker.
+    /// </summary>
     internal string LeaseId { get; set; } = "";
 
     /// <summary>Whether the broker may lack its latest report.</summary>
@@ -93,7 +96,7 @@ public sealed class Agent : IAsyncDisposable
     /// </summary>
     public Task CloseAsync() => _closing.Value;
 
-    /// <summary>The same as <see cref="CloseAsync"/>.</summary>
+    /// <summary>Closes the agent, as <see cref="CloseAsync"/> does.</summary>
     public ValueTask DisposeAsync() => new(CloseAsync());
 
     internal async Task StartAsync(CancellationToken cancellation)

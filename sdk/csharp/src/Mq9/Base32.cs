@@ -20,7 +20,7 @@ internal static class Base32
         return count > 0 ? $"{text}{Alphabet[(bits << (5 - count)) & 31]}" : text.ToString();
     }
 
-    /// <summary>Null if the text contains another character.</summary>
+    /// <summary>Decodes base32. Returns null if the text contains another character.</summary>
     public static byte[]? Decode(string text)
     {
         var (data, bits, count) = (new List<byte>(), 0, 0);

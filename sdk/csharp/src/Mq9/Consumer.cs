@@ -153,7 +153,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
         return _hasEnded.Task;
     }
 
-    /// <summary>The same as <see cref="StopAsync"/>.</summary>
+    /// <summary>Stops the consumer, as <see cref="StopAsync"/> does.</summary>
     public ValueTask DisposeAsync() => new(StopAsync());
 
     async Task<bool> IMessageSource.AckAsync(Message message, CancellationToken cancellation)

@@ -173,7 +173,9 @@ internal enum Outage
     /// <summary>The connection ended before the response arrived. The broker may have executed the request.</summary>
     ResponseLost,
 
-    /// <summary>The same, after an error of the server, perhaps because of this request.</summary>
+    /// <summary>
+    /// The link has ended after an error of the server, perhaps because of this request.
+    /// </summary>
     LinkRejected,
 
     /// <summary>The client is closed or has stopped reconnecting. A retry cannot succeed.</summary>
@@ -257,7 +259,7 @@ internal static class Errors
         Exception? cause = null
     ) => new("UNAVAILABLE", $"unavailable: {reason}", cause) { Outage = outage };
 
-    /// <summary>For example "no reply within 5 s".</summary>
+    /// <summary>Returns a timeout error with a text such as "no reply within 5 s".</summary>
     public static RequestTimeoutException Timeout(string what, TimeSpan time) =>
         new(
             "TIMEOUT",

@@ -24,7 +24,7 @@ public sealed class ResultFile
 
     internal Stream Open() => _stream ?? File.OpenRead(_path!);
 
-    /// <summary>Also for a stream that the worker has not sent.</summary>
+    /// <summary>Closes the stream, also if the worker has not sent it.</summary>
     internal void Close(Log log)
     {
         try
@@ -65,7 +65,7 @@ public sealed partial class Mq9Client
             .ConfigureAwait(false);
     }
 
-    /// <summary>The same for an agent that can do this.</summary>
+    /// <summary>Sends a file to an agent that has this capability.</summary>
     public async Task<Receipt> SendFileAsync(
         Capability capability,
         string path,
@@ -78,7 +78,9 @@ public sealed partial class Mq9Client
             .ConfigureAwait(false);
     }
 
-    /// <summary>The same for a stream from its current position. Its size need not be known, and it stays open.</summary>
+    /// <summary>
+    /// Sends a stream from its current position. Its size need not be known, and it stays open.
+    /// </summary>
     public async Task<Receipt> SendFileAsync(
         string mailAddress,
         Stream content,
@@ -96,7 +98,7 @@ public sealed partial class Mq9Client
         return reply.ToReceipt();
     }
 
-    /// <summary>The same for an agent that can do this.</summary>
+    /// <summary>Sends a stream to an agent that has this capability.</summary>
     public async Task<Receipt> SendFileAsync(
         Capability capability,
         Stream content,
@@ -127,7 +129,7 @@ public sealed partial class Mq9Client
             .ConfigureAwait(false);
     }
 
-    /// <summary>The same for an agent that can do this.</summary>
+    /// <summary>Submits a file as a task to an agent that has this capability.</summary>
     public async Task<Mq9Task> SubmitFileAsync(
         Capability capability,
         string path,
@@ -140,7 +142,10 @@ public sealed partial class Mq9Client
             .ConfigureAwait(false);
     }
 
-    /// <summary>The same for a stream from its current position. Its size need not be known, and it stays open.</summary>
+    /// <summary>
+    /// Submits a stream from its current position as a task. Its size need not be known, and it
+    /// stays open.
+    /// </summary>
     public async Task<Mq9Task> SubmitFileAsync(
         string mailAddress,
         Stream content,
@@ -157,7 +162,7 @@ public sealed partial class Mq9Client
         return await SubmitAsync(message, cancellationToken).ConfigureAwait(false);
     }
 
-    /// <summary>The same for an agent that can do this.</summary>
+    /// <summary>Submits a stream as a task to an agent that has this capability.</summary>
     public async Task<Mq9Task> SubmitFileAsync(
         Capability capability,
         Stream content,

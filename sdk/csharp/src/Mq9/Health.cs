@@ -6,10 +6,14 @@ public enum Mq9ConnectionState
     /// <summary>A broker has accepted its login.</summary>
     Connected,
 
-    /// <summary>It has lost its connection, and dials again. Calls wait meanwhile.</summary>
+    /// <summary>
+    /// The client has lost its connection, and dials again. Calls wait meanwhile.
+    /// </summary>
     Reconnecting,
 
-    /// <summary>It is not opened yet, is closed, or has used its last reconnect attempt.</summary>
+    /// <summary>
+    /// The client is not opened yet, is closed, or has used its last reconnect attempt.
+    /// </summary>
     Closed,
 }
 

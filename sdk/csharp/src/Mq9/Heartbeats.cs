@@ -26,7 +26,7 @@ internal sealed class Heartbeats(Mq9Client client)
 
     public string LeaseId => _leaseId;
 
-    /// <summary>Also those that are closing.</summary>
+    /// <summary>The agents of the client, including those that are closing.</summary>
     public ICollection<Agent> Agents => _agents.Keys;
 
     public void Add(Agent agent)

@@ -201,7 +201,10 @@ internal sealed class Inbox(Mq9Client client, string mailAddress, string groupNa
             $"the program should stop its work on message {msgId} of {mailAddress}: {reason.Message}"
         );
 
-    /// <summary>If this fails, the group gets the message when its lease expires.</summary>
+    /// <summary>
+    /// Reports the outcome of a message, and ignores a failure. If this fails, the group gets the
+    /// message when its lease expires.
+    /// </summary>
     private async Task TryToReportAsync(Message message, AckOptions options) =>
         await GiveBackAsync(message, options, CancellationToken.None)
             .ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);

@@ -79,7 +79,9 @@ internal sealed class InflightMessages(int limit, int workers)
             : 0;
     }
 
-    /// <summary>Null if the message is lost or acknowledged.</summary>
+    /// <summary>
+    /// Returns the lease of a message, or null if the message is lost or acknowledged.
+    /// </summary>
     public Lease? LeaseOf(long msgId) => _leases.GetValueOrDefault(msgId);
 
     /// <summary>Whether the lease of a message belongs to a later attempt, which the end of this one must not change.</summary>
@@ -210,7 +212,7 @@ internal sealed class InflightMessages(int limit, int workers)
     public (Message Message, Lease Lease)[] Confirmable() =>
         [.. _reported.Values.Select(each => (each, _leases[each.MsgId]))];
 
-    /// <summary>If the message is reported, it needs an ordinary acknowledgement.</summary>
+    /// <summary>Lets a message that is already reported get an ordinary acknowledgement.</summary>
     public void Repeat(long msgId)
     {
         if (_reported.Remove(msgId, out var message))

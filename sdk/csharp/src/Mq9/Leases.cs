@@ -67,7 +67,10 @@ internal sealed class LeaseKeeper(Mq9Client client)
     private TimeSpan _pause;
     private bool _isRunning;
 
-    /// <summary>Also protects the messages in flight of all consumers, because they change together with the leases.</summary>
+    /// <summary>
+    /// The lock for the leases. It also protects the messages in flight of all consumers, because
+    /// they change together with the leases.
+    /// </summary>
     public Lock Gate { get; } = new();
 
     /// <summary>Renews the lease until none of its messages is unfinished. The caller holds the lock.</summary>

@@ -10,16 +10,16 @@ namespace Mq9;
 /// <summary>The urgency of a message. The broker delivers the most urgent messages of a mailbox first.</summary>
 public enum Priority
 {
-    /// <summary>After all others.</summary>
+    /// <summary>Delivered after all other messages.</summary>
     Low = -1,
 
     /// <summary>The default.</summary>
     Normal,
 
-    /// <summary>Before normal messages.</summary>
+    /// <summary>Delivered before normal messages.</summary>
     Urgent,
 
-    /// <summary>Before all others.</summary>
+    /// <summary>Delivered before all other messages.</summary>
     Critical,
 }
 
@@ -38,7 +38,7 @@ public sealed class Message
 {
     internal Message() { }
 
-    /// <summary>Its number in the mailbox.</summary>
+    /// <summary>The number of the message in its mailbox.</summary>
     public long MsgId { get; internal init; }
 
     /// <summary>The content. Of a large file, this is only the reference: <see cref="Open"/> reads both kinds.</summary>
@@ -47,7 +47,7 @@ public sealed class Message
     /// <summary>The size of the content in bytes, also of a large file.</summary>
     public long Size => Object?.Size ?? Payload.Length;
 
-    /// <summary>Its urgency.</summary>
+    /// <summary>The urgency of the message.</summary>
     public Priority Priority { get; internal init; }
 
     /// <summary>When the broker has stored it.</summary>
@@ -65,7 +65,7 @@ public sealed class Message
     /// <summary>The number of deliveries to the group, including this one; 0 without a group.</summary>
     public int Deliveries { get; internal init; }
 
-    /// <summary>Null if the message never expires.</summary>
+    /// <summary>When the message expires, or null if it never does.</summary>
     public DateTimeOffset? ExpiresAt { get; internal init; }
 
     /// <summary>The fencing token of this delivery, or an empty text.</summary>
@@ -83,10 +83,15 @@ public sealed class Message
     /// <summary>The number of earlier messages that did not fit into the context.</summary>
     public int ContextOmitted { get; internal set; }
 
-    /// <summary>Of a sealed message: the agent whose key has signed it. Otherwise an empty text.</summary>
+    /// <summary>
+    /// The agent whose key has signed a sealed message. Empty for other messages.
+    /// </summary>
     public string Sender { get; internal set; } = "";
 
-    /// <summary>Of a sealed message: an id that is the same if the broker repeats it. Otherwise an empty text.</summary>
+    /// <summary>
+    /// The id of a sealed message, which is the same if the broker repeats it. Empty for other
+    /// messages.
+    /// </summary>
     public string SealedId { get; internal set; } = "";
 
     /// <summary>Why the client cannot open this sealed message, or an empty text.</summary>
@@ -116,7 +121,7 @@ public sealed class Message
     /// <summary>The time limit of this attempt has ended. The consumer may have the next attempt, with the same id.</summary>
     internal bool IsOverdue { get; set; }
 
-    /// <summary>That of the envelope, if the client has opened one.</summary>
+    /// <summary>The head of the envelope, if the client has opened one.</summary>
     internal Head? Head { get; set; }
 
     internal bool IsByReference =>
@@ -219,7 +224,7 @@ public sealed class Message
     /// <summary>The id and the size, without the content.</summary>
     public override string ToString() => $"message {MsgId} ({Payload.Length} bytes)";
 
-    /// <summary>As <see cref="As{T}"/>, also for a large file.</summary>
+    /// <summary>Converts the payload as <see cref="As{T}"/> does, also for a large file.</summary>
     internal async Task<T> LoadAsync<T>(CancellationToken cancellation) =>
         typeof(T) == typeof(Mq9File)
             ? (T)(object)AsFile()

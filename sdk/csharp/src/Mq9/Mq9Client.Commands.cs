@@ -705,7 +705,10 @@ public sealed partial class Mq9Client
         }
     }
 
-    /// <summary>Null if the mailbox does not exist, or is not for this client. This does not try the agent key.</summary>
+    /// <summary>
+    /// Returns the state of a mailbox, or null if the mailbox does not exist, or is not for this
+    /// client. This does not try the agent key.
+    /// </summary>
     internal async Task<MailboxInfo?> FindMailboxAsync(
         string address,
         CancellationToken cancellation

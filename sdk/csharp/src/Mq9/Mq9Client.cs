@@ -102,7 +102,7 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
     public Task OpenAsync(CancellationToken cancellationToken = default) =>
         Connection.OpenAsync(cancellationToken);
 
-    /// <summary>The same client, with another deadline for its calls.</summary>
+    /// <summary>Returns the same client with another deadline for its calls.</summary>
     public Mq9Client WithTimeout(TimeSpan timeout)
     {
         var copy = (Mq9Client)MemberwiseClone();
@@ -201,7 +201,10 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
         return await sender.SubmitAsync(cancellationToken).ConfigureAwait(false);
     }
 
-    /// <summary>The same for a capability. One agent gets the whole group.</summary>
+    /// <summary>
+    /// Submits one task for each payload to an agent that has this capability. One agent gets the
+    /// whole group.
+    /// </summary>
     public async Task<TaskGroup> SubmitManyAsync<T>(
         Capability capability,
         IEnumerable<T> payloads,
@@ -246,7 +249,7 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
         return worker;
     }
 
-    /// <summary>The same for a function without a result.</summary>
+    /// <summary>Runs a function without a result for each message.</summary>
     public Consumer Work(
         string mailAddress,
         Func<RunningTask, CancellationToken, Task> function,
@@ -326,7 +329,10 @@ public sealed partial class Mq9Client : IAsyncDisposable, IDisposable
         }
     }
 
-    /// <summary>The same as <see cref="CloseAsync"/>, because a <c>using</c> block may have ended with an exception.</summary>
+    /// <summary>
+    /// Closes the client without draining, as <see cref="CloseAsync"/> does, because a <c>using</c>
+    /// block may have ended with an exception.
+    /// </summary>
     public ValueTask DisposeAsync() => new(CloseAsync());
 
     /// <inheritdoc cref="DisposeAsync"/>

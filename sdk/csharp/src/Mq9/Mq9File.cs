@@ -33,13 +33,13 @@ public sealed record Mq9File
     /// <summary>The name, or an empty text. The sender has chosen it, so do not use it as a path.</summary>
     public string Name { get; init; } = "";
 
-    /// <summary>For example <c>application/pdf</c>, or an empty text.</summary>
+    /// <summary>The media type, for example <c>application/pdf</c>, or an empty text.</summary>
     public string MediaType { get; init; } = "";
 
     /// <summary>The size in bytes; null for a local path or stream.</summary>
     public long? Size { get; }
 
-    /// <summary>Null for a local file.</summary>
+    /// <summary>The reference to the stored object, or null for a local file.</summary>
     internal Reference? Reference { get; }
 
     /// <summary>The content as a stream. <see cref="Message.Open"/> describes its errors.</summary>

@@ -15,7 +15,7 @@ public enum TaskState
     /// <summary>A state of a newer broker.</summary>
     Unknown,
 
-    /// <summary>It waits for a worker.</summary>
+    /// <summary>The task waits for a worker.</summary>
     Submitted,
 
     /// <summary>A worker has it.</summary>
@@ -27,10 +27,10 @@ public enum TaskState
     /// <summary>The worker needs a permission.</summary>
     AuthRequired,
 
-    /// <summary>It has ended with a result.</summary>
+    /// <summary>The task has ended with a result.</summary>
     Completed,
 
-    /// <summary>It has ended without a result.</summary>
+    /// <summary>The task has ended without a result.</summary>
     Failed,
 
     /// <summary>The agent has refused it.</summary>
@@ -94,7 +94,10 @@ public sealed record Mq9TaskStatus(
     /// <summary>Why the task waits, as a sentence; empty if it runs or has ended.</summary>
     public string Waiting { get; init; } = "";
 
-    /// <summary>The same for programs, for example <c>no_worker</c> or <c>key_in_use</c>.</summary>
+    /// <summary>
+    /// The reason why the task waits, as a code for programs, for example <c>no_worker</c> or
+    /// <c>key_in_use</c>.
+    /// </summary>
     public string WaitingCode { get; init; } = "";
 
     /// <summary>Why a task for a capability has gone to its agent; null for other tasks.</summary>
@@ -109,13 +112,13 @@ public sealed record Mq9TaskStatus(
     /// <summary>The names of the steps that have been running for more than a second.</summary>
     public IReadOnlyList<string> Running { get; init; } = [];
 
-    /// <summary>In a list: the start of its input.</summary>
+    /// <summary>The start of the task's input. Only tasks in a list have it.</summary>
     public string InputPreview { get; init; } = "";
 
     /// <summary>How many runs have failed. Unlike <see cref="Attempt"/>, this counts no waits.</summary>
     public int FailedAttempts { get; init; }
 
-    /// <summary>Of a task that has ended: the signals that its function has never read.</summary>
+    /// <summary>The signals that the function has never read, once the task has ended.</summary>
     public IReadOnlyList<UnreadSignal> UnreadSignals { get; init; } = [];
 
     /// <summary>The number of replay warnings. The steps of the task have their texts.</summary>
@@ -185,7 +188,7 @@ public sealed partial class Mq9Task
     /// <seealso cref="Message.Value"/>
     public object? Question { get; private set; }
 
-    /// <summary>If a running task has submitted this one.</summary>
+    /// <summary>The state of this task as a subtask, if a running task has submitted it.</summary>
     internal Subtask? AsChild { get; init; }
 
     /// <summary>Unlike the id, it can have the token of the owner.</summary>
@@ -226,7 +229,7 @@ public sealed partial class Mq9Task
         );
     }
 
-    /// <summary>The same, for a result of any type, as in <see cref="Message.Value"/>.</summary>
+    /// <summary>Waits for a result of any type, as in <see cref="Message.Value"/>.</summary>
     public Task<object?> ResultAsync(
         TimeSpan? timeout = null,
         CancellationToken cancellationToken = default
@@ -318,7 +321,7 @@ public sealed partial class Mq9Task
     public IAsyncEnumerable<TaskPart> StreamAsync(CancellationToken cancellationToken = default) =>
         StreamAsync(null, false, cancellationToken);
 
-    /// <summary>The same with questions, or from a cursor on.</summary>
+    /// <summary>Streams the live output with questions, or from a cursor on.</summary>
     /// <param name="after">Continues behind the item with this <see cref="TaskPart.Cursor"/>.</param>
     /// <param name="questions">The stream also has the open questions of the task and its subtasks.</param>
     /// <param name="cancellationToken">Ends the loop, and not the task.</param>
@@ -359,7 +362,10 @@ public sealed partial class Mq9Task
     public Task<bool> AnswerAsync(object? payload, CancellationToken cancellationToken = default) =>
         AnswerAsync(payload, null, cancellationToken);
 
-    /// <summary>The same for the question with this <see cref="TaskQuestion.Id"/>, which can be that of a subtask.</summary>
+    /// <summary>
+    /// Answers the question with this <see cref="TaskQuestion.Id"/>, which can be that of a
+    /// subtask.
+    /// </summary>
     public async Task<bool> AnswerAsync(
         object? payload,
         string? question,
@@ -431,14 +437,19 @@ public sealed partial class Mq9Task
     public Task RetryAsync(CancellationToken cancellationToken = default) =>
         RetryAsync(null, cancellationToken);
 
-    /// <summary>The same, but the task forgets the first step with this name and all later ones; with "", all steps.</summary>
+    /// <summary>
+    /// Runs the task again. It forgets the first step with this name and all later ones; with "",
+    /// all steps.
+    /// </summary>
     public Task RetryAsync(string? fromStep, CancellationToken cancellationToken = default) =>
         RetryFromAsync(
             string.IsNullOrEmpty(fromStep) ? fromStep : CallNames.StoredName(_seal?.Id, fromStep),
             cancellationToken
         );
 
-    /// <summary>The same from the step with this <see cref="TaskStep.Number"/>.</summary>
+    /// <summary>
+    /// Runs the task again from the step with this <see cref="TaskStep.Number"/>.
+    /// </summary>
     [OverloadResolutionPriority(-1)]
     public Task RetryAsync(long fromStep, CancellationToken cancellationToken = default) =>
         RetryFromAsync(fromStep, cancellationToken);
@@ -755,7 +766,10 @@ public sealed partial class Mq9Task
     private object? ValueOf(JsonElement? value, string kind) =>
         Values.FromJson(_seal is null ? value : _client.Sealer.OpenValue(value, kind, _seal).Value);
 
-    /// <summary>Of a sealed task, the field for the result can also contain the reason for a failure.</summary>
+    /// <summary>
+    /// Decodes the status in a reply. For a sealed task, the field for the result can also contain
+    /// the reason for a failure.
+    /// </summary>
     private Mq9TaskStatus StatusOf(TaskReply reply) =>
         reply.ToStatus(Id) switch
         {
@@ -779,7 +793,10 @@ public sealed partial class Mq9Task
             },
         };
 
-    /// <summary>Of a sealed task, only values that its agent has sealed: the broker could invent all others.</summary>
+    /// <summary>
+    /// Decodes a part of the live output. For a sealed task, this accepts only values that its
+    /// agent has sealed: the broker could invent all others.
+    /// </summary>
     private TaskPart PartOf(WirePart each)
     {
         var (kind, value) = Words.To<PartKind>(each.Kind) switch
@@ -834,7 +851,10 @@ public sealed partial class Mq9Task
             ? number
             : null;
 
-    /// <summary>Of a sealed task, only its own questions: the broker could invent all others.</summary>
+    /// <summary>
+    /// Decodes a question. For a sealed task, this accepts only the task's own questions: the
+    /// broker could invent all others.
+    /// </summary>
     private TaskQuestion? QuestionOf(WireQuestion? asked) =>
         _seal is null ? asked?.ToQuestion()
         : asked is null || OwnGeneration(asked.Id) is null ? null

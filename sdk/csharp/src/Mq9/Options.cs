@@ -6,13 +6,16 @@ namespace Mq9;
 /// <summary>Whether the client uses the addresses that brokers announce: for failover, and to follow its mailboxes.</summary>
 public enum AnnouncedServers
 {
-    /// <summary>Only if the configured address leads directly to a broker, without a load balancer or a tunnel.</summary>
+    /// <summary>
+    /// Use the announced addresses only if the configured address leads directly to a broker,
+    /// without a load balancer or a tunnel.
+    /// </summary>
     Auto,
 
     /// <summary>Always.</summary>
     Follow,
 
-    /// <summary>Never.</summary>
+    /// <summary>Never use the announced addresses.</summary>
     Ignore,
 }
 
@@ -40,7 +43,10 @@ public sealed record ConnectOptions
     /// <summary>The pause between these attempts: 250 ms.</summary>
     public TimeSpan ReconnectDelay { get; init; } = TimeSpan.FromMilliseconds(250);
 
-    /// <summary>By default the variable MQ9_ANNOUNCED_SERVERS, or <see cref="AnnouncedServers.Auto"/>.</summary>
+    /// <summary>
+    /// Whether the client dials the addresses that brokers announce. By default the variable
+    /// MQ9_ANNOUNCED_SERVERS, or <see cref="AnnouncedServers.Auto"/>.
+    /// </summary>
     public AnnouncedServers? AnnouncedServers { get; init; }
 
     /// <summary>If calls wait and no data arrives for this time, the client checks whether the broker responds: 2 s.</summary>
@@ -131,7 +137,7 @@ public sealed record ConnectOptions
     /// <remarks>The calls run one after another on the thread pool, and delay no I/O.</remarks>
     public Action<Mq9Health>? OnConnection { get; init; }
 
-    /// <summary>Only the name, because the options contain secrets.</summary>
+    /// <summary>Returns only the name, because the options contain secrets.</summary>
     public override string ToString() => $"{nameof(ConnectOptions)} {{ Name = {Name} }}";
 }
 
@@ -267,23 +273,26 @@ public sealed record SendOptions : AttemptOptions
 /// <summary>Where a reader or a new group starts.</summary>
 public enum Deliver
 {
-    /// <summary>With the oldest message.</summary>
+    /// <summary>Start with the oldest message.</summary>
     Earliest,
 
-    /// <summary>With the next message that arrives.</summary>
+    /// <summary>Start with the next message that arrives.</summary>
     Latest,
 
-    /// <summary>With <see cref="StartOptions.FromId"/>.</summary>
+    /// <summary>Start with <see cref="StartOptions.FromId"/>.</summary>
     FromId,
 
-    /// <summary>At <see cref="StartOptions.FromTime"/>.</summary>
+    /// <summary>Start at <see cref="StartOptions.FromTime"/>.</summary>
     FromTime,
 }
 
 /// <summary>Where a reader or a new group starts, and which messages it gets.</summary>
 public record StartOptions
 {
-    /// <summary>By default at <see cref="FromId"/> or <see cref="FromTime"/>, and without them with the oldest message.</summary>
+    /// <summary>
+    /// Where a new group or a reader starts. By default at <see cref="FromId"/> or
+    /// <see cref="FromTime"/>, and without them with the oldest message.
+    /// </summary>
     public Deliver? Deliver { get; init; }
 
     /// <summary>The id of the first message.</summary>
@@ -331,7 +340,7 @@ public sealed record FetchOptions : StartOptions
     /// <summary>Whether a consumer has messages in progress, whose leases must not end.</summary>
     internal Func<bool>? IsBusy { get; init; }
 
-    /// <summary>That of a worker.</summary>
+    /// <summary>The version of the worker.</summary>
     internal string? Version { get; init; }
 }
 
@@ -394,16 +403,16 @@ public sealed record ConsumeOptions : StartOptions
 /// <summary>What has happened to a message.</summary>
 public enum Outcome
 {
-    /// <summary>It is handled.</summary>
+    /// <summary>The message is handled.</summary>
     Done,
 
     /// <summary>This attempt has failed.</summary>
     Retry,
 
-    /// <summary>It returns to the group, and this does not count as an attempt.</summary>
+    /// <summary>The message returns to the group, and this does not count as an attempt.</summary>
     Release,
 
-    /// <summary>It becomes a dead letter.</summary>
+    /// <summary>The message becomes a dead letter.</summary>
     Dead,
 
     /// <summary>The program still works on it, and the lease continues.</summary>
@@ -498,7 +507,7 @@ public sealed record DiscoverOptions
     /// <summary>Each agent has <c>match</c>: the skill, the sentence and the words that match.</summary>
     public bool Explain { get; init; }
 
-    /// <summary>Also the agents of other clusters.</summary>
+    /// <summary>Whether to include the agents of other clusters.</summary>
     public bool Clusters { get; init; }
 
     /// <summary>Only agents that this user has registered.</summary>
@@ -531,6 +540,6 @@ public sealed record AgentOptions : MailboxSettings
     /// <summary>An object with more fields for the registry, for example <c>new { tags = new[] { "travel" } }</c>.</summary>
     public object? Card { get; init; }
 
-    /// <summary>Only the name of the type, because the options contain secrets.</summary>
+    /// <summary>Returns only the name of the type, because the options contain secrets.</summary>
     public override string ToString() => nameof(AgentOptions);
 }

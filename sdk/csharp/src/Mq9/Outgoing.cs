@@ -87,7 +87,10 @@ internal sealed record Outgoing(
             Options = Options with { Session = session },
         };
 
-    /// <summary>With its value as bytes of its own, because the program may change it before the message is sent.</summary>
+    /// <summary>
+    /// Returns the message with its value as bytes of its own, because the program may change it
+    /// before the message is sent.
+    /// </summary>
     public Outgoing Frozen(Values values)
     {
         Dictionary<string, string> headers = [];

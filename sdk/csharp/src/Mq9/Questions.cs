@@ -28,7 +28,7 @@ public sealed record AskOptions
         init => (field, _hasDefault) = (value, true);
     }
 
-    /// <summary>With the type that the function expects.</summary>
+    /// <summary>Returns the options with the type that the function expects.</summary>
     internal AskOptions Expecting<T>() =>
         Type is not null || Choices is not null
             ? this

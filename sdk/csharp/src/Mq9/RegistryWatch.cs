@@ -89,7 +89,12 @@ public sealed partial class Mq9Client
         while (true)
         {
             var reply = await Backoff
-                .OutlastAsync(RequestAsync, Log, $"complete {name}", cancellation)
+                .OutlastAsync(
+                    () => CallAsync(command, WireJson.Default.WatchReply, cancellation),
+                    Log,
+                    $"complete {name}",
+                    cancellation
+                )
                 .ConfigureAwait(false);
             body["after"] = reply.Cursor;
             if (reply.Snapshot)
@@ -105,8 +110,5 @@ public sealed partial class Mq9Client
                 (isSnapshot, changed) = (false, []);
             }
         }
-
-        Task<WatchReply> RequestAsync() =>
-            CallAsync(command, WireJson.Default.WatchReply, cancellation);
     }
 }

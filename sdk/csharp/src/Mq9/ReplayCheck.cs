@@ -87,7 +87,7 @@ internal sealed class ReplayCheck(
         return reports;
     }
 
-    /// <summary>Null if the task has nothing to replay.</summary>
+    /// <summary>Replays one task. Returns null if the task has nothing to replay.</summary>
     private async Task<ReplayReport?> CheckAsync(string id, CancellationToken cancellation)
     {
         var name = TaskId.Parse(id, "a task").Name;

@@ -69,13 +69,13 @@ internal record Reply
 
     public string? ErrorCode { get; set; }
 
-    /// <summary>Only the refusal of a rate limit has it.</summary>
+    /// <summary>The time until a retry. Only the refusal of a rate limit has it.</summary>
     public double? RetryAfterMs { get; set; }
 
-    /// <summary>Only the reply to TASK.TOKEN has it.</summary>
+    /// <summary>The task token. Only the reply to TASK.TOKEN has it.</summary>
     public string? Token { get; set; }
 
-    /// <summary>That of its JSON, in bytes.</summary>
+    /// <summary>The size of the reply's JSON, in bytes.</summary>
     internal int Size { get; private set; }
 
     /// <summary>Decodes a reply. Throws the error that it contains.</summary>
@@ -128,7 +128,7 @@ internal record Reply
             (long)Math.Clamp(ms, 0, DateTimeOffset.MaxValue.ToUnixTimeMilliseconds())
         );
 
-    /// <summary>The same for a time that is 0 or absent if it never comes.</summary>
+    /// <summary>Converts a time that is 0 or absent if it never comes.</summary>
     public static DateTimeOffset? OptionalTime(double? ms) => ms > 0 ? Time(ms.Value) : null;
 
     public static TimeSpan? Duration(double? seconds) =>
@@ -363,7 +363,10 @@ internal sealed record WireMessage(
             ["task"] = message.TaskId,
         };
 
-    /// <summary>Without an encoding, the payload is base64, as in the published SDK.</summary>
+    /// <summary>
+    /// Returns the payload as bytes. Without an encoding, the payload is base64, as in the
+    /// published SDK.
+    /// </summary>
     public byte[] DecodePayload()
     {
         try

@@ -90,7 +90,9 @@ internal sealed class Attempts(TimeSpan timeout, Congestion congestion, Cancella
     /// <summary>Whether the latest attempt may have ended the connection.</summary>
     public bool IsSuspect { get; private set; }
 
-    /// <summary>False if the same request would fail again after UNAVAILABLE.</summary>
+    /// <summary>
+    /// Whether to retry. False if the same request would fail again after UNAVAILABLE.
+    /// </summary>
     public bool Retries { get; init; } = true;
 
     /// <summary>The decoded reply of the first successful attempt. Throws the first error that a retry cannot fix.</summary>

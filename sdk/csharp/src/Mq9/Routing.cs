@@ -27,7 +27,10 @@ public sealed record Capability(string Description)
         init => field = value?.ToArray();
     }
 
-    /// <summary>From 0 to 1. If no agent fits so well, the call fails with NO_AGENT. 0 accepts any similar agent.</summary>
+    /// <summary>
+    /// The least confidence, from 0 to 1. If no agent fits so well, the call fails with NO_AGENT. 0
+    /// accepts any similar agent.
+    /// </summary>
     public double? MinConfidence { get; init; }
 
     /// <summary>If all agents that fit are offline, the request waits in the mailbox of one of them.</summary>

@@ -60,7 +60,7 @@ public sealed partial class RunningTask
             return results;
         });
 
-    /// <summary>The same for a function without a result.</summary>
+    /// <summary>Runs a function without a result for each item.</summary>
     public Task MapAsync<TItem>(
         string name,
         IEnumerable<TItem> items,
@@ -76,7 +76,10 @@ public sealed partial class RunningTask
             cancellationToken
         );
 
-    /// <summary>The same in the order of completion, which each replay repeats.</summary>
+    /// <summary>
+    /// Runs a function for each item, and yields the results in the order of completion, which each
+    /// replay repeats.
+    /// </summary>
     /// <remarks>Leaving the loop stores the running steps, and cancels the other items.</remarks>
     public IAsyncEnumerable<(TItem Item, TResult Result)> AsCompletedAsync<TItem, TResult>(
         string name,
@@ -110,7 +113,7 @@ public sealed partial class RunningTask
             new DurableTimeout(RunOfCaller, name, duration).RunAsync(body, cancellationToken)
         );
 
-    /// <summary>The same for a body without a result.</summary>
+    /// <summary>Runs a body without a result under a durable timeout.</summary>
     public Task TimeoutAsync(
         string name,
         TimeSpan duration,
@@ -118,7 +121,7 @@ public sealed partial class RunningTask
         CancellationToken cancellationToken = default
     ) => TimeoutAsync(name, duration, stop => body(stop).WithoutResultAsync(), cancellationToken);
 
-    /// <summary>The same until a time.</summary>
+    /// <summary>Runs a body under a durable timeout that ends at a time.</summary>
     public Task<T> TimeoutAsync<T>(
         string name,
         DateTimeOffset deadline,
@@ -129,7 +132,7 @@ public sealed partial class RunningTask
             new DurableTimeout(RunOfCaller, name, deadline).RunAsync(body, cancellationToken)
         );
 
-    /// <summary>The same until a time, for a body without a result.</summary>
+    /// <summary>Runs a body without a result under a durable timeout that ends at a time.</summary>
     public Task TimeoutAsync(
         string name,
         DateTimeOffset deadline,

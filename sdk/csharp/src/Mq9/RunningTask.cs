@@ -1,4 +1,5 @@
 using System.Runtime.CompilerServices;
+using Mq9.Inspection;
 using Mq9.Replays;
 using Mq9.Runs;
 using Mq9.Traces;
@@ -54,7 +55,9 @@ public sealed partial class RunningTask
 
     internal TaskLink Link { get; }
 
-    /// <summary>That of this run. The worker ends it when it has reported the outcome.</summary>
+    /// <summary>
+    /// The span of this run. The worker ends it when it has reported the outcome.
+    /// </summary>
     internal Activity? Span { get; private set; }
 
     internal TaskSnapshot Stored => _snapshot;
@@ -75,7 +78,7 @@ public sealed partial class RunningTask
     /// <inheritdoc cref="RunEnd.Release"/>
     internal RetryLaterException? Release => _run?.Ending.Release;
 
-    /// <summary>Null for an ordinary message.</summary>
+    /// <summary>The live output of the task, or null for an ordinary message.</summary>
     internal RunOutput? Output { get; }
 
     /// <summary>The broker has the task back, because it asks, waits or is paused.</summary>
@@ -91,7 +94,10 @@ public sealed partial class RunningTask
 
     private Mq9Client Client => Link.Client;
 
-    /// <summary>In a clean-up, only its steps may do something new. Branches that the function has left may not.</summary>
+    /// <summary>
+    /// The collecting run of a clean-up, for a caller outside its steps. In a clean-up, only its
+    /// steps may do something new. Branches that the function has left may not.
+    /// </summary>
     private Run? CollectingRun =>
         _collecting is not null && Scope.StepOf(this) is null ? _collecting : null;
 
@@ -131,7 +137,7 @@ public sealed partial class RunningTask
             .ConfigureAwait(false);
     }
 
-    /// <summary>The same for a step without a result.</summary>
+    /// <summary>Runs a step without a result.</summary>
     public Task StepAsync(
         string name,
         Func<CancellationToken, Task> function,
@@ -175,7 +181,7 @@ public sealed partial class RunningTask
         CancellationToken cancellationToken = default
     ) => CheckedAsync(() => Sleeps.SleepAsync(RunOfCaller, name, duration, cancellationToken));
 
-    /// <summary>The same until a time.</summary>
+    /// <summary>Sleeps durably until a time.</summary>
     public Task SleepAsync(
         string name,
         DateTimeOffset end,
@@ -189,7 +195,10 @@ public sealed partial class RunningTask
             RunOfCaller.Signals.WaitForAsync<T>(name, timeout: null, default!, cancellationToken)
         );
 
-    /// <summary>The same with a deadline, after which it returns the given value. With zero, it only looks.</summary>
+    /// <summary>
+    /// Waits for a signal with a deadline, after which it returns the given value. With zero, it
+    /// only looks.
+    /// </summary>
     public Task<T> WaitForAsync<T>(
         string name,
         TimeSpan timeout,
@@ -209,7 +218,10 @@ public sealed partial class RunningTask
     public Task<T> AskAsync<T>(object? question, CancellationToken cancellationToken = default) =>
         AskAsync<T>(question, null, cancellationToken);
 
-    /// <summary>The same with a name, choices or a deadline. The question stays open after an answer that does not fit.</summary>
+    /// <summary>
+    /// Asks the caller a question with a name, choices or a deadline. The question stays open after
+    /// an answer that does not fit.
+    /// </summary>
     public Task<T> AskAsync<T>(
         object? question,
         AskOptions? options,
@@ -258,7 +270,10 @@ public sealed partial class RunningTask
             )
         );
 
-    /// <summary>The same for an agent that can do this. A later run gets the same subtask, or NO_AGENT again.</summary>
+    /// <summary>
+    /// Submits a subtask to an agent that has this capability. A later run gets the same subtask,
+    /// or NO_AGENT again.
+    /// </summary>
     public Task<Mq9Task> SubmitAsync(
         Capability capability,
         object? payload,
@@ -286,7 +301,9 @@ public sealed partial class RunningTask
         return await ResultOfAsync<T>(child, mailAddress, cancellationToken).ConfigureAwait(false);
     }
 
-    /// <summary>The same for an agent that can do this.</summary>
+    /// <summary>
+    /// Submits a subtask to an agent that has this capability, and returns its result.
+    /// </summary>
     public async Task<T> CallAsync<T>(
         Capability capability,
         object? payload,
@@ -357,7 +374,7 @@ public sealed partial class RunningTask
     public void Send(string mailAddress, object? payload, SendOptions? options = null) =>
         Enqueue(Checked(() => Outgoing.To(mailAddress, payload, options).Frozen(Client.Values)));
 
-    /// <summary>The same for an agent that can do this.</summary>
+    /// <summary>Sends a message to an agent that has this capability.</summary>
     public void Send(Capability capability, object? payload, SendOptions? options = null) =>
         Enqueue(Checked(() => Outgoing.To(capability, payload, options).Frozen(Client.Values)));
 

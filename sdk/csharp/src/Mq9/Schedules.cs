@@ -11,7 +11,7 @@ public enum MissedRuns
     /// <summary>Each one sends its message.</summary>
     All,
 
-    /// <summary>None of them sends its message.</summary>
+    /// <summary>No missed run sends its message.</summary>
     Skip,
 }
 
@@ -24,7 +24,7 @@ public sealed record ScheduleOptions : AttemptOptions
     /// <summary>The time zone of a cron text, by default UTC: an IANA name (<c>Europe/Berlin</c>), or a Windows id.</summary>
     public string? Timezone { get; init; }
 
-    /// <summary>By default <see cref="MissedRuns.Once"/>.</summary>
+    /// <summary>What happens to missed runs. By default <see cref="MissedRuns.Once"/>.</summary>
     public MissedRuns? Missed { get; init; }
 
     /// <summary>Whether each run opens a task.</summary>
@@ -144,7 +144,7 @@ public sealed partial class Mq9Client
             cancellationToken
         );
 
-    /// <summary>The same, with a fixed time between the runs.</summary>
+    /// <summary>Sets a schedule with a fixed time between the runs.</summary>
     public Task<Schedule> ScheduleAsync(
         string mailAddress,
         TimeSpan every,
@@ -164,7 +164,7 @@ public sealed partial class Mq9Client
                 Errors.InvalidRequest($"the time between two runs must be above 0; it is {every}")
             );
 
-    /// <summary>The same, for one run.</summary>
+    /// <summary>Sets a schedule with one run.</summary>
     public Task<Schedule> ScheduleAsync(
         string mailAddress,
         DateTimeOffset at,
@@ -235,7 +235,10 @@ public sealed partial class Mq9Client
             cancellationToken
         );
 
-    /// <summary>On Windows, <c>TimeZoneInfo.Id</c> is like "W. Europe Standard Time". IANA names have no space.</summary>
+    /// <summary>
+    /// Returns the IANA name of a time zone. On Windows, <c>TimeZoneInfo.Id</c> is like "W. Europe
+    /// Standard Time". IANA names have no space.
+    /// </summary>
     private static string? IanaName(string? zone) =>
         zone is not null
         && zone.Contains(' ')

@@ -74,7 +74,7 @@ public sealed record TaskStep(
         "$sealed",
     ];
 
-    /// <summary>Without the rows that only order calls.</summary>
+    /// <summary>Returns the steps, without the rows that only order calls.</summary>
     internal static IEnumerable<TaskStep> AllIn(IEnumerable<WireRow> rows) =>
         rows.Where(row => row.Kind != Runs.Kind.Calls).Select(From);
 

@@ -150,7 +150,7 @@ public sealed class TaskGroup
             ),
         ];
 
-    /// <summary>The same, for results of any type, as in <see cref="Message.Value"/>.</summary>
+    /// <summary>Waits for all results of any type, as in <see cref="Message.Value"/>.</summary>
     public async Task<IReadOnlyList<object?>> ResultsAsync(
         TimeSpan? timeout = null,
         CancellationToken cancellationToken = default

@@ -10,10 +10,10 @@ public enum Decision
     /// <summary>A decision of a newer broker.</summary>
     Unknown,
 
-    /// <summary>It gets the recorded outcome, and does not run.</summary>
+    /// <summary>The call gets the recorded outcome, and does not run.</summary>
     Accept,
 
-    /// <summary>It runs as a new call, although the recorded one has run too.</summary>
+    /// <summary>The call runs as a new call, although the recorded one has run too.</summary>
     Run,
 }
 
@@ -37,7 +37,7 @@ public sealed record RetryOptions
     /// <summary>Forgets the first step with this name and all later ones; with "", all.</summary>
     public string? FromStep { get; init; }
 
-    /// <summary>The same from the step with this <see cref="TaskStep.Number"/>.</summary>
+    /// <summary>Repeats the task from the step with this <see cref="TaskStep.Number"/>.</summary>
     public long? FromStepNumber { get; init; }
 
     /// <summary>Reuses all steps that have finished.</summary>
@@ -130,7 +130,10 @@ public sealed partial class Mq9Task
         }
     }
 
-    /// <summary>Of a private mailbox, only the owner gets the details of a pause.</summary>
+    /// <summary>
+    /// Reads the task as the owner of its mailbox. For a private mailbox, only the owner gets the
+    /// details of a pause.
+    /// </summary>
     private async Task<TaskReply> GetAsOwnerAsync(JsonObject body, CancellationToken cancellation)
     {
         await TryAgentKeyAsync(cancellation).ConfigureAwait(false);

@@ -134,8 +134,8 @@ public sealed record BulkResult(
 )
 {
     /// <summary>
-    /// Only for Accept and Run. As <see cref="TaskFilter.Until"/>, it limits them to the pauses
-    /// that a dry run has counted.
+    /// When the operation began, only for Accept and Run. As <see cref="TaskFilter.Until"/>, it
+    /// limits them to the pauses that a dry run has counted.
     /// </summary>
     public DateTimeOffset? Started { get; init; }
 }

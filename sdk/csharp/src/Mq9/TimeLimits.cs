@@ -22,7 +22,10 @@ internal static class TimeLimits
             ? Reply.Duration(seconds)
             : null;
 
-    /// <summary>Also true with a rate limit: messages that collect in a buffer would start together.</summary>
+    /// <summary>
+    /// Whether a message must not be buffered, because it has a time limit or a rate limit:
+    /// messages that collect in a buffer would start together.
+    /// </summary>
     public static bool MustNotWait(Message message) =>
         Of(message) is not null || message.Headers.ContainsKey("mq9-rate-limit");
 }

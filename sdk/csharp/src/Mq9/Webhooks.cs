@@ -16,7 +16,9 @@ public sealed record Webhook(
     string Problem
 )
 {
-    /// <summary>Without the secret, because programs write records to their logs.</summary>
+    /// <summary>
+    /// Shows the fields without the secret, because programs write records to their logs.
+    /// </summary>
     public override string ToString() =>
         $"{nameof(Webhook)} {{ Url = {Url}, Calls = {Calls}, Failures = {Failures}, Last = {Last}, Problem = {Problem} }}";
 }

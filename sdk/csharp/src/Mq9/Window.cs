@@ -40,7 +40,7 @@ internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeS
 
     public TimeSpan Lease => lease;
 
-    /// <summary>That of the connection.</summary>
+    /// <summary>The generation of the connection when the window was opened.</summary>
     public int Generation { get; } = consumer.Client.Connection.Generation;
 
     /// <summary>Whether it must be closed.</summary>

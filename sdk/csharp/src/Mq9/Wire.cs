@@ -253,7 +253,9 @@ internal static class Wire
     public static JsonObject Object(IReadOnlyDictionary<string, string> texts) =>
         new(texts.Select(each => KeyValuePair.Create(each.Key, (JsonNode?)each.Value)));
 
-    /// <summary>Null if there are no items: the option is absent.</summary>
+    /// <summary>
+    /// Returns the items as an array, or null if there are none: the option is then absent.
+    /// </summary>
     public static JsonArray? List(IEnumerable<JsonNode?>? items) =>
         items?.ToArray() is [_, ..] all ? new(all) : null;
 

@@ -41,7 +41,10 @@ internal sealed class Workers(Consumer consumer, WorkFunction function) : IWorkp
     public string? Version { get; } =
         Wire.Optional((consumer.Options.Version ?? Variables.Get("MQ9_WORKER_VERSION"))?.Trim());
 
-    /// <summary>It is random unless the version is configured, so that each new worker tries a paused task once.</summary>
+    /// <summary>
+    /// The version that the worker announces. It is random unless the version is configured, so
+    /// that each new worker tries a paused task once.
+    /// </summary>
     public string AnnouncedVersion => field ??= Version ?? $"{Guid.NewGuid():N}";
 
     public bool IsStrict => consumer.Options.Strict;
@@ -306,7 +309,8 @@ internal sealed class Workers(Consumer consumer, WorkFunction function) : IWorkp
             case Mq9Exception { Code: "NOT_SEALED" } refusal when !task.IsLoaded:
                 await consumer.RefuseAsync(message, refusal.Text).ConfigureAwait(false);
                 break;
-            case RetryLaterException later:
+            case RetryLaterException deferral:
+                var later = task.Link.WithinTimeouts(deferral);
                 var reason = isSealed ? name : later.Reason;
                 var delay = later.At is null ? later.Delay : default(TimeSpan?);
                 var release = new AckOptions

@@ -1,5 +1,6 @@
 using System.Collections.Concurrent;
 using System.Net;
+using Mq9.Inspection;
 using Mq9.Runs;
 using Mq9.Testing;
 using static Mq9.Tests.Habits;
@@ -23,6 +24,11 @@ internal static class Concurrency
         await CanceledLosersAsync();
         await HandledErrorAsync();
         await EqualStepsAsync();
+        await OtherWinnerInWhenEachAsync();
+        await OrderAfterWhenEachAsync();
+        await TokenAfterWhenEachAsync();
+        await NoStallInRaceAsync();
+        await StepBeforeEqualStepAsync();
         await BusyBesideAWaitAsync(client);
     }
 
@@ -45,6 +51,16 @@ internal static class Concurrency
             seen.Add(await function(task));
             await task.SleepAsync("replay", Day, stop);
         }
+    }
+
+    /// <summary>The function gets the number of its run. The second run must pause.</summary>
+    private static Task CheckPauseAsync(string reason, Func<int, Task<string>> function)
+    {
+        var runs = 0;
+        return FailsAsync<ScriptException>(
+            () => CheckReplayAsync("no pause", _ => function(++runs)),
+            reason
+        );
     }
 
     /// <summary>This fails if a release of .NET renames what the client reads.</summary>
@@ -202,6 +218,88 @@ internal static class Concurrency
             return await StepAsync("write", item);
         }
     }
+
+    /// <summary>A cache wins in the replay, and all branches end before the loop begins.</summary>
+    private static Task OtherWinnerInWhenEachAsync() =>
+        CheckPauseAsync("the input of a call has changed", async run =>
+        {
+            var offers = Items.Select(item => StepAsync("offer", item, item)).ToList();
+            Task<string>[] cached = run == 1 ? [] : [Task.FromResult("cached")];
+            var ended = Task.WhenEach(offers.Concat(cached));
+            await Task.WhenAll(offers);
+            await Task.Yield();
+            var winner = await await ended.FirstAsync();
+            return await StepAsync("book", winner, new { winner });
+        });
+
+    /// <summary>Waits outside steps reverse the order, which a step after the loop uses.</summary>
+    private static Task OrderAfterWhenEachAsync() =>
+        CheckPauseAsync("the input of a call has changed", async run =>
+        {
+            var turns = Items.ToDictionary(item => item, _ => new TaskCompletionSource());
+            var offerCount = 0;
+            var winner = await (await Task.WhenEach(Items.Select(OfferAsync)).ToListAsync())[0];
+            return await StepAsync("book", winner, new { winner });
+
+            async Task<string> OfferAsync(string item)
+            {
+                await StepAsync("offer", item, item);
+                if (++offerCount == Items.Length)
+                {
+                    var order = run == 1 ? Items.Order() : Items.OrderDescending();
+                    order.ToList().ForEach(each => turns[each].SetResult());
+                }
+                await turns[item].Task;
+                return item;
+            }
+        });
+
+    /// <summary>Only outcomes decide the order, so the new token is no other winner.</summary>
+    private static Task TokenAfterWhenEachAsync() => CheckReplayAsync(4, async _ =>
+        {
+            var offers = Items.Select(item => StepAsync("offer", item, item));
+            var ended = await Task.WhenEach(offers).ToListAsync();
+            return await StepAsync("count", ended.Count, new { token = Guid.NewGuid() });
+        });
+
+    /// <summary>A stall would let a timer win the race, so the step must not wait for one.</summary>
+    private static Task NoStallInRaceAsync() => CheckReplayAsync("a", async task =>
+        {
+            var timer = new TaskCompletionSource<string>();
+            var winner = await await Task.WhenAny(QuoteAsync(), timer.Task);
+            return await StepAsync("book", winner);
+
+            async Task<string> QuoteAsync()
+            {
+                await Task.Yield(); // ends lockstep, like I/O
+                var quote = await StepAsync("quote", "a");
+
+                // Each stall sets this while a branch has an open call.
+                var hasStalled = task.OwnRun.Dispatcher.With(replay =>
+                    replay.Matcher.Lockstep.HasLimiter
+                );
+                Equal(hasStalled, false);
+                return quote;
+            }
+        });
+
+    /// <summary>A release delays the first of two equal steps, so the second comes first.</summary>
+    private static Task StepBeforeEqualStepAsync() =>
+        CheckPauseAsync("their order has changed", async run =>
+        {
+            return string.Concat(await Task.WhenAll(WriteAsync("a"), WriteAsync("b")));
+
+            async Task<string> WriteAsync(string item)
+            {
+                if (run > 1 && item == "a")
+                {
+                    await StepAsync("added", item);
+                }
+                var written = await StepAsync("write", item);
+                Equal(written, item);
+                return written;
+            }
+        });
 
     /// <summary>The second task waits for the worker, so a run that only waits would end at once.</summary>
     private static async Task BusyBesideAWaitAsync(Mq9Client client)

@@ -18,6 +18,9 @@ internal static class ExplicitForms
     {
         await ThreadsAndTokensAsync();
         await ChangedItemsAsync();
+        await FirstKeyAsync();
+        await DeferralDoesNotPostponeATimeoutAsync();
+        await HandledDeferralAsync();
         await RenamedFanOutAsync();
         await CaughtItemErrorAsync();
         await StopSparesACompletedItemAsync();
@@ -135,6 +138,81 @@ internal static class ExplicitForms
             "the items of a fan-out have changed"
         );
     }
+
+    private static async Task FirstKeyAsync()
+    {
+        var (runs, calls) = (0, 0);
+        await CheckReplayAsync("abcd", async task =>
+        {
+            MapOptions<string>? options = ++runs == 1 ? null : new() { Key = item => item[0] + 1 };
+            return string.Concat(await task.MapAsync("all", Items, PayAsync, options));
+
+            Task<string> PayAsync(string item, CancellationToken stop) =>
+                task.StepAsync("pay", _ => Task.FromResult(Count(item)), null, stop);
+        });
+        Equal(calls, Items.Length);
+
+        string Count(string item)
+        {
+            Interlocked.Increment(ref calls);
+            return item;
+        }
+    }
+
+    private static async Task DeferralDoesNotPostponeATimeoutAsync()
+    {
+        Func<RunningTask, CancellationToken, Task>[] bodies =
+        [
+            (_, stop) => DeferAsync(stop),
+            (task, stop) => task.StepAsync("poll", DeferAsync, null, stop),
+            (task, stop) => task.MapAsync("all", Items, (_, end) => DeferAsync(end), null, stop),
+            (task, stop) => task.TimeoutAsync("inner", 2 * Day, DeferAsync, stop),
+            async (_, stop) =>
+            {
+                await StepAsync("poll", 1);
+                await DeferAsync(stop);
+            },
+        ];
+        foreach (var body in bodies)
+        {
+            await CheckReplayAsync(24.0, task => HoursToExpiryAsync(task, body));
+        }
+
+        static async Task<double> HoursToExpiryAsync(
+            RunningTask task,
+            Func<RunningTask, CancellationToken, Task> body
+        )
+        {
+            var start = await task.NowAsync();
+            try
+            {
+                await task.TimeoutAsync("day", Day, stop => body(task, stop));
+                return 0;
+            }
+            catch (TimeoutException)
+            {
+                return Math.Round((await task.NowAsync() - start).TotalHours);
+            }
+        }
+    }
+
+    /// <summary>The replay comes after the deadline, and gets the deferral too.</summary>
+    private static Task HandledDeferralAsync() =>
+        CheckReplayAsync("handled", async task =>
+        {
+            try
+            {
+                await task.TimeoutAsync("half a day", Day / 2, DeferAsync);
+                return "in time";
+            }
+            catch (RetryLaterException)
+            {
+                return "handled";
+            }
+        });
+
+    private static Task<int> DeferAsync(CancellationToken stop) =>
+        throw new RetryLaterException(9 * Day);
 
     private static async Task RenamedFanOutAsync()
     {

@@ -21,12 +21,40 @@ internal sealed class FormPrograms(Func<string, CancellationToken, Task<object?>
                 new() { Limit = 2 },
                 stop
             ),
+            "first_key" => await task.MapAsync(
+                "payments",
+                items,
+                (item, _) => StepAsync(task, "pay", item),
+                new()
+                {
+                    Limit = 1,
+                    Key = task.Message.Attempt > 1 ? item => item.ToUpperInvariant() : null,
+                },
+                stop
+            ),
+            "deferral" => await DeferralAsync(task),
             "deadline" => await DeadlineAsync(task, items),
             "approvals" => await ApprovalsAsync(task, items),
             _ => await ValuesAsync(task),
         };
         await task.WaitForAsync<object>("end", stop);
         return result;
+    }
+
+    private async Task<string> DeferralAsync(RunningTask task)
+    {
+        try
+        {
+            return await task.TimeoutAsync<string>("day", Day, async _ =>
+            {
+                await StepAsync(task, "poll", "poll");
+                throw new RetryLaterException(7 * Day, "pending");
+            });
+        }
+        catch (TimeoutException)
+        {
+            return "expired";
+        }
     }
 
     private static async Task<List<string>> DeadlineAsync(RunningTask task, string[] items)

@@ -45,7 +45,7 @@ export interface RunOptions {
   conversation?: boolean;
   /** Whether models stream their responses. By default, only those without middleware do. */
   stream?: boolean;
-  /** That of the first step. */
+  /** The name of the first step. */
   name?: string;
   /** Gets the spans of the agent, its models and its tools, in place of the registered SDK. */
   tracer?: Tracer;
@@ -66,7 +66,7 @@ export interface ModelReply extends Tokens {
   messages?: () => ModelMessage[];
 }
 
-/** After `onBilled`, the call counts even if it fails. @internal */
+/** Sends the request to a model. After `onBilled`, the call counts even if it fails. @internal */
 export type ModelRequest = (onBilled: (tokens: Tokens) => void) => Promise<ModelReply>;
 
 interface ModelName {
@@ -206,7 +206,10 @@ export class AgentRun {
     return response;
   }
 
-  /** The same for a hook or a tool. Its prompt can contain the time, so an ordinary step finds its key: that tolerates changes. */
+  /**
+   * Call a model for a hook or a tool. Its prompt can contain the time, so an ordinary step finds
+   * its key: that tolerates changes.
+   */
   async callOtherModel(
     model: ModelName,
     request: ModelRequest,

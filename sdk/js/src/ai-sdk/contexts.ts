@@ -8,7 +8,7 @@ import { fromStored, toStored } from "./stored-values.js";
 
 type Container = Record<string, unknown>;
 
-/** Without `value`, the field was deleted. @internal */
+/** A change of the context. Without `value`, the field was deleted. @internal */
 export interface Change {
   path: string[];
   value?: unknown;

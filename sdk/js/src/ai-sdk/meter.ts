@@ -42,7 +42,7 @@ export class Meter {
     });
   }
 
-  /** Without `billed`, the provider has refused the call. */
+  /** End a model call. Without `billed`, the provider has refused the call. */
   endCall(billed?: Tokens): void {
     this.#runningCalls--;
     if (!billed) return;

@@ -101,7 +101,10 @@ function inputOf({ input }: { input: string }): unknown {
   }
 }
 
-/** Without the bodies of HTTP: that of the request repeats the whole conversation. @internal */
+/**
+ * The reply to store, without the HTTP bodies: the body of the request repeats the whole
+ * conversation. @internal
+ */
 export function replyWith({ request: _, response = {}, ...rest }: Response): ModelReply {
   const { id, modelId, timestamp } = response;
   return {

@@ -57,7 +57,10 @@ export class AgentOutput {
   }
 }
 
-/** If the arguments exceed an event, each of them stays, long texts lose their end, and the question says `cut`. @internal */
+/**
+ * The question about a tool call. If the arguments exceed an event, each of them stays, long texts
+ * lose their end, and the question says `cut`. @internal
+ */
 export function questionAbout(verb: "approve" | "call", { toolName, input }: ToolCall): object {
   for (const charsMax of CUT_CHARS) {
     const json = JSON.stringify(input ?? null, (_, value) =>

@@ -18,7 +18,7 @@ type Settings = AnyAgent["settings"];
 type Generated = Awaited<ReturnType<AnyAgent["generate"]>>;
 
 export interface AgentOptions extends RunOptions {
-  /** For the `callOptionsSchema` of the agent. */
+  /** The call options, for the `callOptionsSchema` of the agent. */
   options?: unknown;
 }
 
@@ -101,7 +101,7 @@ async function runToEnd(
   });
 }
 
-/** Those of calls that have reached no `execute`. */
+/** Emit the results of calls that have reached no `execute`. */
 function emitOtherResults(
   { content, toolCalls }: Generated["finalStep"],
   { output }: AgentRun,

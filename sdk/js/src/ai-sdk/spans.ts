@@ -30,7 +30,10 @@ interface SpanOptions {
   until?: () => AbortSignal;
 }
 
-/** Without a tracer of the program, the span goes to the registered SDK, if any. @internal */
+/**
+ * Run work in a span. Without a tracer of the program, the span goes to the registered SDK, if any.
+ * @internal
+ */
 export function genAiSpan<T>(
   given: Tracer | undefined,
   { operation, target, attributes, until }: SpanOptions,

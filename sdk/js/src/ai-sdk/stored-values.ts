@@ -40,7 +40,7 @@ function kindOf(bytes: Uint8Array): string | undefined {
   return NodeBuffer?.isBuffer(bytes) ? "Buffer" : undefined;
 }
 
-/** Only a Buffer encodes itself in `toString("base64")`. */
+/** Decode stored bytes. Only a Buffer encodes itself in `toString("base64")`. */
 function bytesIn({ text, kind }: { text: string; kind?: string }): Uint8Array | ArrayBuffer {
   if (kind === "Buffer" && NodeBuffer) return NodeBuffer.from(text, "base64");
   return kind === "ArrayBuffer" ? fromBase64(text).buffer : fromBase64(text);

@@ -8,7 +8,7 @@ import { applyChanges, type Change, changesIn, copyOf } from "./contexts.js";
 import type { ToolOutput } from "./conversation/messages.js";
 import { fromStored, toStored } from "./stored-values.js";
 
-/** For the model. @internal */
+/** The text that tells the model of a refusal. @internal */
 export const REFUSAL = "The user has refused this call.";
 const SUBTASK = Symbol("subtask");
 
@@ -155,7 +155,10 @@ async function outcomeOf(toolName: string, work: () => Promise<unknown>): Promis
   }
 }
 
-/** As the SDK shows it to the model. Database clients often throw plain objects. */
+/**
+ * The text of a thrown value, as the SDK shows it to the model. Database clients often throw plain
+ * objects.
+ */
 function textOf(thrown: unknown): string {
   try {
     return typeof thrown === "string"

@@ -1,6 +1,6 @@
 /** Lets the parts of a form wait for each other. */
 
-import { untraced } from "../branches.js";
+import { untraced } from "../inspection/branches.js";
 
 /** Such a wait is neither work nor I/O: the run can suspend during it, and keeps its lockstep. */
 export class Changes {

@@ -25,7 +25,9 @@ export class FanOutFailed extends Error {
   }
 }
 
-/** False inside a step, and for a message that is no task. The forms then store nothing. */
+/**
+ * Whether the forms can store rows. They cannot inside a step, or for a message that is no task.
+ */
 export function canRecord(run: Run): boolean {
   return Boolean(run.link.current.task) && !run.step;
 }
@@ -92,7 +94,10 @@ export function clockMs({ link, store }: Run): number {
   return link.seal ? Date.now() : store.nowMs();
 }
 
-/** The same, but first ask for the time if no reply has told it to this run. */
+/**
+ * Returns the time of the task, and first asks the broker for it if no reply has told it to this
+ * run.
+ */
 export async function synchronizedClockMs(run: Run): Promise<number> {
   const { link, store, waits } = run;
   if (link.current.task && !link.seal && store.hasJournal === undefined)

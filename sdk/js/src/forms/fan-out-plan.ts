@@ -57,12 +57,29 @@ export function planFanOut<Item, Result>(
 }
 
 /** The index of the item for each recorded key, or undefined if the items differ. */
-export function indexesFor(keys: string[], recordedKeys: string[]): number[] | undefined {
-  if (recordedKeys.toSorted().join() !== keys.toSorted().join()) return undefined;
+export function indexesFor<Item, Result>(
+  plan: FanOutPlan<Item, Result>,
+  recordedKeys: string[],
+): number[] | undefined {
+  const recorded = recordedKeys.toSorted().join();
+  const areRecorded = (keys: string[]) => keys.toSorted().join() === recorded;
+  // The release that has started the fan-out may have passed no `key`.
+  const keys = areRecorded(plan.keys) ? plan.keys : digestsWithoutKey(plan.items);
+  if (!keys || !areRecorded(keys)) return undefined;
   const indexes = new Map<string, number[]>(); // the first one is last
   for (const [index, key] of [...keys.entries()].reverse())
     entryOf(indexes, key, () => []).push(index);
   return recordedKeys.map((key) => indexes.get(key)?.pop() as number);
+}
+
+/** Undefined if an item has no JSON: such a fan-out has always had a `key`. */
+function digestsWithoutKey(items: unknown[]): string[] | undefined {
+  try {
+    return items.map(digestOfKey);
+  } catch (failure) {
+    if (failure instanceof Mq9Error) return undefined;
+    throw failure;
+  }
 }
 
 function listOf<Item>(call: string, given: Iterable<Item>): Item[] {
@@ -99,7 +116,10 @@ function hidesData(value: unknown): boolean {
   return inputJson(value) === "{}";
 }
 
-/** Also true for an object literal of another realm, which has its own `Object.prototype`. */
+/**
+ * Whether a value is an object without a class. This is also true for an object literal of another
+ * realm, which has its own `Object.prototype`.
+ */
 function isPlainObject(value: object): boolean {
   const prototype = Object.getPrototypeOf(value);
   return !("toJSON" in value) && (!prototype || !Object.getPrototypeOf(prototype));

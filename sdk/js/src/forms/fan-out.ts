@@ -86,7 +86,7 @@ export class FanOut<Item, Result> {
   async #recordStart(): Promise<void> {
     const { name, limit, keys } = this.plan;
     const start = await decide(this.run, name + START, (id) => ({ id, limit, keys }));
-    const indexes = indexesFor(keys, start.keys);
+    const indexes = indexesFor(this.plan, start.keys);
     if (!indexes) {
       const detail = `other items for "${this.run.storedName(name)}"`;
       return this.run.forFunction(

@@ -6,7 +6,7 @@
  * recorded outcome. So it cannot change the path of a replay, whenever it closes.
  */
 
-import { untraced } from "../branches.js";
+import { untraced } from "../inspection/branches.js";
 import { Event } from "../retry.js";
 import type { Run } from "../run.js";
 import { clockMs } from "./decisions.js";

@@ -8,7 +8,10 @@ const WARNING =
   "the task is suspended, so the `signal` of a wait cannot fire: " +
   "if it is a timeout, use `task.timeout(name, ms, work)`";
 
-/** Before a suspension. A signal that several waits share ends a race, and is no timeout. */
+/**
+ * Report native timeouts before a suspension. A signal that several waits share ends a race, and is
+ * no timeout.
+ */
 export function reportNativeTimeouts(run: Run, waits: Wait[]): void {
   const waitCounts = new Map<AbortSignal, number>();
   for (const signal of waits.flatMap((wait) => programSignalsIn(wait.signal)))

@@ -21,7 +21,7 @@ export async function recordedGenerator(run: Run): Promise<() => number> {
   return generatorFrom(await decide(run, "mq9:random", () => randomHex(SEED_BYTES)));
 }
 
-/** Of version 4. A page without HTTPS has no `crypto.randomUUID`. */
+/** A UUID of version 4. A page without HTTPS has no `crypto.randomUUID`. */
 function newUuid(): string {
   const hex = randomHex(16);
   const variant = (8 + (Number.parseInt(hex.charAt(16), 16) % 4)).toString(16);

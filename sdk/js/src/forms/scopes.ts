@@ -3,8 +3,8 @@
  * block of a timeout, or of `task.branch`. The asynchronous context carries it.
  */
 
-import { Activity } from "../branches.js";
 import { runFunction, type Scope } from "../context.js";
+import { Activity } from "../inspection/branches.js";
 import type { Run } from "../run.js";
 import type { Gate } from "./gates.js";
 import { anySignal } from "./signals.js";
@@ -12,6 +12,8 @@ import { anySignal } from "./signals.js";
 /** The scope around some code, with what it has from all forms around it. */
 export interface FormScope {
   path: string;
+  /** The paths around it, from the inside. A name can contain "/", so `path` hides them. */
+  outerPaths: string[];
   /** Cancels the open calls of the code, and refuses its later ones. */
   signal?: AbortSignal;
   gates: Gate[];
@@ -40,6 +42,7 @@ export function inScope<T>(
   const around = outer.form;
   const form: FormScope = {
     path: around ? `${around.path}/${name}` : name,
+    outerPaths: around ? [around.path, ...around.outerPaths] : [],
     signal: signal ? anySignal(signal, around?.signal) : around?.signal,
     gates: [...(around?.gates ?? []), ...(gate ? [gate] : [])],
   };

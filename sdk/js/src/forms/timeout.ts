@@ -8,9 +8,10 @@
  * scope: a call that the first run has refused must not take the record of one after the block.
  */
 
-import { untraced } from "../branches.js";
 import type { Scope } from "../context.js";
 import { invalidRequest, TimeoutExpired } from "../errors.js";
+import { errorChain, hasCode } from "../failures.js";
+import { untraced } from "../inspection/branches.js";
 import { DELAY_MS_MAX } from "../limits.js";
 import type { Call } from "../replay/calls.js";
 import type { Run } from "../run.js";
@@ -71,7 +72,7 @@ export class Timeout<T> {
     const signal = ownSignal(this.#cancelingBlock.signal);
     const block = inScope(run, scope, { name: id, signal, gate }, work);
     try {
-      await this.#untilEnd(block);
+      await this.#untilEnd(block, deadlineMs);
       if (this.#timerEnd) throw this.#timerEnd.failure;
       return await block;
     } catch (failure) {
@@ -88,16 +89,26 @@ export class Timeout<T> {
   }
 
   /** Return when the block has ended in time, or `#timerEnd` is set. */
-  async #untilEnd(block: Promise<unknown>): Promise<void> {
+  async #untilEnd(block: Promise<unknown>, deadlineMs: number): Promise<void> {
     const { run } = this;
     let hasEnded = false;
-    const onEnded = () => {
+    let failure: unknown;
+    const onEnded = (thrown?: unknown) => {
       hasEnded = true;
+      failure = thrown;
       this.#changes.notify();
     };
-    block.then(onEnded, onEnded);
+    block.then(() => onEnded(), onEnded);
     await this.#changes.until(() => hasEnded || Boolean(this.#timerEnd));
     if (this.#timerEnd) return;
+
+    // A `RetryLater` must not postpone the timeout. Before the deadline, the worker shortens its
+    // delay. After it, the block waits for the timer, which it would outrun in every run.
+    const deferrals = this.#newDeferralsIn(failure);
+    const remainingMs = deadlineMs - clockMs(run);
+    if (deferrals.length && remainingMs <= 0)
+      return this.#changes.until(() => Boolean(this.#timerEnd));
+    for (const deferral of deferrals) run.link.limitDeferral(deferral, remainingMs);
 
     const { ended, dropped } = this.#sleep?.record ?? {};
     const hasOutcome = ended && !dropped;
@@ -108,6 +119,14 @@ export class Timeout<T> {
     // The block has won against an outcome that is stored already, as when a worker gets a timely
     // answer after the deadline. Store this before the function acts on it.
     if (hasOutcome) await untraced(() => run.forFunction(run.dispatcher.hold(() => run.flush())));
+  }
+
+  /** Empty if an earlier run has left the block in time, and has continued after it. */
+  #newDeferralsIn(failure: unknown): unknown[] {
+    const { run } = this;
+    const deferrals = [...errorChain(failure)].filter((each) => hasCode(each, "RETRY_LATER"));
+    if (!deferrals.length || !canRecord(run)) return [];
+    return run.replay.isBehind() || this.#sleep?.record?.dropped ? [] : deferrals;
   }
 
   async #runTimer(deadlineMs: number): Promise<void> {

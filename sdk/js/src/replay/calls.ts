@@ -60,32 +60,40 @@ export class Call implements Topic {
   cause = 0;
   /** Identifies the item of a fan-out, or the block of a timeout, that makes the call. */
   scope = 0;
+  /** The scopes around that one, from the inside. */
+  outerScopes: number[] = [];
   /** It is in the sequence of the function itself, outside every scope. */
   main = false;
-  /** It is in the sequence of its scope. */
+  /** Whether the call is in the sequence of its scope. */
   ordered = false;
-  /** Its branch has inherited the cause, and has received no outcome itself. */
+  /** Whether the call's branch has inherited the cause, and has received no outcome itself. */
   forked = false;
-  /** It can have the arguments of another item than in the first run. */
+  /** Whether the call can have the arguments of another item than in the first run. */
   shuffled = false;
-  /** It follows a race that no outcome has decided. */
+  /** Whether the call follows a race that no outcome has decided. */
   raced = false;
-  /** Not 0: something other than an outcome has woken its branch, after this time. */
+  /**
+   * The time after which something other than an outcome has woken the call's branch; 0 if nothing
+   * has.
+   */
   lateMs = 0;
-  /** Its file and line, for people. */
+  /** The file and line of the call, for people. */
   site = "";
 
   // How it is matched.
 
   /** `input` is an explicit key. */
   keyed = false;
-  /** It has no name of its own, so its position says nothing. */
+  /** Whether the call has no name of its own, so its position says nothing. */
   exact = false;
   /** A replay may skip it. */
   optional = false;
-  /** It gets a `place`: its number among the calls with this name. */
+  /** Whether the call gets a `place`: its number among the calls with this name. */
   placed = false;
-  /** It records a decision of an explicit form, and has no work that could end by itself. */
+  /**
+   * Whether the call records a decision of an explicit form, and has no work that could end by
+   * itself.
+   */
   isDecision = false;
   /** For a subtask without a name: the start of its key in the broker. */
   child = "";
@@ -94,9 +102,9 @@ export class Call implements Topic {
 
   /** The calls whose errors its branch has received last. */
   reactsTo: Call[] = [];
-  /** It is made only because this call has failed. */
+  /** The call whose failure is the only reason for this call. */
   handles?: Call;
-  /** Its branch has waited for other branches, and may have seen their errors. */
+  /** Whether the call's branch has waited for other branches, and may have seen their errors. */
   joins = false;
 
   // Set by the machine.
@@ -105,7 +113,7 @@ export class Call implements Topic {
   number = 0;
   key = "";
   place = 0;
-  /** It was made out of lockstep. */
+  /** Whether the call was made out of lockstep. */
   timed = false;
   /** An earlier call is equal, but uses another unseen object. */
   twin = false;
@@ -139,7 +147,7 @@ export class Mismatch extends Error {
   }
 }
 
-/** Of a call that the machine has released. */
+/** The record of a call that the machine has released. */
 export function recordOf(call: Call): Recorded {
   return call.record as Recorded;
 }

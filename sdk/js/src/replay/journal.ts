@@ -52,7 +52,10 @@ const DEFAULTS: Partial<Record<JournalEvent["is"], Fields>> = {
 export interface Identity {
   name: string;
   key: string;
-  /** 0: only a row with the same key belongs to the call. */
+  /**
+   * The number of the call among those with its name. With 0, only a row with the same key belongs
+   * to the call.
+   */
   place: number;
 }
 
@@ -111,12 +114,12 @@ export interface Row extends Identity {
   error?: string;
   /** Events, without the fields that have their default. */
   order?: Fields[];
-  /** 0 while the broker does not have the row. */
+  /** The number of the row, or 0 while the broker does not have it. */
   number: number;
   dueMs: number;
   /** When the broker stored it. Only a row that an earlier run has stored has this. */
   timeMs?: number;
-  /** That has stored the row. */
+  /** The attempt that has stored the row. */
   attempt?: number;
   /** The round in which a subtask was submitted. */
   round?: number;
@@ -159,27 +162,29 @@ export class Recorded {
   dropped?: Dropped;
   /** Later outcomes wait for this call. */
   isRequired = false;
-  /** It is found by key and place alone. */
+  /** Whether the record is found by key and place alone. */
   isByName = false;
   /** The snapshot replaces it. */
   isSaved = false;
-  /** By a call of this run. */
+  /** Whether a call of this run has claimed the record. */
   isClaimed = false;
-  /** It has followed an error whose call runs again. */
+  /** Whether a stall has stopped waiting for the call. */
+  isSkipped = false;
+  /** Whether the record has followed an error whose call runs again. */
   isAfterVoid = false;
-  /** It has failed, and has run again or will. */
+  /** Whether the call has failed, and has run again or will. */
   wasVoided = false;
-  /** Only an equal call can claim it, and it holds up no other. */
+  /** Whether the record is retired: only an equal call can claim it, and it holds up no other. */
   isRetired = false;
   /** An equal record replaces it, so no call can claim it. */
   isSuperseded = false;
   /** The calls that were made only for its error. */
   readonly handlers: Recorded[] = [];
-  /** That of `began`, or 0 if the snapshot replaces that outcome. */
+  /** The cause in `began`, or 0 if the snapshot replaces that outcome. */
   cause = 0;
   /** See lockstep.ts. */
   phase = 0;
-  /** That has stored the call. */
+  /** The attempt that has stored the call. */
   attempt = 0;
 
   constructor(public began: Began) {
@@ -221,7 +226,7 @@ export class Journal {
   version = "";
   /** The decisions of operators. */
   readonly repairs: Row[];
-  /** For the next row. */
+  /** The events for the next row. */
   unwritten: JournalEvent[] = [];
   readonly #byId = new Map<number, Recorded>();
   readonly #openByKey = new Map<string, Recorded>();

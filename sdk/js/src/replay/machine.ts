@@ -157,7 +157,10 @@ export class Replay {
     canceled.splice(canceled.findLastIndex((each) => each.number < call.number) + 1, 0, call);
   }
 
-  /** False if the task has passed this point without the marker. */
+  /**
+   * Whether the task takes the patched code. It does not if it has passed this point without the
+   * marker.
+   */
   patched(name: string): boolean {
     let isNew = this.#patches.get(name);
     if (isNew !== undefined) return isNew;
@@ -238,6 +241,7 @@ export class Replay {
     this.position = Math.max(this.position, at);
     this.open.delete(call);
     this.#received.delivered.add(call);
+    this.matcher.onDelivered(call, at);
     if (hasError(call)) this.#onFailure(call);
     return call;
   }
@@ -361,8 +365,10 @@ export class Replay {
       return false;
     const counts = new Counter<string>();
     for (const call of this.#held) counts.add(identityOf(call));
+    const inOrder = matcher.claimedInOrder(this.#held);
+    const waits = matcher.newestWaits(this.open);
     return this.#takeEach((call) =>
-      matcher.equalElsewhere(call, queued, counts.get(identityOf(call)) > 1),
+      matcher.equalElsewhere(call, inOrder, waits, queued, counts.get(identityOf(call)) > 1),
     );
   }
 
@@ -408,8 +414,7 @@ export class Replay {
     for (const call of this.#decisions.isEmpty ? [] : this.#held) {
       const record = this.matcher.blocker(call);
       if (!record) continue;
-      const isSingledOut = this.matcher.index.peers(call).singledOut(call).includes(record);
-      const isCertain = call.inSequence || isSingledOut || !queued;
+      const isCertain = this.#isOnlyClaimant(call, record, queued);
       const decision = this.#decisions.find(call, record, isCertain);
       if (decision === "accept") this.#claim(call, record);
       if (decision === "run") this.#runInstead(call, record);
@@ -417,12 +422,36 @@ export class Replay {
     return this.#held.size < count;
   }
 
+  /** Whether nothing suggests that the blocker of a call belongs to a queued branch. */
+  #isOnlyClaimant(call: Call, record: Recorded, queued: boolean): boolean {
+    const isSingledOut = this.matcher.index.peers(call).singledOut(call).includes(record);
+    return call.inSequence || isSingledOut || !queued;
+  }
+
+  /**
+   * Whether a skip would pass over the outcome of this call, which a release has changed.
+   *
+   * Later outcomes would then win the races that this call has won in the first run. The record of
+   * a renamed step could also go to a later call that still has the old name.
+   */
+  #wouldOvertake([call, record]: Pair, position: number, queued: boolean): boolean {
+    if (!record.ended || record.isAfterVoid || record.began.after >= position) return false;
+    const isOnlyClaimant = this.#isOnlyClaimant(call, record, queued);
+    if (record.began.name !== call.name) {
+      // Out of lockstep, a semaphore can have admitted another item with a name of its own.
+      return isOnlyClaimant || this.matcher.lockstep.holdsFor(call, record);
+    }
+    return isOnlyClaimant && differingArguments(call, record).length > 0;
+  }
+
   /** Stop waiting for the calls before this position. Their records stay available. */
   #skipExpected(position: number, queued: boolean): boolean {
     const first = this.missing();
     if (!first || first.began.after >= position) return false;
-    const blocked = this.#isStrict && this.#firstBlocked();
-    if (blocked) throw this.matcher.mismatch(...blocked); // an operator can decide this one
+    const blocked = this.#blocked();
+    const overtakes = blocked.some((each) => this.#wouldOvertake(each, position, queued));
+    // An operator can decide this mismatch.
+    if (blocked[0] && (this.#isStrict || overtakes)) throw this.matcher.mismatch(...blocked[0]);
     // A call that has run in place of a record cannot give its outcome in the recorded order.
     if (first.began.after < this.#firstReplacedId) {
       const actual = firstOf(this.#held) ?? firstOf(this.open);
@@ -435,16 +464,17 @@ export class Replay {
       if (record.began.after >= position) break;
       this.#checkNotTaken(this.matcher.misplacedTwin(record));
       record.isRequired = false;
+      record.isSkipped = true;
     }
     return true;
   }
 
-  #firstBlocked(): Pair | undefined {
-    for (const call of this.#held) {
+  /** The held calls that an unclaimed record blocks, each with that record. */
+  #blocked(): Pair[] {
+    return [...this.#held].flatMap((call): Pair[] => {
       const record = this.matcher.blocker(call);
-      if (record) return [call, record];
-    }
-    return undefined;
+      return record ? [[call, record]] : [];
+    });
   }
 
   /**
@@ -454,7 +484,7 @@ export class Replay {
    * the other calls go first, and the task pauses only if that does not help.
    */
   #passGate(queued: boolean): void {
-    const blocked = this.#firstBlocked();
+    const [blocked] = this.#blocked();
     if (blocked && !(queued || blocked[1].isAfterVoid)) throw this.matcher.mismatch(...blocked);
     for (const call of this.#held) if (!this.matcher.blocker(call)) this.#begin(call);
     const canProceed = this.#unstarted.size > 0 || [...this.open].some(isRunningStep);
@@ -537,7 +567,7 @@ export class Replay {
 
   // --- Snapshots, and the end of the function -------------------------------------------------------------------
 
-  /** Before a snapshot: the next row has what must outlast the earlier ones. */
+  /** Adds the events that must outlast the earlier rows to the next row, before a snapshot. */
   mark(): void {
     this.#events.push({ is: "mark", last: this.#last, version: this.version });
     for (const [name, isNew] of this.#patches)

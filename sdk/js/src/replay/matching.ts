@@ -20,7 +20,7 @@ import {
   type MismatchCode,
 } from "./calls.js";
 import { entryOf, firstOf, itemAt } from "./collections.js";
-import type { Journal, Recorded } from "./journal.js";
+import type { CallKind, Journal, Recorded } from "./journal.js";
 import { Lockstep } from "./lockstep.js";
 import type { Peers } from "./peers.js";
 import { identityOf, RecordIndex, recordedIdentity } from "./record-index.js";
@@ -32,6 +32,8 @@ import { tokenFor } from "./repairs.js";
  */
 export type Stall = "free" | "queued";
 export type Pair = [call: Call, record: Recorded];
+
+const WAITS: CallKind[] = ["sleep", "signal", "answer", "result"];
 
 /** Answers the questions of one run. Only the methods that begin with `on` change its state. */
 export class Matcher {
@@ -45,6 +47,8 @@ export class Matcher {
   readonly #firstEqual = new Map<string, Call>(); // by identity and cause
   readonly #twins = new Set<string>(); // by identity and cause
   readonly #timedEquals = new Set<string>(); // the same: one of them was made out of lockstep
+  readonly #scopeTwins = new Map<number, Call>(); // by scope: its latest twin
+  readonly #scopePositions = new Map<number, number>(); // by scope: the highest one received
   readonly #borrowers = new Map<string, Call>(); // by the identity of the record that each has
   readonly #retriedIds = new Map<number, number>(); // by scope: the first late success
   readonly #settledForks = new Set<number>(); // causes whose branches have matched by position
@@ -74,9 +78,23 @@ export class Matcher {
     if (byKey) return byKey;
     const record = index.identical(call) ?? (call.inSequence && index.identicalInSequence(call));
     if (!record || index.hasOlderForm(call, record)) return undefined;
-    if (call.inSequence) return record;
+    if (call.inSequence) return this.#mayBeOfBranch(call) ? undefined : record;
     const mustWait = this.#isAmbiguous(call, record) || this.#mayGetTwin(call, record);
     return mustWait ? undefined : record;
+  }
+
+  /**
+   * Whether a call of the function, without arguments, also fits an older record of a branch.
+   *
+   * In some clients, a branch that is alone counts as the function itself. So if a release has
+   * changed the cause of the call, the record of the branch and a later one fit equally well.
+   */
+  #mayBeOfBranch(call: Call): boolean {
+    if (hasArguments(call) || !call.main || this.index.identical(call)) return false;
+    const own = this.index.identicalInSequence(call);
+    if (!own) return false;
+    const oldest = firstOf(this.index.withArguments(call)) ?? own;
+    return oldest.began.id < own.began.id && !(oldest.inSequence || oldest.scope);
   }
 
   /**
@@ -90,6 +108,19 @@ export class Matcher {
     if (!this.#twins.has(key) || this.lockstep.holdsFor(call, record)) return false;
     const hasTimedTwin = [key, recordedTwinKey(record)].some((each) => this.#timedEquals.has(each));
     return hasTimedTwin || record.cause !== this.index.causeOf(call);
+  }
+
+  /**
+   * Whether a twin in a scope comes behind a call that a release has added to that scope.
+   *
+   * All calls in a scope have the scope as their cause, so its twins have only their order. If each
+   * of them waits for its own added call, the ends of those calls decide that order.
+   */
+  #isDelayedTwin(call: Call): boolean {
+    const position = this.#scopePositions.get(call.scope);
+    if (!position || !this.#twins.size || !this.#twins.has(this.#twinKey(call))) return false;
+    const record = this.index.identical(call);
+    return record?.isSkipped === true && record.began.after < position;
   }
 
   /**
@@ -122,25 +153,81 @@ export class Matcher {
   }
 
   /**
+   * The records that the order of the held calls can assign, whatever their cause.
+   *
+   * Equal calls start in their recorded order only if one outcome has caused all of them, and none
+   * is missing. If each branch waits for its own added step, those steps decide the order.
+   */
+  claimedInOrder(held: Iterable<Call>): Set<Recorded> {
+    const claimants = new Map<Recorded, Call[]>();
+    for (const call of held) {
+      const first = firstOf(this.index.withArguments(call));
+      if (first) entryOf(claimants, first, () => []).push(call);
+    }
+    const inOrder = new Set<Recorded>();
+    for (const [first, calls] of claimants) {
+      const records = () => this.index.withArguments(calls[0] as Call);
+      const causes = new Set(calls.filter((each) => !each.scope).map((each) => each.cause));
+      const lacksCall = itemAt(records(), calls.length)?.began.after === first.began.after;
+      if (causes.size > 1 || lacksCall) continue;
+      for (const [, record] of zip(calls, records())) inOrder.add(record);
+    }
+    return inOrder;
+  }
+
+  /** For each scope, the latest attempt that has begun a wait which is still open. */
+  newestWaits(openCalls: Iterable<Call>): Map<number, number> {
+    const attempts = new Map<number, number>();
+    for (const call of openCalls) {
+      const { record, scope } = call;
+      if (!WAITS.includes(call.kind) || !(record || this.isNew(call))) continue;
+      const isRecorded = record && record.began.id <= this.journal.last;
+      const attempt = isRecorded ? record.attempt : Number.POSITIVE_INFINITY;
+      attempts.set(scope, Math.max(attempts.get(scope) ?? 0, attempt));
+    }
+    return attempts;
+  }
+
+  /**
    * At a stall: the record that differs only in its cause, its scope or its key.
    *
    * A release has changed the code around the call, or a pool has given its item to another worker.
+   * `inOrder`: see `claimedInOrder`. `waits`: see `newestWaits`.
    * `isContested`: another waiting call has the same name and arguments.
    */
-  equalElsewhere(call: Call, queued: boolean, isContested: boolean): Recorded | undefined {
+  equalElsewhere(
+    call: Call,
+    inOrder: Set<Recorded>,
+    waits: Map<number, number>,
+    queued: boolean,
+    isContested: boolean,
+  ): Recorded | undefined {
     const [record, second] = this.index.withArguments(call);
     if (!record || this.#isAmbiguous(call, record) || this.#hasEqualTwin(record)) return undefined;
+    if (this.#mayBeOfBranch(call)) return undefined;
     const isDescribed = hasArguments(call) && call.kind !== "sleep";
     if (isDescribed && !(call.unseen && second)) return record;
+    if (this.#ownerMayBeWaiting(call, record, waits)) return undefined;
 
     // Without arguments, only the order can say that the record is not that of another branch.
     const isInLockstep = this.lockstep.holdsFor(call, record);
     const startsInOrder = call.forked && !(call.shuffled || record.isAfterVoid);
-    if (startsInOrder && isInLockstep)
+    if (startsInOrder && isInLockstep && inOrder.has(record))
       return !second || second.cause === record.cause ? record : undefined;
     const ownerMayBeLate = call.main && !(record.inSequence || isInLockstep);
     const hasRival = isContested || (second && overlap(record, second));
     return queued || ownerMayBeLate || hasRival ? undefined : record;
+  }
+
+  /**
+   * Whether a release may have put an open wait before the call that has made this record.
+   *
+   * A stall comes after the running steps, but not after waits, which can take days. Only a skip in
+   * lockstep shows a release: out of lockstep, unchanged code skips records too.
+   */
+  #ownerMayBeWaiting(call: Call, record: Recorded, waits: Map<number, number>): boolean {
+    const hasNewerWait = (waits.get(record.scope) ?? 0) > record.attempt;
+    return hasNewerWait && this.hasAbandonedRecords && this.lockstep.holdsFor(call, record);
   }
 
   /** Whether one of these twins has come unchanged. The others have then lost their order. */
@@ -218,7 +305,7 @@ export class Matcher {
     const isConfirmed = peers.singledOut(call).includes(record);
     const isRefuted = !isConfirmed && peers.unclaimedSingledOut(call);
     if (isRefuted || this.index.hasOlderForm(call, record)) return false;
-    if (!this.#hasCertainOrder(call, record)) return false;
+    if (!this.#hasCertainOrder(call, record) || this.#mayBeOfBranch(call)) return false;
     if (call.inSequence) {
       const isPassed = record.began.id < call.passed;
       return !isPassed && (isConfirmed || !this.#mayFollowOldError(record));
@@ -371,17 +458,26 @@ export class Matcher {
     return isReplayed && !this.lockstep.holdsFor(call, first.record) ? first : undefined;
   }
 
-  /** If one twin does not come, another one: it may have taken the wrong record. */
+  /**
+   * A twin that may have the wrong record, because this call does not come.
+   *
+   * The missing call is another twin, or has preceded the twins of its scope, and so may have
+   * decided their order.
+   */
   misplacedTwin(skipped: Recorded): Call | undefined {
     const key = recordedTwinKey(skipped);
     const first = this.#firstEqual.get(key);
-    return this.#twins.has(key) && first?.record ? first : undefined;
+    if (this.#twins.has(key) && first?.record) return first;
+    const twin = this.#scopeTwins.get(skipped.scope);
+    if (!twin?.record || !skipped.ended) return undefined;
+    return skipped.ended.at <= twin.record.began.after ? twin : undefined;
   }
 
   // --- Events ------------------------------------------------------------------------------------
 
   onCall(call: Call): void {
     this.keys.assign(call);
+    if (this.#isDelayedTwin(call)) this.lockstep.leave();
     this.lockstep.onCall(call);
     call.passed = this.#highestClaimed.get(keyOf(call.kind, call.name, call.scope)) ?? 0;
     if (call.timed) this.#timedEquals.add(this.#twinKey(call));
@@ -389,6 +485,13 @@ export class Matcher {
     const key = this.#twinKey(call);
     call.twin = entryOf(this.#firstEqual, key, () => call).unseen !== call.unseen;
     if (call.twin) this.#twins.add(key);
+    if (call.twin && call.scope) this.#scopeTwins.set(call.scope, call);
+  }
+
+  /** A call has received the outcome at this position. */
+  onDelivered({ scope }: Call, position: number): void {
+    if (!scope) return;
+    this.#scopePositions.set(scope, Math.max(this.#scopePositions.get(scope) ?? 0, position));
   }
 
   /** A new call has joined a sequence, whose order tells it from later equal calls. */
@@ -438,7 +541,7 @@ function recordedTwinKey(record: Recorded): string {
   return keyOf(recordedIdentity(record), record.cause);
 }
 
-/** As many pairs as the shorter list has elements. */
+/** Pair calls with records: as many pairs as the shorter list has elements. */
 function zip(calls: Call[], records: Iterable<Recorded>): Pair[] {
   const pairs: Pair[] = [];
   for (const record of records) {

@@ -13,7 +13,7 @@ import type { Recorded } from "./journal.js";
 /** Records with one name or one function. `remove` must learn of each that is claimed. */
 export class Peers {
   readonly unclaimed = new Set<Recorded>();
-  /** Of the unclaimed records that have followed no void error. */
+  /** The number of unclaimed records that have followed no void error. */
   firmCount = 0;
   readonly #oldestFirst: RecordQueue;
   readonly #newestFirst: RecordQueue;

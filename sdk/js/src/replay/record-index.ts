@@ -94,7 +94,7 @@ export class RecordIndex {
     for (const peers of this.#peersOf.get(record) ?? []) peers.remove(record);
   }
 
-  /** From now on, only an equal call can claim this record, and it holds up no call. */
+  /** Retires a record: from now on, only an equal call can claim it, and it holds up no call. */
   retire(record: Recorded): void {
     record.isRetired = true;
     record.isRequired = false;
@@ -161,7 +161,7 @@ export class RecordIndex {
     return this.#similar.all("input", call.kind, call.name, call.input, this.causeOf(call));
   }
 
-  /** Those with equal arguments and function, whatever their cause, scope or key. */
+  /** Returns the records with equal arguments and function, whatever their cause, scope or key. */
   withArguments(call: Call): Iterable<Recorded> {
     const contents = [contentOf(call.args), [call.plain || call.input, call.captured]];
     const keys = rivalForms(call).flatMap((form) =>
@@ -193,10 +193,25 @@ export class RecordIndex {
    */
   hasOlderForm(call: Call, record: Recorded): boolean {
     const { kind, name, scope, keyed, work } = call;
+    if (call.outerScopes.length && this.#hasOlderInOuterScope(call)) return true;
     if (!this.#mixedNames.has(keyOf(kind, name))) return false;
     const older = firstOf(this.withArguments(call)) ?? this.#oldestBeforeScopes(call);
     if (!older || older.began.id >= record.began.id) return false;
     return !this.#members.first("form", kind, name, older.attempt, Boolean(scope), keyed, work);
+  }
+
+  /**
+   * Whether an outer scope has an unclaimed record with this name from an earlier attempt.
+   *
+   * If the scope of the call has got the name only later, a release may have added that scope.
+   */
+  #hasOlderInOuterScope({ kind, name, scope, outerScopes }: Call): boolean {
+    const first = this.#members.first("name", kind, name, scope, false);
+    if (!first) return false;
+    return outerScopes.some((outer) => {
+      const older = this.#peersWith("name", kind, name, outer, false).firstUnclaimed;
+      return older && older.began.id < first.began.id && older.attempt !== first.attempt;
+    });
   }
 
   /** If a release has added scopes and the arguments vary, this record can be the call's. */
@@ -205,7 +220,7 @@ export class RecordIndex {
     return scope && !oldest?.scope ? oldest : undefined;
   }
 
-  /** Those with the name of the call in its sequence, or else with its cause. */
+  /** Returns the records with the name of the call in its sequence, or else with its cause. */
   nextInOrder(call: Call): Iterable<Recorded> {
     return this.#similar.all(...this.orderKey(call));
   }
@@ -221,7 +236,10 @@ export class RecordIndex {
 
   // --- Peers, which include claimed records ------------------------------------------------------
 
-  /** If the attempt that has stored a record has used both names, they are two steps. */
+  /**
+   * Whether the call may be the recorded step under a new name. If the attempt that has stored a
+   * record has used both names, they are two steps.
+   */
   mayBeRenamed({ kind, name }: Call, record: Recorded): boolean {
     return !this.#members.first("named", kind, name, record.attempt);
   }
@@ -289,11 +307,12 @@ export function recordedIdentity({ began, input, captured }: Recorded): string {
 /**
  * The forms of the records that could belong to a call.
  *
- * Two keys or two scopes tell calls apart. But a release can add or remove a key or a scope.
+ * Two keys or two scopes tell calls apart. But a release can add or remove a key or a scope, and
+ * add a scope inside another one.
  */
-function rivalForms({ scope, keyed }: Call): Form[] {
+function rivalForms({ scope, outerScopes, keyed }: Call): Form[] {
   const forms: Form[] = [];
-  for (const each of scope ? [scope, 0] : [0, ANY_SCOPE]) {
+  for (const each of scope ? [scope, ...outerScopes, 0] : [0, ANY_SCOPE]) {
     forms.push([each, false]);
     if (!keyed) forms.push([each, true]);
   }

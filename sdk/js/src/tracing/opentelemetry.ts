@@ -10,10 +10,10 @@
  * which the code works. So a trace continues through a program that does not take part in it.
  */
 
-import { untraced } from "../branches.js";
 import { newContext } from "../context.js";
 import { Mq9Error } from "../errors.js";
 import { deciding, hasCode } from "../failures.js";
+import { untraced } from "../inspection/branches.js";
 import { className } from "../reason.js";
 import { Suspended } from "../waits.js";
 import { isValid, type Parent, type SpanContext } from "./trace-context.js";
@@ -36,7 +36,7 @@ export interface EndableSpan {
 
 export interface Span extends EndableSpan, Parent {
   updateName(name: string): unknown;
-  /** From version 1.9 of the API on. */
+  /** Adds a link. The API has this method from version 1.9 on. */
   addLink?(link: { context: SpanContext; attributes: Attributes }): unknown;
 }
 
@@ -52,7 +52,7 @@ export interface Tracer {
 interface SpanOptions {
   kind: number;
   attributes: Attributes;
-  /** In milliseconds since 1970; now by default. */
+  /** The start of the span, in milliseconds since 1970; now by default. */
   startTime?: number;
 }
 
@@ -135,7 +135,10 @@ export function runIn<T>(span: Span | undefined, parent: Parent | undefined, cal
   return manager ? manager.with(manager.active().setValue(CURRENT_SPAN, span), run) : run();
 }
 
-/** With an `errorType`, the span has failed. It gets no text, which could contain a payload. */
+/**
+ * End a span. With an `errorType`, the span has failed. It gets no text, which could contain a
+ * payload.
+ */
 export function endSpan(span: EndableSpan | undefined, errorType?: string): void {
   if (!span) return;
   if (errorType) {

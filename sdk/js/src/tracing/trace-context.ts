@@ -8,7 +8,7 @@ const FORM =
   /^(?!ff)([0-9a-f]{2})-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(-.*)?$/;
 const NO_TRACE = "0".repeat(32);
 
-/** As in the API of OpenTelemetry. */
+/** The context of a span, as in the API of OpenTelemetry. */
 export interface SpanContext {
   traceId: string;
   spanId: string;

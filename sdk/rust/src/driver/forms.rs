@@ -22,6 +22,8 @@ impl Runs {
                 let pay = |task, item| self.labeled_step(task, "pay", item);
                 task.map("payments", items, pay).limit(2).await?.into()
             }
+            "first_key" => self.first_key(&task, items).await?.into(),
+            "deferral" => self.deferral(&task).await?,
             "deadline" => deadline(&task, items).await?,
             "approvals" => approvals(&task, items).await?,
             "values" => self.values(&task).await?,
@@ -39,6 +41,27 @@ impl Runs {
     ) -> Result<Value, Error> {
         task.step(name, self.tries("try", &self.worker, &label))
             .await
+    }
+
+    async fn first_key(&self, task: &RunningTask, items: Vec<String>) -> Result<Vec<Value>, Error> {
+        let pay = |task, item| self.labeled_step(task, "pay", item);
+        let payments = task.map("payments", items, pay).limit(1);
+        if task.message.attempt > 1 {
+            payments.key(|item| item.to_uppercase()).await
+        } else {
+            payments.await
+        }
+    }
+
+    async fn deferral(&self, task: &RunningTask) -> Result<Value, Error> {
+        let poll = |task| async move {
+            self.labeled_step(task, "poll", "poll".into()).await?;
+            Err(Error::retry_later(7 * DAY, "pending"))
+        };
+        match task.timeout("day", DAY, poll).await {
+            Err(Error::Expired(_)) => Ok("expired".into()),
+            result => result,
+        }
     }
 
     async fn orders(&self, task: &RunningTask, items: Vec<String>) -> Result<Value, Error> {

@@ -50,7 +50,7 @@ struct Shared<R> {
 #[derive(Clone, PartialEq)]
 enum Consumer {
     Busy,
-    /// For a position that no outcome has named yet.
+    /// The consumer waits for a position that no outcome has named yet.
     Waiting,
     Left(Result<(), Error>),
 }
@@ -152,7 +152,7 @@ impl Choice {
 
 /// One fan-out in one run.
 pub(super) struct Coordinator<'a, 'r, I, R> {
-    /// For its own calls.
+    /// The scope for the coordinator's own calls.
     pub scope: Scope,
     pub id: String,
     pub done_name: String,
@@ -329,7 +329,8 @@ impl<'a, I, R: 'a> Coordinator<'a, '_, I, R> {
         }
     }
 
-    /// If the cause ends the attempt, the recorded stop is void with it, and the items continue.
+    /// Handles the recorded stop of the fan-out. If the cause ends the attempt, the recorded stop
+    /// is void with it, and the items continue.
     fn on_stopped(
         &self,
         stop: &Choice,

@@ -75,7 +75,8 @@ impl Execution {
 }
 
 impl Scope {
-    /// False inside a step, and for a message that is no task. The forms then store nothing.
+    /// Whether the forms can store rows. They cannot inside a step, or for a message that is no
+    /// task.
     pub(super) fn can_record(&self) -> bool {
         !self.run.id.is_empty() && self.step.is_none()
     }
@@ -110,7 +111,8 @@ impl Run {
         }
     }
 
-    /// The same. This first asks for the time if no reply has told it to this run.
+    /// Returns the time of the task, and first asks the broker for it if no reply has told it to
+    /// this run.
     pub(super) async fn synchronized_clock_ms(&self) -> Result<i64, Error> {
         let link = &self.link;
         if !link.task.is_empty() && link.head().is_none() && !self.store.has_clock() {

@@ -29,6 +29,9 @@ const KEY_DIGITS: usize = 12;
 /// Starts the function of the program for an item.
 pub(super) type Function<'a, I, R> = Box<dyn FnMut(RunningTask, I) -> Pending<'a, R> + Send + 'a>;
 
+/// Returns the digests that the items have without a key.
+type ItemDigests<I> = fn(&[I]) -> Result<Vec<String>, Error>;
+
 /// The keys of the items are their own JSON. [`Map::key`] replaces it.
 pub struct ItemKeys;
 
@@ -36,7 +39,7 @@ pub struct ItemKeys;
 pub struct GivenKeys(Result<Vec<String>, Error>);
 
 /// Gives the items of a fan-out their keys.
-#[diagnostic::on_unimplemented(note = "the items need `Serialize`, or else a `.key(...)`")]
+#[diagnostic::on_unimplemented(note = "the items need `Serialize`, or else an `.opaque_key(...)`")]
 pub trait Keys<I> {
     /// A digest for each item.
     fn digests(self, items: &[I]) -> Result<Vec<String>, Error>;
@@ -86,6 +89,8 @@ struct Plan<'a, I, R> {
     items: Vec<I>,
     function: Function<'a, I, R>,
     limit: Option<usize>,
+    /// Set if the items have a key, which an earlier release may not have given them.
+    digests_without_key: Option<ItemDigests<I>>,
 }
 
 impl RunningTask {
@@ -111,6 +116,7 @@ impl RunningTask {
             items: items.into_iter().take(ITEMS_MAX + 1).collect(), // an iterator can be endless
             function: Box::new(move |task, item| Box::pin(function(task, item))),
             limit: None,
+            digests_without_key: None,
         };
         Map {
             plan,
@@ -143,7 +149,22 @@ impl<'a, I, R, K> Map<'a, I, R, K> {
 
     /// What identifies an item in each run, such as its id; by default its whole JSON. A replay may
     /// have the items in another order, but other keys pause the task. Equal keys are an error.
-    pub fn key<T: Serialize>(self, mut key: impl FnMut(&I) -> T) -> Map<'a, I, R, GivenKeys> {
+    ///
+    /// A release can add a key to a fan-out that has begun without one, whose items are then
+    /// recognized by their JSON. For items without JSON, use [`opaque_key`](Self::opaque_key).
+    pub fn key<T: Serialize>(mut self, key: impl FnMut(&I) -> T) -> Map<'a, I, R, GivenKeys>
+    where
+        I: Serialize,
+    {
+        self.plan.digests_without_key = Some(|items| ItemKeys.digests(items));
+        self.opaque_key(key)
+    }
+
+    /// Like [`key`](Self::key), for items that do not implement `Serialize`.
+    pub fn opaque_key<T: Serialize>(
+        self,
+        mut key: impl FnMut(&I) -> T,
+    ) -> Map<'a, I, R, GivenKeys> {
         let digests = self
             .plan
             .items
@@ -191,8 +212,19 @@ impl<'a, I, R, K> AsCompleted<'a, I, R, K> {
     }
 
     /// See [`Map::key`].
-    pub fn key<T: Serialize>(self, key: impl FnMut(&I) -> T) -> AsCompleted<'a, I, R, GivenKeys> {
+    pub fn key<T: Serialize>(self, key: impl FnMut(&I) -> T) -> AsCompleted<'a, I, R, GivenKeys>
+    where
+        I: Serialize,
+    {
         AsCompleted(self.0.key(key))
+    }
+
+    /// See [`Map::opaque_key`].
+    pub fn opaque_key<T: Serialize>(
+        self,
+        key: impl FnMut(&I) -> T,
+    ) -> AsCompleted<'a, I, R, GivenKeys> {
+        AsCompleted(self.0.opaque_key(key))
     }
 
     /// Run the items, and call `body` with each one and its result, in the order of completion.
@@ -258,12 +290,17 @@ impl<'a, I, R: 'a> Plan<'a, I, R> {
             items,
             function,
             limit,
+            digests_without_key,
         } = self;
         let limit = limit.unwrap_or(items.len());
         let choose = |id| std::future::ready(Ok(json!({"id": id, "limit": limit, "keys": keys})));
         let start = scope.decide(&format!("{name}{START}"), choose).await?;
         let recorded_keys = Vec::from_iter(list(&start["keys"]).iter().map(text));
-        let Some(indexes) = indexes_for(&keys, &recorded_keys) else {
+        let indexes = indexes_for(&keys, &recorded_keys).or_else(|| {
+            let earlier_keys = digests_without_key?(&items).ok()?;
+            indexes_for(&earlier_keys, &recorded_keys)
+        });
+        let Some(indexes) = indexes else {
             let detail = format!("other items for {:?}", run.public_text(&name));
             let mismatch = Difference::Items.between(None, None).because(&detail);
             run.change(|state| state.or_pause::<()>(Err(mismatch)));

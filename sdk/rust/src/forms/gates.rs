@@ -17,12 +17,13 @@ use crate::run::{Run, State};
 use crate::scope::Scope;
 use crate::waits::Wait;
 
-/// For the running steps of a fan-out that stops. After an error, a run gives its steps as long.
+/// The time for the running steps of a fan-out that stops. After an error, a run gives its steps as
+/// long.
 const STOP_MAX: Duration = Duration::from_secs(60);
 
 /// The gate of a timeout, of a fan-out, or of one of its items.
 pub(crate) struct Gate {
-    /// That of a timeout. A fan-out never closes its own gate, but those of its open items.
+    /// The deadline of a timeout. A fan-out never closes its own gate, but those of its open items.
     deadline_ms: Option<i64>,
     is_closed: Event,
     is_removed: Event,
@@ -117,7 +118,7 @@ impl Drop for OpenItem {
 /// A fan-out or a timeout from its start to its end. Dropping it removes its gate.
 pub(super) struct OpenForm {
     gate: Arc<Gate>,
-    /// For the code in the form.
+    /// The scope for the code in the form.
     pub scope: Scope,
 }
 

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::decisions::{START, check_form_name};
 use super::gates::OpenForm;
 use crate::dispatcher::Sight;
-use crate::errors::Error;
+use crate::errors::{Error, Later};
 use crate::replay::calls::CallId;
 use crate::running_task::RunningTask;
 use crate::scope::Scope;
@@ -35,6 +35,7 @@ impl RunningTask {
     /// The error is then [`Error::Expired`]. The first run fixes the deadline, which can be up to a
     /// year away, and counts across suspensions and crashes. No step starts after it. If the
     /// function returns this error, the task fails at once, since each attempt would replay it.
+    /// An [`Error::retry_later`] of the block postpones the task at most until the deadline.
     pub async fn timeout<T, F>(
         &self,
         name: &str,
@@ -47,7 +48,7 @@ impl RunningTask {
         run_with_limit(self.scope(), name, Limit::After(duration), block).await
     }
 
-    /// The same until a point in time.
+    /// Runs a block under a durable timeout that ends at a point in time.
     pub async fn timeout_at<T, F>(
         &self,
         name: &str,
@@ -78,13 +79,19 @@ async fn run_with_limit<T, F: Future<Output = Result<T, Error>>>(
             .clone()
             .around(async { block(RunningTask::new(inner)).await }),
     );
-    let result = poll_fn(|context| match timer.sleep.as_mut().poll(context) {
+    let mut result = poll_fn(|context| match timer.sleep.as_mut().poll(context) {
         Poll::Ready(slept) => Poll::Ready(Err(slept)),
         Poll::Pending => block.as_mut().poll(context).map(Ok),
     })
     .await;
     drop(block); // before the gate lets its steps pass
     drop(form);
+    if let Ok(Err(Error::RetryLater(later))) = &mut result
+        && timer.limit_deferral(&scope, later)
+    {
+        // Code that defers at once would outrun the timer in every run.
+        result = Err(timer.sleep.as_mut().await);
+    }
     match result {
         Err(slept) => slept?,
         Ok(result) if !timer.stop(&scope).await? => return result,
@@ -147,6 +154,26 @@ impl Timer {
             call: Some(call.id),
             sleep: Box::pin(async { call.outcome().await.map(drop) }),
         })
+    }
+
+    /// Keep a deferral that leaves the block from postponing the timeout. Before the deadline, the
+    /// worker shortens its pause. After it, this returns true, and the block must expire.
+    fn limit_deferral(&self, scope: &Scope, later: &mut Later) -> bool {
+        let Some(call) = self.call else {
+            return false;
+        };
+        if let Ok(remaining_ms @ 1..) = u64::try_from(self.deadline_ms - scope.run.clock_ms()) {
+            let remaining = Duration::from_millis(remaining_ms);
+            later.pause_max = Some(remaining.min(later.pause_max.unwrap_or(remaining)));
+            return false;
+        }
+        // An earlier run may have left the block in time, and have continued after it.
+        let was_left_in_time = scope.run.change(|state| {
+            state.catch_up(Sight::OnlyCalls);
+            let record = state.machine.record(call);
+            state.machine.is_behind() || record.is_some_and(|record| record.dropped.is_some())
+        });
+        !was_left_in_time
     }
 
     /// The block has ended. Returns whether the timeout has expired in an earlier run.

@@ -26,35 +26,38 @@ pub(crate) struct Call {
     pub args: Arguments,
     /// The values in the input of a step. If `args` has fewer digests, one covers several values.
     pub value_count: usize,
-    /// It works with something that no argument describes, such as a closure.
+    /// Whether the call works with something that no argument describes, such as a closure.
     pub unseen: bool,
     /// Equal calls with this text use the same unseen objects. Without it, no two calls do.
     pub unseen_id: Option<String>,
-    /// Its file and line, for people.
+    /// The file and line of the call, for people.
     pub site: String,
+    /// The scopes around its own, from the inside.
+    pub outer_scopes: Vec<i64>,
 
-    /// Its branch has inherited the cause, and has received no outcome itself.
+    /// Whether the call's branch has inherited the cause, and has received no outcome itself.
     pub forked: bool,
     /// The order of a set can have given it the arguments of another item.
     pub shuffled: bool,
-    /// Its input names another step than the unused records: see `Matcher::is_other_item`.
+    /// Whether the call's input names another step than the unused records: see
+    /// `Matcher::is_other_item`.
     pub other_item: bool,
     /// One branch of its sequence has ended, and others may not have.
     pub raced: bool,
     /// `input` is an explicit key, and the cause does not count.
     pub keyed: bool,
-    /// It has no name of its own, so its position says nothing.
+    /// Whether the call has no name of its own, so its position says nothing.
     pub exact: bool,
-    /// It gets a `place`: its number among the calls with this name.
+    /// Whether the call gets a `place`: its number among the calls with this name.
     pub placed: bool,
-    /// It is a step of a form, which can wait for other calls.
+    /// Whether the call is a step of a form, which can wait for other calls.
     pub is_decision: bool,
 
     /// Whose outcome its branch has received last.
     pub follows: Option<CallId>,
-    /// It is made in the handler for the error of `follows`.
+    /// Whether the call is made in the handler for the error of `follows`.
     pub handles: bool,
-    /// Its branch has waited for other branches, and may have seen their errors.
+    /// Whether the call's branch has waited for other branches, and may have seen their errors.
     pub joins: bool,
     /// The errors that its own error passes on. A reaction to it is a reaction to these too.
     #[serde(skip)]
@@ -81,7 +84,7 @@ pub(crate) struct Call {
 pub(crate) struct Origin {
     /// Nothing but its name describes it.
     pub is_blind: bool,
-    /// It is the sleep of a timeout, and no branch of the program.
+    /// Whether this is the sleep of a timeout, and no branch of the program.
     pub is_timer: bool,
     /// The function had waited for more than one future.
     pub had_other_futures: bool,
@@ -166,7 +169,7 @@ impl Difference {
         })
     }
 
-    /// The same for a difference that an operator can decide.
+    /// Returns the mismatch for a difference that an operator can decide.
     pub(super) fn to_decide(self, record: &Record, call: &Call) -> Box<Mismatch> {
         let mut mismatch = self.between(Some(record), Some(call));
         mismatch.differing = call.differing_arguments(record);
@@ -180,7 +183,7 @@ pub(crate) struct Mismatch {
     pub code: Difference,
     pub expected: Option<Began>,
     pub actual: Option<Began>,
-    /// Of the actual call.
+    /// The file and line of the actual call.
     pub site: String,
     /// The names of the arguments.
     pub differing: Vec<String>,

@@ -113,7 +113,7 @@ impl Call {
 }
 
 impl Record {
-    /// That of the call which has made it.
+    /// The identity of the call that has made the record.
     pub(super) fn identity(&self, cause: Option<i64>) -> Key {
         self.began
             .by_identity(self.began.input(), self.captured(), cause)
@@ -157,7 +157,7 @@ pub(crate) struct RecordIndex {
     equal: Table,
     similar: Table,
     members: Table,
-    /// By their key, and `has_read_snapshot`.
+    /// The peers by their key and `has_read_snapshot`.
     peers: RefCell<HashMap<(Key, bool), Arc<Peers>>>,
     peers_of: RefCell<HashMap<i64, Vec<Arc<Peers>>>>,
 }
@@ -253,7 +253,7 @@ impl RecordIndex {
         self.remove_from_peers(id);
     }
 
-    /// From now on, only an equal call can claim this record, and it holds up no call.
+    /// Retires a record: from now on, only an equal call can claim it, and it holds up no call.
     pub fn retire(&mut self, id: i64) {
         let record = self.journal.record_mut(id);
         (record.is_retired, record.is_required) = (true, false);
@@ -300,7 +300,7 @@ impl RecordIndex {
         self.equal(call.by(By::Key(key.into())))
     }
 
-    /// The same among the records that the snapshot replaces.
+    /// Returns the record with the key of the call, among the records that the snapshot replaces.
     pub fn saved_with_key(&self, call: &Began) -> Option<&Record> {
         self.equal(call.by_saved(call.input(), None))
     }
@@ -347,8 +347,8 @@ impl RecordIndex {
         self.candidates(call.began.by(by)).take(2).collect()
     }
 
-    /// The first two with equal arguments and function, whatever their cause, scope or key.
-    pub fn with_arguments(&self, call: &Call) -> Vec<&Record> {
+    /// Up to `limit` records with equal arguments and function, whatever their cause, scope or key.
+    pub fn with_arguments(&self, call: &Call, limit: usize) -> Vec<&Record> {
         let began = &call.began;
         // Records of release 0.7 have no arguments, and their scope is only a part of their input.
         let as_old = |input: &String| vec![input.clone(), began.captured.clone()];
@@ -366,7 +366,7 @@ impl RecordIndex {
                         content: content.clone(),
                         work,
                     };
-                    Vec::from_iter(self.candidates(began.by(by)).take(2))
+                    Vec::from_iter(self.candidates(began.by(by)).take(limit))
                 }));
             }
         }
@@ -387,10 +387,13 @@ impl RecordIndex {
     /// to a later call, which only the new release has made.
     pub fn has_older_form(&self, call: &Call, record: &Record) -> bool {
         let began = &call.began;
+        if !call.outer_scopes.is_empty() && self.has_older_in_outer_scope(call) {
+            return true;
+        }
         if self.mixed_names.is_empty() || !self.mixed_names.contains(&began.by(By::Name)) {
             return false;
         }
-        let equal = self.with_arguments(call).first().copied();
+        let equal = self.with_arguments(call, 1).first().copied();
         let older = equal.or_else(|| self.oldest_before_scopes(call));
         let Some(older) = older.filter(|older| older.began.id < record.began.id) else {
             return false;
@@ -404,13 +407,27 @@ impl RecordIndex {
         .is_none()
     }
 
+    /// Whether an outer scope has an unclaimed record with this name from an earlier attempt.
+    ///
+    /// If the scope of the call has got the name only later, a release may have added that scope.
+    fn has_older_in_outer_scope(&self, call: &Call) -> bool {
+        let in_scope = |scope| call.began.by(By::NameAndForm((scope, false)));
+        let Some(first) = self.members(in_scope(call.began.scope)).next() else {
+            return false;
+        };
+        call.outer_scopes
+            .iter()
+            .filter_map(|&scope| self.peers_with(in_scope(scope)).first_unclaimed())
+            .any(|id| id < first.began.id && self.record(id).attempt != first.attempt)
+    }
+
     /// If a release has added scopes and the arguments vary, this record can be the call's.
     fn oldest_before_scopes(&self, call: &Call) -> Option<&Record> {
         let oldest = self.candidates(call.began.by(By::Name)).next();
         oldest.filter(|oldest| call.began.scope != 0 && oldest.scope() == 0)
     }
 
-    /// Those with the name of the call in its sequence, or else with its cause.
+    /// Returns the records with the name of the call in its sequence, or else with its cause.
     pub fn next_in_order(&self, call: &Call) -> impl Iterator<Item = &Record> + use<'_> {
         self.candidates(self.order_key(call))
     }
@@ -425,7 +442,8 @@ impl RecordIndex {
 
     // --- Peers, which include claimed records ----------------------------------------------------
 
-    /// If the attempt that has stored a record has used both names, they are two steps.
+    /// Whether the call may be the recorded step under a new name. If the attempt that has stored a
+    /// record has used both names, they are two steps.
     pub fn may_be_renamed(&self, call: &Call, record: &Record) -> bool {
         let by = By::Attempt(record.attempt);
         record.began.name != call.began.name && self.members(call.began.by(by)).next().is_none()
@@ -499,11 +517,12 @@ impl RecordIndex {
 
 /// The forms of the records that could belong to a call.
 ///
-/// Two keys or two scopes tell calls apart. But a release can add or remove a key or a scope.
+/// Two keys or two scopes tell calls apart. But a release can add or remove a key or a scope, and
+/// add a scope inside another one.
 fn rival_forms(call: &Call) -> Vec<Form> {
     let scopes = match call.began.scope {
-        0 => [0, ANY_SCOPE],
-        scope => [scope, 0],
+        0 => vec![0, ANY_SCOPE],
+        scope => [&[scope], call.outer_scopes.as_slice(), &[0]].concat(),
     };
     let forms = scopes
         .into_iter()

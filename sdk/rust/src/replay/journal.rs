@@ -28,7 +28,7 @@ pub(crate) enum Event {
     /// The error or cancellation of this call has ended an attempt, so the call runs again.
     Void {
         id: i64,
-        /// Only if a retry of the task follows this row directly.
+        /// Whether the call runs again only if a retry of the task follows this row directly.
         #[serde(default, rename = "final")]
         is_final: bool,
     },
@@ -63,7 +63,8 @@ pub(crate) struct Began {
     pub shape: String,
     /// `captured` of a call without a scope, in the field that release 0.7 reads.
     pub hint: String,
-    /// Not 0: something other than an outcome has woken its branch, after this time.
+    /// The time after which something other than an outcome has woken the call's branch; 0 if
+    /// nothing has.
     pub late_ms: u64,
     /// The function itself makes it, and no branch.
     pub main: bool,
@@ -80,7 +81,7 @@ pub(crate) struct Began {
     pub scope: i64,
     /// The branch that owns the scope makes it.
     pub ordered: bool,
-    /// It was made out of lockstep.
+    /// Whether the call was made out of lockstep.
     pub timed: bool,
     /// An earlier call is equal, but may do other work.
     pub twin: bool,
@@ -134,7 +135,7 @@ pub(crate) struct Ended {
     pub id: i64,
     pub at: i64,
     pub error: bool,
-    /// Only a retry of the task repeats the call.
+    /// Whether only a retry of the task repeats the call.
     #[serde(rename = "final")]
     pub is_final: bool,
 }
@@ -157,27 +158,29 @@ pub(crate) struct Record {
     pub dropped: Option<Dropped>,
     /// Later outcomes wait for this call.
     pub is_required: bool,
-    /// It is found by key and place alone.
+    /// Whether the record is found by key and place alone.
     pub is_by_name: bool,
     /// The snapshot replaces it.
     pub is_saved: bool,
-    /// By a call of this run.
+    /// Whether a call of this run has claimed the record.
     pub is_claimed: bool,
-    /// It has followed an error whose call runs again.
+    /// Whether a stall has stopped waiting for the call.
+    pub is_skipped: bool,
+    /// Whether the record has followed an error whose call runs again.
     pub is_after_void: bool,
-    /// It has failed, and has run again or will.
+    /// Whether the call has failed, and has run again or will.
     pub was_voided: bool,
-    /// Only an equal call can claim it, and it holds up no other.
+    /// Whether the record is retired: only an equal call can claim it, and it holds up no other.
     pub is_retired: bool,
     /// An equal record replaces it, so no call can claim it.
     pub is_superseded: bool,
     /// The ids of the calls in the handler of its error.
     pub handlers: Vec<i64>,
-    /// That of `began`, or 0 if the snapshot replaces that outcome.
+    /// The cause in `began`, or 0 if the snapshot replaces that outcome.
     pub cause: i64,
     /// See lockstep.rs.
     pub phase: i64,
-    /// That has stored the call.
+    /// The attempt that has stored the call.
     pub attempt: i64,
 }
 
@@ -215,7 +218,7 @@ impl Record {
         self.dropped.is_none() && self.ended.is_some_and(|ended| !ended.error)
     }
 
-    /// Its outcome, if the function gets an error.
+    /// The outcome of the record, if the function gets an error.
     pub fn error(&self) -> Option<Ended> {
         self.ended
             .filter(|ended| ended.error && self.dropped.is_none())
@@ -228,18 +231,18 @@ impl Record {
 
 #[derive(Default)]
 pub(crate) struct Journal {
-    /// By id. The run adds those of its new calls.
+    /// The records by id. The run adds the records of its new calls.
     pub records: BTreeMap<i64, Record>,
     /// `after` of each.
     pub patches: BTreeMap<String, i64>,
-    /// Of the counter.
+    /// The last value of the counter.
     pub last: i64,
-    /// The same at the snapshot.
+    /// The value that the counter had at the snapshot.
     pub last_saved: i64,
     pub version: String,
     /// The decisions of operators.
     pub repairs: Vec<Arc<Row>>,
-    /// For the next row.
+    /// The events for the next row.
     pub unwritten: Vec<Event>,
     retried_at: i64,
     /// The id of the latest call of the function itself.
@@ -287,7 +290,8 @@ impl Journal {
         journal
     }
 
-    /// At the start of a run, these are the records of earlier ones.
+    /// Returns the records that no call has claimed. At the start of a run, these are the records
+    /// of earlier ones.
     pub fn unclaimed(&self) -> impl Iterator<Item = &Record> {
         self.records.values().filter(|record| !record.is_claimed)
     }

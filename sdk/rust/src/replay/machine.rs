@@ -183,7 +183,8 @@ impl Machine {
         self.failures.push(Failure { call, latest });
     }
 
-    /// False if the task has passed this point without the marker.
+    /// Whether the task takes the patched code. It does not if it has passed this point without the
+    /// marker.
     pub fn patched(&mut self, name: &str) -> bool {
         if !self.patches.contains_key(name) {
             let is_recorded = self.journal().patches.contains_key(name);
@@ -287,6 +288,7 @@ impl Machine {
         }
         self.outcomes.pop_first();
         self.position = self.position.max(position);
+        self.matcher.on_delivered(&self.calls[&call], position);
         self.open.remove(&call);
         self.calls
             .entry(call)
@@ -433,8 +435,13 @@ impl Machine {
         for call in &self.held {
             *counts.entry(self.calls[call].identity(None)).or_default() += 1;
         }
+        let held = Vec::from_iter(self.held.iter().map(|id| &self.calls[id]));
+        let in_order = self.matcher.claimed_in_order(&held);
+        let open = self.open.iter().map(|id| &self.calls[id]);
+        let waits = self.matcher.newest_waits(open);
         self.take_each(|matcher, call| {
-            matcher.equal_elsewhere(call, is_queued, counts[&call.identity(None)] > 1)
+            let is_contested = counts[&call.identity(None)] > 1;
+            matcher.equal_elsewhere(call, &in_order, &waits, is_queued, is_contested)
         })
     }
 
@@ -502,13 +509,7 @@ impl Machine {
                 continue;
             };
             let record_id = record.began.id;
-            let is_singled_out = self
-                .matcher
-                .index
-                .peers(call)
-                .singled_out(call)
-                .contains(&record_id);
-            let is_certain = call.in_sequence() || is_singled_out || !is_queued;
+            let is_certain = self.is_only_claimant(call, record, is_queued);
             match self.repairs.find(call, record, is_certain) {
                 Some(Repair::Accept) => self.claim(id, record_id),
                 Some(Repair::Run) => self.run_instead(id, record_id),
@@ -516,6 +517,28 @@ impl Machine {
             }
         }
         self.held.len() < count
+    }
+
+    /// Whether nothing suggests that the blocker of a call belongs to a queued branch.
+    fn is_only_claimant(&self, call: &Call, record: &Record, is_queued: bool) -> bool {
+        let singled_out = self.matcher.index.peers(call).singled_out(call);
+        call.in_sequence() || singled_out.contains(&record.began.id) || !is_queued
+    }
+
+    /// Whether a skip would pass over the outcome of this call, which a release has changed.
+    ///
+    /// Later outcomes would then win the races that this call has won in the first run. The record
+    /// of a renamed step could also go to a later call that still has the old name.
+    fn would_overtake(&self, call: &Call, record: &Record, position: i64, is_queued: bool) -> bool {
+        if record.ended.is_none() || record.is_after_void || record.began.after >= position {
+            return false;
+        }
+        let is_only_claimant = self.is_only_claimant(call, record, is_queued);
+        if record.began.name != call.began.name {
+            // Out of lockstep, a semaphore can have admitted another item with a name of its own.
+            return is_only_claimant || self.matcher.lockstep.holds_for(call, record);
+        }
+        is_only_claimant && !call.differing_arguments(record).is_empty()
     }
 
     /// Stop waiting for the calls before this position. Their records stay available.
@@ -526,8 +549,12 @@ impl Machine {
         else {
             return Ok(false);
         };
-        if self.is_strict
-            && let Some((call, record)) = self.first_blocked()
+        let blocked = self.blocked();
+        let overtakes = blocked
+            .iter()
+            .any(|(call, record)| self.would_overtake(call, record, position, is_queued));
+        if (self.is_strict || overtakes)
+            && let Some(&(call, record)) = blocked.first()
         {
             return Err(Matcher::mismatch(call, record)); // an operator can decide this one
         }
@@ -557,14 +584,17 @@ impl Machine {
                     .misplaced_twin(self.matcher.index.record(id), &self.calls),
             )?;
             self.expected.pop_first();
-            self.matcher.index.journal.record_mut(id).is_required = false;
+            let record = self.matcher.index.journal.record_mut(id);
+            (record.is_required, record.is_skipped) = (false, true);
         }
         Ok(true)
     }
 
-    fn first_blocked(&self) -> Option<(&Call, &Record)> {
-        let mut held = self.held.iter().map(|call| &self.calls[call]);
-        held.find_map(|call| Some((call, self.matcher.blocker(call)?)))
+    /// The held calls that an unclaimed record blocks, each with that record.
+    fn blocked(&self) -> Vec<(&Call, &Record)> {
+        let held = self.held.iter().map(|call| &self.calls[call]);
+        held.filter_map(|call| Some((call, self.matcher.blocker(call)?)))
+            .collect()
     }
 
     /// No outcome is left to deliver. Begin the new calls, or pause.
@@ -573,7 +603,7 @@ impl Machine {
     /// Then the other calls go first, and the task pauses only if that does not help.
     fn pass_gate(&mut self, is_queued: bool) -> OrPause {
         let mut pause = None;
-        if let Some((call, record)) = self.first_blocked() {
+        if let Some(&(call, record)) = self.blocked().first() {
             let mismatch = Matcher::mismatch(call, record);
             if !is_queued && !record.is_after_void {
                 return Err(mismatch);
@@ -706,7 +736,7 @@ impl Machine {
 
     // --- Snapshots, and the end of the function ---------------------------------------------------------------------
 
-    /// Before a snapshot: the next row has what must outlast the earlier ones.
+    /// Adds the events that must outlast the earlier rows to the next row, before a snapshot.
     pub fn mark(&mut self) {
         self.events.push(Event::Mark {
             last: self.last,

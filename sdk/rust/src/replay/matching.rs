@@ -15,7 +15,9 @@ use super::index::{By, Key, RecordIndex};
 use super::journal::{Journal, Record};
 use super::lockstep::Lockstep;
 use super::peers::Peers;
-use crate::rows::{ANSWER, SLEEP, STEP, SUBTASK};
+use crate::rows::{ANSWER, RESULT, SIGNAL, SLEEP, STEP, SUBTASK};
+
+const WAITS: [&str; 4] = [SLEEP, SIGNAL, ANSWER, RESULT];
 
 /// A call, and the id of a record.
 pub(super) type Pair = (CallId, i64);
@@ -36,17 +38,22 @@ pub(crate) struct Matcher {
     pub keys: CallKeys,
     /// The replay has skipped records although no branch was queued, so the code has changed.
     pub has_abandoned_records: bool,
-    /// By kind, name and scope.
+    /// The highest id of a claimed record, by kind, name and scope.
     highest_claimed: HashMap<Key, i64>,
     /// A call with this name has had the recorded arguments.
     stable_names: HashSet<Key>,
-    /// By identity and cause, with its `unseen_id`.
+    /// The first of the equal calls with its `unseen_id`, by identity and cause.
     first_equal: HashMap<Key, (CallId, Option<String>)>,
-    /// By identity and cause.
+    /// The identities and causes that have several equal calls.
     twins: HashSet<Key>,
-    /// The same: one such call or record was made out of lockstep.
+    /// The identities and causes for which a call or a record was made out of lockstep.
     timed: HashSet<Key>,
-    /// By the identity of the record that each has taken.
+    /// By scope: its latest twin.
+    scope_twins: HashMap<i64, CallId>,
+    /// By scope: the highest position that its calls have received.
+    scope_positions: HashMap<i64, i64>,
+    /// The calls that have taken another call's record, by the identity of the record that each has
+    /// taken.
     borrowers: HashMap<Key, CallId>,
     /// By scope: the first call that has succeeded after a void error.
     retried_ids: HashMap<i64, i64>,
@@ -111,9 +118,27 @@ impl Matcher {
         }?;
         let must_wait = !call.in_sequence()
             && (self.is_ambiguous(call, record) || self.may_get_twin(call, record));
-        let is_doubtful =
-            index.has_older_form(call, record) || self.may_be_of_other_task(call, record);
+        let is_doubtful = index.has_older_form(call, record)
+            || self.may_be_of_other_task(call, record)
+            || self.may_be_of_branch(call);
         (!must_wait && !is_doubtful).then_some(record)
+    }
+
+    /// Whether a call of the function, without arguments, also fits an older record of a branch.
+    ///
+    /// In some clients, a branch that is alone counts as the function itself. So if a release has
+    /// changed the cause of the call, the record of the branch and a later one fit equally well.
+    fn may_be_of_branch(&self, call: &Call) -> bool {
+        if !call.args.is_empty() || !call.began.main || self.index.identical(call).is_some() {
+            return false;
+        }
+        let Some(own) = self.index.identical_in_sequence(call) else {
+            return false;
+        };
+        let records = self.index.with_arguments(call, 1);
+        records.first().is_some_and(|oldest| {
+            oldest.began.id < own.began.id && !oldest.in_sequence() && oldest.scope() == 0
+        })
     }
 
     /// Whether the function itself makes the call and a branch has made the record, or the reverse.
@@ -138,6 +163,21 @@ impl Matcher {
         let has_timed_twin =
             self.timed.contains(&key) || self.timed.contains(&recorded_twin_key(record));
         self.twins.contains(&key) && (has_timed_twin || record.cause != self.index.cause_of(call))
+    }
+
+    /// Whether a twin in a scope comes behind a call that a release has added to that scope.
+    ///
+    /// All calls in a scope have the scope as their cause, so its twins have only their order. If
+    /// each of them waits for its own added call, the ends of those calls decide that order.
+    fn is_delayed_twin(&self, call: &Call) -> bool {
+        let Some(&position) = self.scope_positions.get(&call.began.scope) else {
+            return false;
+        };
+        if self.twins.is_empty() || !self.twins.contains(&self.twin_key(call)) {
+            return false;
+        }
+        let record = self.index.identical(call);
+        record.is_some_and(|record| record.is_skipped && record.began.after < position)
     }
 
     /// Whether the first run can have ended before a twin of this record was stored.
@@ -174,29 +214,80 @@ impl Matcher {
         (can_be_equal && is_certain && !call.shuffled).then_some(record)
     }
 
+    /// The ids of the records that the order of the held calls can assign, whatever their cause.
+    ///
+    /// Equal calls start in their recorded order only if one outcome has caused all of them, and
+    /// none is missing. If each branch waits for its own added step, those steps decide the order.
+    pub fn claimed_in_order(&self, held: &[&Call]) -> HashSet<i64> {
+        let mut claimants = HashMap::<i64, Vec<&Call>>::new();
+        for &call in held {
+            if let Some(first) = self.index.with_arguments(call, 1).first() {
+                claimants.entry(first.began.id).or_default().push(call);
+            }
+        }
+        let mut in_order = HashSet::new();
+        for calls in claimants.values() {
+            let unscoped = calls.iter().filter(|call| call.began.scope == 0);
+            let causes: HashSet<_> = unscoped.map(|call| call.began.cause).collect();
+            let count = calls.len();
+            let records = self.index.with_arguments(calls[0], count + 1);
+            let lacks_call = records
+                .get(count)
+                .is_some_and(|left_over| left_over.began.after == records[0].began.after);
+            if causes.len() <= 1 && !lacks_call {
+                in_order.extend(records.iter().take(count).map(|record| record.began.id));
+            }
+        }
+        in_order
+    }
+
+    /// For each scope, the latest attempt that has begun a wait which is still open.
+    pub fn newest_waits<'a>(&self, open: impl Iterator<Item = &'a Call>) -> HashMap<i64, i64> {
+        let mut attempts = HashMap::<i64, i64>::new();
+        for call in open.filter(|call| WAITS.contains(&call.began.kind.as_str())) {
+            let attempt = match call.record {
+                Some(id) if id <= self.index.journal.last => self.index.record(id).attempt,
+                None if !self.is_new(call) => continue,
+                _ => i64::MAX,
+            };
+            let latest = attempts.entry(call.began.scope).or_default();
+            *latest = attempt.max(*latest);
+        }
+        attempts
+    }
+
     /// At a stall: the record that differs only in its cause, its scope or its key.
     ///
     /// A release has changed the code around the call, or a pool has given its item to another
     /// worker. `is_contested`: another waiting call has the same name and arguments.
+    /// `in_order`: see `claimed_in_order`. `waits`: see `newest_waits`.
     pub fn equal_elsewhere(
         &self,
         call: &Call,
+        in_order: &HashSet<i64>,
+        waits: &HashMap<i64, i64>,
         is_queued: bool,
         is_contested: bool,
     ) -> Option<&Record> {
-        let records = self.index.with_arguments(call);
+        let records = self.index.with_arguments(call, 2);
         let (record, second) = (*records.first()?, records.get(1));
-        if self.is_ambiguous(call, record) || self.has_equal_twin(record) {
+        if self.is_ambiguous(call, record)
+            || self.has_equal_twin(record)
+            || self.may_be_of_branch(call)
+        {
             return None;
         }
         let is_described = !call.args.is_empty() && call.began.kind != SLEEP;
         if is_described && !(call.unseen && second.is_some()) {
             return Some(record);
         }
+        if self.owner_may_be_waiting(call, record, waits) {
+            return None;
+        }
         // Without arguments, only the order can say that the record is not that of another branch.
         let is_in_lockstep = self.lockstep.holds_for(call, record);
         let starts_in_order = call.forked && !(call.shuffled || record.is_after_void);
-        if starts_in_order && is_in_lockstep {
+        if starts_in_order && is_in_lockstep && in_order.contains(&record.began.id) {
             return second
                 .is_none_or(|second| second.cause == record.cause)
                 .then_some(record);
@@ -204,6 +295,21 @@ impl Matcher {
         let has_rival = is_contested || second.is_some_and(|second| overlap(record, second));
         let owner_may_be_late = call.began.main && !(record.in_sequence() || is_in_lockstep);
         (!is_queued && !owner_may_be_late && !has_rival).then_some(record)
+    }
+
+    /// Whether a release may have put an open wait before the call that has made this record.
+    ///
+    /// A stall comes after the running steps, but not after waits, which can take days. Only a
+    /// skip in lockstep shows a release: out of lockstep, unchanged code skips records too.
+    fn owner_may_be_waiting(
+        &self,
+        call: &Call,
+        record: &Record,
+        waits: &HashMap<i64, i64>,
+    ) -> bool {
+        let newest = waits.get(&record.scope());
+        let has_newer_wait = newest.is_some_and(|&attempt| attempt > record.attempt);
+        has_newer_wait && self.has_abandoned_records && self.lockstep.holds_for(call, record)
     }
 
     /// Whether one of these twins has come unchanged. The others have then lost their order.
@@ -314,6 +420,7 @@ impl Matcher {
         let is_confirmed = peers.singled_out(call).contains(&record.began.id);
         let is_refuted = !is_confirmed && peers.unclaimed_singled_out(call).is_some();
         if is_refuted
+            || self.may_be_of_branch(call)
             || self.index.has_older_form(call, record)
             || !self.has_certain_order(call, record)
         {
@@ -545,7 +652,7 @@ impl Matcher {
         }
         let may_be_equal = index.has_name(call)
             && !(index.with_input_and_cause(call).is_empty()
-                && index.with_arguments(call).is_empty());
+                && index.with_arguments(call, 1).is_empty());
         index.at_place(call).is_none() && !may_be_equal && self.blocker(call).is_none()
     }
 
@@ -584,24 +691,32 @@ impl Matcher {
         (call.began.twin && is_replayed && !self.lockstep.holds_for(call, record)).then_some(first)
     }
 
-    /// If one twin does not come, this returns another: it may have taken the wrong record.
+    /// A twin that may have the wrong record, because this call does not come.
+    ///
+    /// The missing call is another twin, or has preceded the twins of its scope, and so may have
+    /// decided their order.
     pub fn misplaced_twin<'a>(
         &self,
         skipped: &Record,
         calls: &'a BTreeMap<CallId, Call>,
     ) -> Option<&'a Call> {
         let key = recorded_twin_key(skipped);
-        let (first, _) = self
-            .first_equal
-            .get(&key)
-            .filter(|_| self.twins.contains(&key))?;
-        calls.get(first)
+        let first = self.first_equal.get(&key).and_then(|(id, _)| calls.get(id));
+        if self.twins.contains(&key) && first.is_some_and(|first| first.record.is_some()) {
+            return first;
+        }
+        let twin = calls.get(self.scope_twins.get(&skipped.scope())?)?;
+        let after = self.index.record(twin.record?).began.after;
+        (skipped.ended?.at <= after).then_some(twin)
     }
 
     // --- Events ----------------------------------------------------------------------------------
 
     pub fn on_call(&mut self, id: CallId, call: &mut Call) {
         self.keys.assign(call);
+        if self.is_delayed_twin(call) {
+            self.lockstep.leave();
+        }
         self.lockstep.on_call(call);
         if call.began.timed {
             self.timed.insert(self.twin_key(call));
@@ -624,6 +739,17 @@ impl Matcher {
         if !is_same_work {
             call.began.twin = true;
             self.twins.insert(key);
+        }
+        if call.began.twin && call.began.scope != 0 {
+            self.scope_twins.insert(call.began.scope, id);
+        }
+    }
+
+    /// A call has received the outcome at this position.
+    pub fn on_delivered(&mut self, call: &Call, position: i64) {
+        if call.began.scope != 0 {
+            let highest = self.scope_positions.entry(call.began.scope).or_default();
+            *highest = position.max(*highest);
         }
     }
 

@@ -27,7 +27,7 @@ pub(super) struct Peers {
     /// The arguments that tell the records of one attempt apart. A token does not.
     telling: HashSet<String>,
     unclaimed: Mutex<Unclaimed>,
-    /// By the names of the arguments.
+    /// The projections, by the names of the arguments.
     projections: Mutex<HashMap<Vec<String>, Projection>>,
 }
 
@@ -35,7 +35,7 @@ struct Member {
     args: Arguments,
     cause: i64,
     origin: Origin,
-    /// It has followed no void error.
+    /// Whether the record has followed no void error.
     is_firm: bool,
 }
 

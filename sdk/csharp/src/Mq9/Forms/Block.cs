@@ -43,10 +43,12 @@ internal sealed class Block : IDisposable
     /// <summary>No token of the program can cancel it.</summary>
     public bool OwnsToken { get; }
 
-    /// <summary>At this time of the task, the block closes.</summary>
+    /// <summary>The time of the task at which the block closes.</summary>
     public long? DeadlineMs { get; init; }
 
-    /// <summary>Its cancellation has interrupted or refused a durable call.</summary>
+    /// <summary>
+    /// Whether the block's cancellation has interrupted or refused a durable call.
+    /// </summary>
     public bool HasInterrupted { get; private set; }
 
     /// <summary>This block and those around it.</summary>

@@ -23,7 +23,9 @@ internal static class Decisions
 
     private const int IdDigits = 12;
 
-    /// <summary>False inside a step, and without a task. The forms then store nothing.</summary>
+    /// <summary>
+    /// Whether the forms can store rows. They cannot inside a step, or without a task.
+    /// </summary>
     public static bool CanRecord(Run run) => run.Link.HasTask && run.Step is null;
 
     /// <summary>Throws INVALID_REQUEST unless the name leaves room for its suffixes.</summary>
@@ -77,7 +79,10 @@ internal static class Decisions
     public static long ClockMs(Run run) =>
         run.Link.IsSealed ? DateTimeOffset.UtcNow.ToUnixTimeMilliseconds() : run.Store.NowMs;
 
-    /// <summary>The same, but this asks for the time if no reply has told it to the run.</summary>
+    /// <summary>
+    /// Returns the time of the task, and first asks the broker for it if no reply has told it to
+    /// this run.
+    /// </summary>
     public static async Task<long> SynchronizedClockMsAsync(Run run)
     {
         var link = run.Link;

@@ -53,18 +53,25 @@ internal sealed class DurableTimeout
         var timer = RunTimerAsync(id, block, bodyEnded.Token);
         var running = CallBodyAsync(id, block, body);
         await ((Task)running).ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
+        var deferral = running.Exception is { } failure
+            ? _run.Link.Deciding(failure) as RetryLaterException
+            : null;
+        if (deferral is not null && Decisions.CanRecord(_run))
+        {
+            await LimitDeferralAsync(deferral, id, block, timer).ConfigureAwait(false);
+        }
 
         // A sleep with an outcome cannot be canceled, so each run gets the same answer here.
         bodyEnded.Cancel();
         var hasFired = await timer.ConfigureAwait(false);
-        var hasOwnError = running.IsFaulted;
+        var hasOwnError = running.IsFaulted && deferral is null;
         if (hasFired && !hasOwnError)
         {
-            var isInterrupted = running.IsCanceled || block.HasInterrupted;
+            var isInterrupted = !running.IsCompletedSuccessfully || block.HasInterrupted;
             var verdict = await Decisions
                 .DecideAsync(_run, Verdict, _ => Chosen(isInterrupted), cancellation, key: id)
                 .ConfigureAwait(false);
-            if (verdict.GetBoolean() || running.IsCanceled)
+            if (verdict.GetBoolean() || !running.IsCompletedSuccessfully)
             {
                 ThrowExpiry();
             }
@@ -97,7 +104,7 @@ internal sealed class DurableTimeout
     {
         var remainingMs = _remainingMs ?? block.DeadlineMs!.Value - Decisions.ClockMs(_run);
         var remaining = TimeSpan.FromMilliseconds(Math.Max(remainingMs, 0));
-        Scope.Current = Scope.Of(_run.Owner).InBranch($"{id}.timer") with { IsTimer = true };
+        Scope.Current = TimerScope(id);
         try
         {
             var sleeping = Decisions.CanRecord(_run)
@@ -116,6 +123,46 @@ internal sealed class DurableTimeout
         }
         block.Cancel();
         return true;
+    }
+
+    private Scope TimerScope(string id) =>
+        Scope.Of(_run.Owner).InBranch($"{id}.timer") with { IsTimer = true };
+
+    /// <summary>Keeps a deferral that leaves the body from postponing the timeout.</summary>
+    /// <remarks>
+    /// Before the deadline, the worker shortens its delay. After it, this waits for the timer,
+    /// because code that throws at once would outrun the timer in every run.
+    /// </remarks>
+    private async Task LimitDeferralAsync(
+        RetryLaterException deferral,
+        string id,
+        Block block,
+        Task timer
+    )
+    {
+        var remainingMs = block.DeadlineMs!.Value - Decisions.ClockMs(_run);
+        if (remainingMs > 0)
+        {
+            _run.Link.LimitDeferral(deferral, TimeSpan.FromMilliseconds(remainingMs));
+            return;
+        }
+        var path = TimerScope(id).Path;
+        if (_run.Dispatcher.OpenCalls.FirstOrDefault(each => each.Path == path) is not { } sleep)
+        {
+            return; // the timer has ended
+        }
+        await sleep
+            .Registered.Task.WaitAsync(block.Token)
+            .ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
+
+        // An earlier run may have left the body in time, and have continued after it.
+        var wasLeftInTime = _run.Dispatcher.With(replay =>
+            replay.IsBehind() || sleep.Call.Record?.Dropped is not null
+        );
+        if (!wasLeftInTime)
+        {
+            await timer.ConfigureAwait(false);
+        }
     }
 
     private void ThrowExpiry()

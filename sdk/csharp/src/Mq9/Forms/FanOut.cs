@@ -89,7 +89,7 @@ internal sealed class FanOut<TItem, TResult>(
             .DecideAsync(run, plan.Name + Decisions.Start, ChooseStartAsync, cancellation)
             .ConfigureAwait(false);
         var keys = start.GetProperty("keys").EnumerateArray().Select(key => $"{key}");
-        if (plan.IndexesFor([.. keys]) is not { } indexes)
+        if (plan.IndexesFor(run.Link.Client.Values, [.. keys]) is not { } indexes)
         {
             var detail = $"other items for {plan.Name}";
             run.Dispatcher.Apply(_ =>
@@ -111,7 +111,10 @@ internal sealed class FanOut<TItem, TResult>(
             );
     }
 
-    /// <summary>Null after the last. Completed items come first, also after an error.</summary>
+    /// <summary>
+    /// Returns the position of the next completed item, or null after the last. Completed items
+    /// come first, also after an error.
+    /// </summary>
     private async Task<int?> NextPositionAsync()
     {
         _state.Change(() => _isConsumerWaiting = true);
@@ -285,7 +288,10 @@ internal sealed class FanOut<TItem, TResult>(
                 : _isConsumerWaiting && _completed.Count == 0;
     }
 
-    /// <summary>If the item's error ends the attempt, the recorded stop is void with it.</summary>
+    /// <summary>
+    /// Throws the error that has stopped the fan-out. If the item's error ends the attempt, the
+    /// recorded stop is void with it.
+    /// </summary>
     private void ThrowCause(FanOutFailedException recorded)
     {
         var outcome = _state.Read(() =>

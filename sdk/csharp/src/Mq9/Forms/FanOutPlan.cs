@@ -39,10 +39,26 @@ internal sealed record FanOutPlan<TItem>(string Name, TItem[] Items, string[] Ke
     }
 
     /// <summary>The index of the item for each recorded key. Null if the items differ.</summary>
-    public int[]? IndexesFor(string[] recorded)
+    /// <remarks>A release without a Key has recorded the digests of the whole items.</remarks>
+    public int[]? IndexesFor(Values values, string[] recorded) =>
+        Match(Keys, recorded) ?? Match(DigestsWithoutKey(values), recorded);
+
+    private string[] DigestsWithoutKey(Values values)
     {
-        var (sorted, own) = (recorded.Order(StringComparer.Ordinal), Keys.Index());
-        if (!sorted.SequenceEqual(Keys.Order(StringComparer.Ordinal)))
+        try
+        {
+            return Array.ConvertAll(Items, item => Digest(values, item));
+        }
+        catch (RequestException)
+        {
+            return Keys; // items without JSON have always had a Key
+        }
+    }
+
+    private static int[]? Match(string[] keys, string[] recorded)
+    {
+        var (sorted, own) = (recorded.Order(StringComparer.Ordinal), keys.Index());
+        if (!sorted.SequenceEqual(keys.Order(StringComparer.Ordinal)))
         {
             return null;
         }

@@ -68,7 +68,9 @@ internal sealed class Connection : ILinkEvents
     /// <summary>The size limit of a request, with its headers. While the client reconnects, that of the last server.</summary>
     public int MaxPayload { get; private set; } = Exchange.PayloadBytesMax;
 
-    /// <summary>In a simulation, it answers all requests in place of a server.</summary>
+    /// <summary>
+    /// The function that answers all requests in place of a server, in a simulation.
+    /// </summary>
     public Func<Attempts, Request, Task<ReadOnlyMemory<byte>>>? StandIn { get; set; }
 
     /// <summary>Connects. After a failure, the program can call it again.</summary>
@@ -269,7 +271,10 @@ internal sealed class Connection : ILinkEvents
         }
     }
 
-    /// <summary>Until the other broker has accepted the login, nothing changes for the program.</summary>
+    /// <summary>
+    /// Moves the connection to another broker. Until the other broker has accepted the login,
+    /// nothing changes for the program.
+    /// </summary>
     private async Task MoveAsync(Link link, Server server)
     {
         var race = new Race(_options, _tls, this, _log);

@@ -240,7 +240,10 @@ internal sealed partial class Exchange(
     )]
     private static partial Regex Waits();
 
-    /// <summary>If this request waits at the broker, it gets its reply at once, and its place there is free.</summary>
+    /// <summary>
+    /// Ends the wait of a request at the broker, so that it gets its reply at once and frees its
+    /// place.
+    /// </summary>
     private static void EndWait(Waiting request)
     {
         if (Waits().Match(request.Subject) is { Success: true } found)
@@ -365,7 +368,7 @@ internal sealed partial class Exchange(
 
         public string ReplySubject => replySubject;
 
-        /// <summary>Null until the request is sent.</summary>
+        /// <summary>The link that carries the request, or null until it is sent.</summary>
         public Link? Link { get; set; }
 
         /// <summary>See <see cref="MarkRequests"/>.</summary>

@@ -20,7 +20,7 @@ internal sealed record ServerInfo(
 /// <summary>A frame of the server. The argument of MSG and HMSG is the subject; that of others is the rest of the line.</summary>
 internal sealed record Frame(string Verb, string Argument, byte[] Content, int HeaderBytes)
 {
-    /// <summary>That of a message, or empty.</summary>
+    /// <summary>The reply subject of a message, or empty.</summary>
     public string ReplySubject { get; init; } = "";
 
     public ReadOnlyMemory<byte> Payload => Content.AsMemory(HeaderBytes);

@@ -167,7 +167,7 @@ internal sealed class Link(Server server, IPAddress ip, TlsSettings tls, ILinkEv
         _socket.Dispose();
     }
 
-    /// <summary>The same, with the reason for <see cref="LastError"/>.</summary>
+    /// <summary>Aborts the link, with a reason for <see cref="LastError"/>.</summary>
     public void Abort(string reason)
     {
         _abortReason = reason;

@@ -134,7 +134,8 @@ internal sealed class LinkWatcher(
         public bool IsAnswered => Pong.IsCompleted;
 
         /// <summary>
-        /// Also in the tick of its PONG. Otherwise each PING of a long transfer would cost a tick.
+        /// Whether the PING is late, also in the tick of its PONG. Otherwise each PING of a long
+        /// transfer would cost a tick.
         /// </summary>
         public bool IsLate => Age > TimeSpan.Zero;
     }

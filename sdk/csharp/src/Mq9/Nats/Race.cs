@@ -22,10 +22,13 @@ internal sealed class Race(ConnectOptions options, TlsSettings tls, ILinkEvents 
     private readonly HashSet<Server> _redialled = [];
     private Link? _winner;
 
-    /// <summary>For each address.</summary>
+    /// <summary>The number of attempts for each address.</summary>
     public long Attempts { get; init; } = 1;
 
-    /// <summary>Otherwise the timeout limits the whole race, and rejected credentials end it.</summary>
+    /// <summary>
+    /// Whether this is a reconnect. Otherwise the timeout limits the whole race, and rejected
+    /// credentials end it.
+    /// </summary>
     public bool IsReconnect { get; init; }
 
     /// <summary>The failure that says most.</summary>
@@ -56,7 +59,10 @@ internal sealed class Race(ConnectOptions options, TlsSettings tls, ILinkEvents 
             _ => failure.GetBaseException().Message,
         };
 
-    /// <summary>Null after the last attempt, and after the cancellation.</summary>
+    /// <summary>
+    /// Returns the first link that is ready, or null after the last attempt, and after the
+    /// cancellation.
+    /// </summary>
     public async Task<Link?> RunAsync(
         Server[] preferred,
         Task<Server[]>? others,
@@ -214,7 +220,7 @@ internal sealed class Race(ConnectOptions options, TlsSettings tls, ILinkEvents 
         }
     }
 
-    /// <summary>Only one server at a time gets the credentials.</summary>
+    /// <summary>Logs in. Only one server at a time gets the credentials.</summary>
     private async Task LogInAsync(Link link, Login login)
     {
         await _loginTurn.WaitAsync(_ended.Token).ConfigureAwait(false);

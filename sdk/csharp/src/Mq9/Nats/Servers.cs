@@ -16,7 +16,7 @@ internal sealed record Server(
     /// <summary>The name in the certificate of the server.</summary>
     public string TlsName { get; init; } = Host;
 
-    /// <summary>Null for a configured address.</summary>
+    /// <summary>Where the address was announced, or null for a configured address.</summary>
     public Origin? Origin { get; init; }
 
     public string Address => $"{(Host.Contains(':') ? $"[{Host}]" : Host)}:{Port}";
@@ -76,7 +76,9 @@ internal sealed record Origin(Server Configured, string? Cluster, bool IsTls)
         };
     }
 
-    /// <summary>Before release 0.6, brokers have no id.</summary>
+    /// <summary>
+    /// Whether a greeting comes from the same cluster. Before release 0.6, brokers have no id.
+    /// </summary>
     public bool IsSameCluster(ServerInfo greeting) =>
         greeting.Cluster == Cluster && (Cluster is not null || greeting.ConnectUrls is not null);
 }
@@ -124,7 +126,7 @@ internal sealed class Servers
 
     public Server[] Configured() => InOrder(_given);
 
-    /// <summary>Empty if the client must not use them.</summary>
+    /// <summary>Returns the announced servers, or none if the client must not use them.</summary>
     public async Task<Server[]> AnnouncedAsync()
     {
         Task<bool> follows;
@@ -156,7 +158,9 @@ internal sealed class Servers
         }
     }
 
-    /// <summary>Only the link in use replaces the announced addresses.</summary>
+    /// <summary>
+    /// Takes the addresses in an INFO. Only the link in use replaces the announced addresses.
+    /// </summary>
     public void OnInfo(Link link)
     {
         lock (_gate)

@@ -45,7 +45,9 @@ internal sealed record Reference(
     public static bool Is(JsonElement? json) =>
         TryFrom(json) is not null && json?.GetPropertyCount() == 1;
 
-    /// <summary>Null if the value is no valid reference.</summary>
+    /// <summary>
+    /// Returns the reference in a value, or null if the value is no valid reference.
+    /// </summary>
     public static Reference? TryFrom(object? value)
     {
         try

@@ -45,28 +45,39 @@ internal sealed class Call(string kind, string name, string input)
     /// <summary>Identifies the named branch around it.</summary>
     public long Scope { get; set; }
 
+    /// <summary>The scopes around that one, from the inside.</summary>
+    public long[] OuterScopes { get; set; } = [];
+
     /// <summary>The function itself makes it, outside every scope.</summary>
     public bool Main { get; set; }
 
     /// <summary>The branch that owns the scope makes it.</summary>
     public bool Ordered { get; set; }
 
-    /// <summary>Its branch has received no outcome itself.</summary>
+    /// <summary>Whether the call's branch has received no outcome itself.</summary>
     public bool Forked { get; set; }
 
     /// <summary>The order of a collection can have given it the input of another item.</summary>
     public bool Shuffled { get; set; }
 
-    /// <summary>With another input it is another step, as with another key.</summary>
+    /// <summary>
+    /// Whether the input names the item. With another input, the call is then another step, as with
+    /// another key.
+    /// </summary>
     public bool NamesItem { get; set; }
 
-    /// <summary>It can depend on which branch of its sequence has ended first.</summary>
+    /// <summary>
+    /// Whether the call can depend on which branch of its sequence has ended first.
+    /// </summary>
     public bool Raced { get; set; }
 
-    /// <summary>Not 0: something other than an outcome has woken it, after this time.</summary>
+    /// <summary>
+    /// The time after which something other than an outcome has woken the call's branch; 0 if
+    /// nothing has.
+    /// </summary>
     public long LateMs { get; set; }
 
-    /// <summary>Its file and line, for people.</summary>
+    /// <summary>The file and line of the call, for people.</summary>
     public string? Site { get; set; }
 
     // How it is matched.
@@ -74,19 +85,21 @@ internal sealed class Call(string kind, string name, string input)
     /// <summary>The input is an explicit key, and the cause does not count.</summary>
     public bool Keyed { get; set; }
 
-    /// <summary>It has no name of its own, so its position says nothing.</summary>
+    /// <summary>Whether the call has no name of its own, so its position says nothing.</summary>
     public bool Exact { get; set; }
 
     /// <summary>A replay may skip it.</summary>
     public bool Optional { get; set; }
 
-    /// <summary>It gets a place: its number among the calls with this name.</summary>
+    /// <summary>Whether the call gets a place: its number among the calls with this name.</summary>
     public bool Placed { get; set; }
 
     /// <summary>No argument shows which item it is for.</summary>
     public bool IsBare { get; set; }
 
-    /// <summary>It is a step of an explicit form, and waits instead of working.</summary>
+    /// <summary>
+    /// Whether the call is a step of an explicit form, and waits instead of working.
+    /// </summary>
     public bool IsDecision { get; set; }
 
     /// <summary>For a subtask without a name: the start of its key in the broker.</summary>
@@ -97,13 +110,17 @@ internal sealed class Call(string kind, string name, string input)
     /// <summary>The call whose outcome its branch has received last.</summary>
     public Call? Follows { get; set; }
 
-    /// <summary>It is known to be in a handler for the error of <see cref="Follows"/>.</summary>
+    /// <summary>
+    /// Whether the call is known to be in a handler for the error of <see cref="Follows"/>.
+    /// </summary>
     public bool Handles { get; set; }
 
-    /// <summary>Its branch has waited for other branches, and may have seen their errors.</summary>
+    /// <summary>
+    /// Whether the call's branch has waited for other branches, and may have seen their errors.
+    /// </summary>
     public bool Joins { get; set; }
 
-    /// <summary>The same, where the client knows whose errors these are.</summary>
+    /// <summary>The calls whose errors the branch has seen, where the client knows them.</summary>
     public IReadOnlyCollection<Call> Joined { get; set; } = [];
 
     // The replay sets the remaining fields.
@@ -115,7 +132,7 @@ internal sealed class Call(string kind, string name, string input)
 
     public long Place { get; set; }
 
-    /// <summary>It was made out of lockstep.</summary>
+    /// <summary>Whether the call was made out of lockstep.</summary>
     public bool Timed { get; set; }
 
     /// <summary>An earlier call is equal, but uses other unseen objects.</summary>
@@ -124,7 +141,7 @@ internal sealed class Call(string kind, string name, string input)
     /// <summary>The highest id that earlier calls with its name have claimed.</summary>
     public long Passed { get; set; }
 
-    /// <summary>Null until the replay has released the call.</summary>
+    /// <summary>The record of the call, or null until the replay has released it.</summary>
     public Recorded? Record { get; set; }
 
     public long Id => Record!.Began.Id;

@@ -59,7 +59,7 @@ internal sealed class Recorded(JournalEvent began)
     /// <summary>Later outcomes wait for this call.</summary>
     public bool IsRequired { get; set; }
 
-    /// <summary>It is found by key and place alone.</summary>
+    /// <summary>Whether the record is found by key and place alone.</summary>
     public bool IsByName { get; set; }
 
     /// <summary>The snapshot replaces it.</summary>
@@ -68,13 +68,18 @@ internal sealed class Recorded(JournalEvent began)
     /// <summary>A call of this run has it.</summary>
     public bool IsClaimed { get; set; }
 
-    /// <summary>It has followed an error whose call runs again.</summary>
+    /// <summary>Whether a stall has stopped waiting for the call.</summary>
+    public bool IsSkipped { get; set; }
+
+    /// <summary>Whether the record has followed an error whose call runs again.</summary>
     public bool IsAfterVoid { get; set; }
 
-    /// <summary>It has failed, and has run again or will.</summary>
+    /// <summary>Whether the call has failed, and has run again or will.</summary>
     public bool WasVoided { get; set; }
 
-    /// <summary>Only an equal call can claim it, and it holds up no other.</summary>
+    /// <summary>
+    /// Whether the record is retired: only an equal call can claim it, and it holds up no other.
+    /// </summary>
     public bool IsRetired { get; set; }
 
     /// <summary>An equal record replaces it, so no call can claim it.</summary>
@@ -102,7 +107,7 @@ internal sealed class Recorded(JournalEvent began)
 
     public string Captured => Began.Captured ?? Began.Hint ?? "";
 
-    /// <summary>That of its rows.</summary>
+    /// <summary>The label of the record's rows.</summary>
     public Label Label => new(Name, Began.Key ?? "", Began.Place);
 
     /// <summary>The key without its count. That of a result names its subtask.</summary>
@@ -178,14 +183,16 @@ internal sealed class Journal
     /// <summary>The value of the counter.</summary>
     public long Last { get; private set; }
 
-    /// <summary>The same at the snapshot.</summary>
+    /// <summary>The value that the counter had at the snapshot.</summary>
     public long LastSaved { get; init; }
 
     public string? Version { get; private set; }
 
     public Repairs Repairs { get; }
 
-    /// <summary>Null for a row that belongs to no call.</summary>
+    /// <summary>
+    /// Returns the kind of the call to which a row belongs, or null if it belongs to none.
+    /// </summary>
     public static string? KindOfCall(Row row) =>
         row.Kind switch
         {

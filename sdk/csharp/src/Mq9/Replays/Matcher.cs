@@ -42,6 +42,10 @@ internal sealed class Matcher
     // One such call or record was made out of lockstep.
     private readonly HashSet<(Identity, long Cause)> _timed = [];
 
+    // By scope: its latest twin, and the highest position that its calls have received.
+    private readonly Dictionary<long, Call> _scopeTwins = [];
+    private readonly Dictionary<long, long> _scopePositions = [];
+
     // The calls that have taken a record that is not equal, by the record's identity.
     private readonly Dictionary<(Identity, long? Cause), Call> _borrowers = [];
 
@@ -104,7 +108,7 @@ internal sealed class Matcher
         }
         var record =
             Index.Identical(call) ?? (call.InSequence ? Index.IdenticalInSequence(call) : null);
-        if (record is null || Index.HasOlderForm(call, record))
+        if (record is null || Index.HasOlderForm(call, record) || MayBeOfBranch(call))
         {
             return null;
         }
@@ -142,15 +146,75 @@ internal sealed class Matcher
     }
 
     /// <summary>
+    /// The records that the order of the held calls can assign, whatever their cause.
+    /// </summary>
+    /// <remarks>
+    /// Equal calls start in their recorded order only if one outcome has caused all of them, and
+    /// none is missing. If each branch waits for its own added step, those steps decide the order.
+    /// </remarks>
+    public HashSet<Recorded> ClaimedInOrder(IEnumerable<Call> held)
+    {
+        HashSet<Recorded> inOrder = [];
+        foreach (var calls in held.GroupBy(call => Index.WithArguments(call).FirstOrDefault()))
+        {
+            if (calls.Key is not { } first)
+            {
+                continue;
+            }
+            var count = calls.Count();
+            var records = Index.WithArguments(calls.First()).Take(count + 1).ToList();
+            var causes = calls.Where(call => call.Scope == 0).Select(call => call.Cause);
+            var lacksCall = records.ElementAtOrDefault(count)?.Began.After == first.Began.After;
+            if (causes.Distinct().Count() <= 1 && !lacksCall)
+            {
+                inOrder.UnionWith(records.Take(count));
+            }
+        }
+        return inOrder;
+    }
+
+    /// <summary>
+    /// For each scope, the latest attempt that has begun a wait which is still open.
+    /// </summary>
+    public Dictionary<long, int> NewestWaits(IEnumerable<Call> open)
+    {
+        Dictionary<long, int> attempts = [];
+        foreach (var call in open)
+        {
+            var isWait = call.Kind is Kind.Sleep or Kind.Signal or Kind.Answer or Kind.Result;
+            if (!isWait || (call.Record is null && !IsNew(call)))
+            {
+                continue;
+            }
+            var attempt =
+                call.Record is { } own && own.Id <= _journal.Last ? own.Attempt : int.MaxValue;
+            attempts[call.Scope] = Math.Max(attempts.GetValueOrDefault(call.Scope), attempt);
+        }
+        return attempts;
+    }
+
+    /// <summary>
     /// At a stall: the record that differs only in its cause, its scope or its key.
     /// </summary>
     /// <param name="call">A release has changed the code around it, or a pool has moved it.</param>
+    /// <param name="inOrder">See <see cref="ClaimedInOrder"/>.</param>
+    /// <param name="waits">See <see cref="NewestWaits"/>.</param>
     /// <param name="isQueued">See <see cref="Replay.Stall"/>.</param>
     /// <param name="isContested">Another waiting call has the same name and arguments.</param>
-    public Recorded? EqualElsewhere(Call call, bool isQueued, bool isContested)
+    public Recorded? EqualElsewhere(
+        Call call,
+        HashSet<Recorded> inOrder,
+        Dictionary<long, int> waits,
+        bool isQueued,
+        bool isContested
+    )
     {
         Recorded[] records = [.. Index.WithArguments(call).Take(2)];
         if (records is not [var record, ..] || IsAmbiguous(call, record) || HasEqualTwin(record))
+        {
+            return null;
+        }
+        if (MayBeOfBranch(call))
         {
             return null;
         }
@@ -160,17 +224,52 @@ internal sealed class Matcher
         {
             return record;
         }
+        if (OwnerMayBeWaiting(call, record, waits))
+        {
+            return null;
+        }
 
         // Without arguments, only the order can say that the record is not that of another branch.
         var isInLockstep = Lockstep.HoldsFor(call, record);
         var startsInOrder = call.Forked && !call.Shuffled && !record.IsAfterVoid;
-        if (startsInOrder && isInLockstep)
+        if (startsInOrder && isInLockstep && inOrder.Contains(record))
         {
             return second is null || second.Cause == record.Cause ? record : null;
         }
         var hasRival = isContested || (second is not null && Overlap(record, second));
         var ownerMayBeLate = call.Main && !record.InSequence && !isInLockstep;
         return isQueued || ownerMayBeLate || hasRival ? null : record;
+    }
+
+    /// <summary>
+    /// Whether a call of the function, without arguments, also fits an older record of a branch.
+    /// </summary>
+    /// <remarks>
+    /// In some clients, a branch that is alone counts as the function itself. So if a release has
+    /// changed the cause of the call, the record of the branch and a later one fit equally well.
+    /// </remarks>
+    private bool MayBeOfBranch(Call call)
+    {
+        if (call.Args.Count > 0 || !call.Main || Index.Identical(call) is not null)
+        {
+            return false;
+        }
+        return Index.IdenticalInSequence(call) is { } own
+            && Index.WithArguments(call).FirstOrDefault() is { InSequence: false, Scope: 0 } oldest
+            && oldest.Id < own.Id;
+    }
+
+    /// <summary>
+    /// Whether a release may have put an open wait before the call that has made this record.
+    /// </summary>
+    /// <remarks>
+    /// A stall comes after the running steps, but not after waits, which can take days. Only a skip
+    /// in lockstep shows a release: out of lockstep, unchanged code skips records too.
+    /// </remarks>
+    private bool OwnerMayBeWaiting(Call call, Recorded record, Dictionary<long, int> waits)
+    {
+        var hasNewerWait = waits.GetValueOrDefault(record.Scope) > record.Attempt;
+        return hasNewerWait && HasAbandonedRecords && Lockstep.HoldsFor(call, record);
     }
 
     /// <summary>
@@ -201,9 +300,25 @@ internal sealed class Matcher
     }
 
     /// <summary>
+    /// Whether a twin in a scope comes behind a call that a release has added to that scope.
+    /// </summary>
+    /// <remarks>
+    /// All calls in a scope have the scope as their cause, so its twins have only their order. If
+    /// each of them waits for its own added call, the ends of those calls decide that order.
+    /// </remarks>
+    private bool IsDelayedTwin(Call call) =>
+        _scopePositions.TryGetValue(call.Scope, out var position)
+        && _twins.Contains(TwinKey(call))
+        && Index.Identical(call) is { IsSkipped: true } record
+        && record.Began.After < position;
+
+    /// <summary>
     /// Whether the first run can have ended before a twin of this record was stored.
     /// </summary>
-    /// <remarks>The call then waits for the stall, when each branch has made its call.</remarks>
+    /// <remarks>
+    /// The call then waits for the stall, when each branch has made its call. It does not wait in
+    /// an earlier phase, where a timer could win a race on whose winner the function has acted.
+    /// </remarks>
     private bool MayGetTwin(Call call, Recorded record)
     {
         var isBare = call is { Unseen: not null, Args.Count: 0 };
@@ -309,6 +424,10 @@ internal sealed class Matcher
         }
         if (call.InSequence)
         {
+            if (MayBeOfBranch(call))
+            {
+                return false;
+            }
             var isPassed = record.Id < call.Passed;
             return !isPassed && (isConfirmed || !MayFollowOldError(record));
         }
@@ -517,13 +636,27 @@ internal sealed class Matcher
     }
 
     /// <summary>
-    /// If one twin does not come: another, which may have taken the wrong record.
+    /// Returns a twin that may have the wrong record, because this call does not come.
     /// </summary>
+    /// <remarks>
+    /// The missing call is another twin, or has preceded the twins of its scope, and so may have
+    /// decided their order. Bare calls in a certain order are not marked as twins, but that order
+    /// identifies them only if all of them come.
+    /// </remarks>
     public Call? MisplacedTwin(Recorded skipped)
     {
         var key = (skipped.Identity, skipped.Cause);
         var first = _firstEqual.GetValueOrDefault(key);
-        return _twins.Contains(key) && first?.Record is not null ? first : null;
+        if (first?.Record is not null && (first.IsBare || _twins.Contains(key)))
+        {
+            return first;
+        }
+        var twin = _scopeTwins.GetValueOrDefault(skipped.Scope);
+        if (twin?.Record is not { } taken || skipped.Ended is not { } ended)
+        {
+            return null;
+        }
+        return ended.At <= taken.Began.After ? twin : null;
     }
 
     // Events. Only they change the state.
@@ -531,6 +664,10 @@ internal sealed class Matcher
     public void OnCall(Call call)
     {
         Keys.Assign(call);
+        if (IsDelayedTwin(call))
+        {
+            Lockstep.Leave();
+        }
         Lockstep.OnCall(call);
         call.Passed = _highestClaimed.GetValueOrDefault(call.Topic);
         if (call.Timed)
@@ -546,6 +683,20 @@ internal sealed class Matcher
             {
                 _twins.Add(key);
             }
+            if (call.Twin && call.Scope != 0)
+            {
+                _scopeTwins[call.Scope] = call;
+            }
+        }
+    }
+
+    /// <summary>Notes that a call has received the outcome at this position.</summary>
+    public void OnDelivered(Call call, long position)
+    {
+        if (call.Scope != 0)
+        {
+            var highest = _scopePositions.GetValueOrDefault(call.Scope);
+            _scopePositions[call.Scope] = Math.Max(highest, position);
         }
     }
 

@@ -63,7 +63,7 @@ internal sealed class MismatchException(
             _ => "the function fails in code that an earlier run has passed",
         };
 
-    /// <summary>That of the call.</summary>
+    /// <summary>The name of the call.</summary>
     public string? Name => expected?.Name ?? actual?.Name;
 
     /// <summary>The end of a text for those who may see values.</summary>
@@ -71,7 +71,10 @@ internal sealed class MismatchException(
 
     public string Expected => expected is null ? "no call" : $"{expected.Kind} '{expected.Name}'";
 
-    /// <summary>For example: step 'pay' at Shop.cs:12, which differs in `input.token`.</summary>
+    /// <summary>
+    /// Describes the actual call, for example: step 'pay' at Shop.cs:12, which differs in
+    /// `input.token`.
+    /// </summary>
     public string Actual
     {
         get

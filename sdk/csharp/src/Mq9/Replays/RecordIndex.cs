@@ -75,7 +75,9 @@ internal sealed class RecordIndex
         _peersOf.GetValueOrDefault(record)?.ForEach(peers => peers.Remove(record));
     }
 
-    /// <summary>From now on, only an equal call can claim it, and it holds up no call.</summary>
+    /// <summary>
+    /// Retires a record: from now on, only an equal call can claim it, and it holds up no call.
+    /// </summary>
     public void Retire(Recorded record)
     {
         (record.IsRetired, record.IsRequired) = (true, false);
@@ -141,7 +143,7 @@ internal sealed class RecordIndex
         _similar.All(KeyOf(By.Input, call, (call.Input, CauseOf(call))));
 
     /// <summary>
-    /// Those with equal arguments and function, whatever their cause, scope or key.
+    /// Returns the records with equal arguments and function, whatever their cause, scope or key.
     /// </summary>
     public IEnumerable<Recorded> WithArguments(Call call)
     {
@@ -164,6 +166,10 @@ internal sealed class RecordIndex
     /// </remarks>
     public bool HasOlderForm(Call call, Recorded record)
     {
+        if (call.OuterScopes.Length > 0 && HasOlderInOuterScope(call))
+        {
+            return true;
+        }
         if (!_mixedNames.Contains((call.Kind, call.Name)))
         {
             return false;
@@ -178,6 +184,27 @@ internal sealed class RecordIndex
     }
 
     /// <summary>
+    /// Whether an outer scope has an unclaimed record with this name from an earlier attempt.
+    /// </summary>
+    /// <remarks>
+    /// If the scope of the call has got the name only later, a release may have added that scope.
+    /// </remarks>
+    private bool HasOlderInOuterScope(Call call)
+    {
+        if (_members.First(InScope(call.Scope)) is not { } first)
+        {
+            return false;
+        }
+        return call.OuterScopes.Any(scope =>
+            PeersWith(InScope(scope)).Unclaimed.Min is { } older
+            && older.Id < first.Id
+            && older.Attempt != first.Attempt
+        );
+
+        Key InScope(long scope) => KeyOf(By.Name, call, new Form(scope, IsKeyed: false));
+    }
+
+    /// <summary>
     /// If a release has added scopes and the arguments vary, this record can be the call's.
     /// </summary>
     private Recorded? OldestBeforeScopes(Call call) =>
@@ -185,7 +212,9 @@ internal sealed class RecordIndex
             ? oldest
             : null;
 
-    /// <summary>Those with the name of the call in its sequence, or else with its cause.</summary>
+    /// <summary>
+    /// Returns the records with the name of the call in its sequence, or else with its cause.
+    /// </summary>
     public IEnumerable<Recorded> NextInOrder(Call call) => _similar.All((Key)OrderKey(call));
 
     /// <summary>Calls with an equal key take the same records in order.</summary>
@@ -194,7 +223,10 @@ internal sealed class RecordIndex
 
     // Peers, which include claimed records.
 
-    /// <summary>If the attempt of a record has used both names, they are two steps.</summary>
+    /// <summary>
+    /// Whether the call may be the recorded step under a new name. If the attempt of a record has
+    /// used both names, they are two steps.
+    /// </summary>
     public bool MayBeRenamed(Call call, Recorded record) =>
         record.Name != call.Name && _members.First(KeyOf(By.Named, call, record.Attempt)) is null;
 
@@ -252,10 +284,13 @@ internal sealed class RecordIndex
     private static string OldContent(string input, string captured) => $"{input}/{captured}";
 
     /// <summary>The forms of the records that could belong to a call.</summary>
-    /// <remarks>Two keys or scopes tell calls apart. But a release can add or remove one.</remarks>
+    /// <remarks>
+    /// Two keys or scopes tell calls apart. But a release can add or remove one, and add a scope
+    /// inside another one.
+    /// </remarks>
     private static IEnumerable<Form> RivalForms(Call call)
     {
-        long[] scopes = call.Scope == 0 ? [0, AnyScope] : [call.Scope, 0];
+        long[] scopes = call.Scope == 0 ? [0, AnyScope] : [call.Scope, .. call.OuterScopes, 0];
         bool[] keyed = call.Keyed ? [false] : [false, true];
         return scopes.SelectMany(_ => keyed, (scope, isKeyed) => new Form(scope, isKeyed));
     }

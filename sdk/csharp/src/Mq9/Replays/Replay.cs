@@ -127,7 +127,10 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
         }
     }
 
-    /// <summary>False if the task has passed this point without the marker.</summary>
+    /// <summary>
+    /// Whether the task takes the patched code. It does not if it has passed this point without the
+    /// marker.
+    /// </summary>
     public bool Patched(string name)
     {
         if (!_patches.TryGetValue(name, out var isNew))
@@ -220,6 +223,7 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
         _position = Math.Max(_position, next);
         _open.Remove(call);
         _retries.OnDelivered(call);
+        Matcher.OnDelivered(call, next);
         return call;
     }
 
@@ -306,7 +310,9 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
         return null;
     }
 
-    /// <summary>Before a snapshot: the next row has what must outlast the earlier ones.</summary>
+    /// <summary>
+    /// Adds the events that must outlast the earlier rows to the next row, before a snapshot.
+    /// </summary>
     public void Mark()
     {
         _events.Add(new(JournalEvent.Mark, Last: _last, Version: version));
@@ -416,9 +422,12 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
             return false;
         }
         var counts = _held.CountBy(call => call.Identity).ToDictionary();
+        var inOrder = Matcher.ClaimedInOrder(_held);
+        var waits = Matcher.NewestWaits(_open);
         return TakeEach(
             _held,
-            call => Matcher.EqualElsewhere(call, isQueued, isContested: counts[call.Identity] > 1)
+            call =>
+                Matcher.EqualElsewhere(call, inOrder, waits, isQueued, counts[call.Identity] > 1)
         );
     }
 
@@ -486,9 +495,7 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
         var count = _held.Count;
         foreach (var (call, record) in Paired(_repairs.IsEmpty ? [] : [.. _held], Matcher.Blocker))
         {
-            var isSingledOut = Index.PeersOf(call).SingledOut(call).Contains(record);
-            var isCertain = call.InSequence || isSingledOut || !isQueued;
-            switch (_repairs.Find(call, record, isCertain))
+            switch (_repairs.Find(call, record, IsOnlyClaimant(call, record, isQueued)))
             {
                 case Repair.Accept:
                     Claim(call, record);
@@ -501,6 +508,38 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
         return _held.Count < count;
     }
 
+    /// <summary>
+    /// Whether nothing suggests that the blocker of a call belongs to a queued branch.
+    /// </summary>
+    private bool IsOnlyClaimant(Call call, Recorded record, bool isQueued)
+    {
+        var isSingledOut = Index.PeersOf(call).SingledOut(call).Contains(record);
+        return call.InSequence || isSingledOut || !isQueued;
+    }
+
+    /// <summary>
+    /// Whether a skip would pass over the outcome of this call, which a release has changed.
+    /// </summary>
+    /// <remarks>
+    /// Later outcomes would then win the races that this call has won in the first run. The record
+    /// of a renamed step could also go to a later call that still has the old name.
+    /// </remarks>
+    private bool WouldOvertake(Pair blocked, long at, bool isQueued)
+    {
+        var (call, record) = blocked;
+        if (record.Ended is null || record.IsAfterVoid || record.Began.After >= at)
+        {
+            return false;
+        }
+        var isOnlyClaimant = IsOnlyClaimant(call, record, isQueued);
+        if (record.Name != call.Name)
+        {
+            // Out of lockstep, a semaphore can have admitted another item with a name of its own.
+            return isOnlyClaimant || Matcher.Lockstep.HoldsFor(call, record);
+        }
+        return isOnlyClaimant && call.DifferingArguments(record) is not [];
+    }
+
     /// <summary>Stops waiting for the calls before a position. Their records stay.</summary>
     private bool SkipExpected(long at, bool isQueued)
     {
@@ -508,9 +547,11 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
         {
             return false;
         }
-        if (isStrict && FirstBlocked() is { } blocked)
+        var blocked = Blocked();
+        var overtakes = blocked.Exists(each => WouldOvertake(each, at, isQueued));
+        if (blocked is not [] && (isStrict || overtakes))
         {
-            throw Matcher.Mismatch(blocked); // an operator can decide this one
+            throw Matcher.Mismatch(blocked[0]); // an operator can decide this one
         }
 
         // A call that has run in place of a record cannot give its outcome in the recorded order.
@@ -529,13 +570,14 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
         while (LacksCall(at))
         {
             CheckNotTaken(Matcher.MisplacedTwin(Missing()!));
+            Missing()!.IsSkipped = true;
             Missing()!.IsRequired = false;
         }
         return true;
     }
 
-    private Pair? FirstBlocked() =>
-        Paired([.. _held], Matcher.Blocker).Cast<Pair?>().FirstOrDefault();
+    /// <summary>The held calls that an unclaimed record blocks, each with that record.</summary>
+    private List<Pair> Blocked() => [.. Paired([.. _held], Matcher.Blocker)];
 
     /// <summary>No outcome is left to deliver. Begins the new calls, or pauses.</summary>
     /// <remarks>
@@ -544,16 +586,16 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
     /// </remarks>
     private void PassGate(bool isQueued)
     {
-        var blocked = FirstBlocked();
-        if (blocked is null || isQueued || blocked.Value.Record.IsAfterVoid)
+        var blocked = Blocked();
+        if (blocked is [] || isQueued || blocked[0].Record.IsAfterVoid)
         {
             _held.FindAll(call => Matcher.Blocker(call) is null).ForEach(call => Begin(call));
-            if (blocked is null || _unstarted.Count > 0 || _open.Any(IsRunningStep))
+            if (blocked is [] || _unstarted.Count > 0 || _open.Any(IsRunningStep))
             {
                 return;
             }
         }
-        throw Matcher.Mismatch(blocked.Value);
+        throw Matcher.Mismatch(blocked[0]);
     }
 
     private void Claim(Call call, Recorded record)

@@ -156,7 +156,10 @@ internal sealed record StoredError(
     [UnsafeAccessor(UnsafeAccessorKind.Field, Name = "_innerException")]
     private static extern ref Exception? CauseOf(Exception failure);
 
-    /// <summary>Only data. An object such as an HTTP response can contain credentials.</summary>
+    /// <summary>
+    /// Returns a value as JSON if it is only data. An object such as an HTTP response can contain
+    /// credentials.
+    /// </summary>
     private static JsonElement? ToJson(Values values, object? value)
     {
         var isRecord = value?.GetType().GetMethod("<Clone>$") is not null;

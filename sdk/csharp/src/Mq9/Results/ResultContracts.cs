@@ -28,7 +28,10 @@ internal static class ResultContracts
         | BindingFlags.NonPublic
         | BindingFlags.DeclaredOnly;
 
-    /// <summary>Only a resolver with reflection can describe all subclasses and tuples.</summary>
+    /// <summary>
+    /// Extends the options for the results of steps. Only a resolver with reflection can describe
+    /// all subclasses and tuples.
+    /// </summary>
     public static JsonSerializerOptions Extend(JsonSerializerOptions options, bool hasReflection)
     {
         var resolver = options.TypeInfoResolver!.WithAddedModifier(AddSetters);

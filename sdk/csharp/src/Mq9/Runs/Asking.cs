@@ -137,7 +137,10 @@ internal sealed class Asking<T>(Run run, object? value, AskOptions options)
             : label.Key == began.Key || label == Unnamed || hasItsPlace;
     }
 
-    /// <summary>For a function that has saved before it became durable, and does not skip the question.</summary>
+    /// <summary>
+    /// Returns the answer in the snapshot, for a function that has saved before it became durable,
+    /// and does not skip the question.
+    /// </summary>
     private RowValue? SavedAnswer()
     {
         var bySaved = Snapshot.Answered.ToLookup(each => each.IsSaved);

@@ -47,7 +47,8 @@ internal static class CallArguments
         CallNames.Digest(secret, Encoding.UTF8.GetBytes(text))[..Digits];
 
     /// <summary>
-    /// None for a value with more fields, or for an object whose keys may be data.
+    /// Returns the fields of a value. There are none for a value with more fields, or for an object
+    /// whose keys may be data.
     /// </summary>
     private static (string Path, JsonElement Value)[] FieldsOf(JsonElement value, int countMax) =>
         value.ValueKind switch

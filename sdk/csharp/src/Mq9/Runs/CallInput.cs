@@ -10,7 +10,10 @@ internal static class CallInput
 {
     public static byte[] Of(JsonElement value) => Encoding.UTF8.GetBytes(Json(value));
 
-    /// <summary>The same for a value of the program. Throws INVALID_REQUEST if JSON cannot represent it.</summary>
+    /// <summary>
+    /// Returns the input for a value of the program. Throws INVALID_REQUEST if JSON cannot
+    /// represent it.
+    /// </summary>
     public static byte[] Of(Values values, object? value) =>
         Of(RowValue.Of(values, value, "input").Result);
 

@@ -11,7 +11,9 @@ internal static class CallNames
     public const string Question = "question"; // the name of those that have none
     public const int NameBytesMax = 256; // the limit of the broker, also for the key of a subtask
 
-    /// <summary>That of a question without a name in a snapshot. Equal ones get their answers in order.</summary>
+    /// <summary>
+    /// The label of a question without a name in a snapshot. Equal ones get their answers in order.
+    /// </summary>
     public static Label UnnamedQuestion(string secret, JsonElement question) =>
         new(StoredName(secret, Question), $"{Digest(secret, CallInput.Of(question))}.0");
 

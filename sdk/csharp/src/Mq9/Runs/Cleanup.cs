@@ -113,7 +113,9 @@ internal sealed class Cleanup : IEnding
         }
     }
 
-    /// <summary>The same for a function that fails while a step ignores its time limit.</summary>
+    /// <summary>
+    /// Waits for the steps of a function that fails while a step ignores its time limit.
+    /// </summary>
     public static async Task WaitForStepsAsync(Run run, TimeSpan end)
     {
         while (!run.Cleanups.IsEmpty && run.HasSteps && Clock.Now < end)

@@ -5,7 +5,9 @@ namespace Mq9.Runs;
 /// <summary>The words with which people say yes and no. All clients have the same ones.</summary>
 internal static class Consent
 {
-    /// <summary>Null if the answer is neither a clear yes nor a clear no.</summary>
+    /// <summary>
+    /// Returns true for a clear yes, false for a clear no, and null for any other answer.
+    /// </summary>
     public static bool? In(JsonElement answer)
     {
         if (answer.ValueKind != JsonValueKind.Object)

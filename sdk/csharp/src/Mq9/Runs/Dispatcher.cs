@@ -1,4 +1,5 @@
 using System.Collections.Concurrent;
+using Mq9.Inspection;
 using Mq9.Replays;
 
 namespace Mq9.Runs;
@@ -64,7 +65,9 @@ internal sealed class Dispatcher(Run run, Replay replay)
         }
     }
 
-    /// <summary>For a request that a replay does not repeat: no outcome overtakes its branch.</summary>
+    /// <summary>
+    /// Runs a request that a replay does not repeat, so that no outcome overtakes its branch.
+    /// </summary>
     public async Task<T> HoldingAsync<T>(Func<Task<T>> request)
     {
         using var work = await run.Waits.BeginWorkAsync().ConfigureAwait(false);
@@ -337,7 +340,7 @@ internal sealed class Dispatcher(Run run, Replay replay)
     {
         if (opened.Block is { IsCanceled: true }) // a replay may not get as far as this call
         {
-            opened.IsRegistered = true;
+            opened.Registered.Set();
             opened.Wake();
             return;
         }
@@ -349,7 +352,7 @@ internal sealed class Dispatcher(Run run, Replay replay)
         }
         IsSequential &= opened.Call.Main;
         replay.Add(opened.Call);
-        opened.IsRegistered = true;
+        opened.Registered.Set();
         opened.Wake();
     }
 

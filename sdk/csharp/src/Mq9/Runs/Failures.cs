@@ -3,7 +3,7 @@ namespace Mq9.Runs;
 /// <summary>What functions and their steps throw.</summary>
 internal static class Failures
 {
-    /// <summary>For the broker.</summary>
+    /// <summary>Describes an exception for the broker.</summary>
     public static string Describe(Exception failure) =>
         $"{failure.GetType().Name}: {failure.Message}";
 

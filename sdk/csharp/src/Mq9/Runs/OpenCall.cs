@@ -1,4 +1,5 @@
 using Mq9.Forms;
+using Mq9.Inspection;
 using Mq9.Replays;
 using Mq9.Traces;
 
@@ -20,15 +21,15 @@ internal sealed class OpenCall(Run run, Call call, Task result, CancellationToke
 
     public Block? Block { get; } = Scope.BlockOf(run.Owner);
 
-    /// <summary>It is the sleep of a durable timeout.</summary>
+    /// <summary>Whether the call is the sleep of a durable timeout.</summary>
     public bool IsTimer { get; } = Scope.Of(run.Owner).IsTimer;
 
-    /// <summary>That of the caller, and that of the form around it.</summary>
+    /// <summary>The cancellation of the caller, and of the form around it.</summary>
     public CancellationToken Cancellation => cancellation;
 
     public Turn Turn { get; } = Turn.Current();
 
-    /// <summary>That of <see cref="RunningTask.Branch"/>.</summary>
+    /// <summary>The path of <see cref="RunningTask.Branch"/>.</summary>
     public string? Path { get; } = Scope.PathOf(run.Owner);
 
     /// <summary>The outermost async method that waits for nothing else.</summary>
@@ -46,7 +47,8 @@ internal sealed class OpenCall(Run run, Call call, Task result, CancellationToke
     /// <summary>Timing has not decided its place among the calls of other branches.</summary>
     public bool HasCertainOrder { get; set; }
 
-    public bool IsRegistered { get; set; }
+    /// <summary>Set when the dispatcher has looked for its record.</summary>
+    public Signal Registered { get; } = new();
 
     /// <summary>The journal has no outcome, and the work may begin.</summary>
     public bool IsNew { get; set; }
@@ -60,7 +62,7 @@ internal sealed class OpenCall(Run run, Call call, Task result, CancellationToke
 
     public Label Label => call.Record!.Label;
 
-    /// <summary>Those of all runs.</summary>
+    /// <summary>The rows that all runs have written for the call.</summary>
     public List<Row> Rows => call.Record!.Rows;
 
     private bool HasOutcome => call.Record is { Ended: not null, Dropped: null };
@@ -131,7 +133,10 @@ internal sealed class OpenCall(Run run, Call call, Task result, CancellationToke
     public void End(RowWrite? write, bool isFinal = false) =>
         run.Dispatcher.End(this, write, isFinal);
 
-    /// <summary>The same for a wait that has ended at this time of the broker, perhaps while no run was active.</summary>
+    /// <summary>
+    /// Ends the call of a wait that has ended at this time of the broker, perhaps while no run was
+    /// active.
+    /// </summary>
     public Task EndAtAsync(long timeMs, Row? row)
     {
         run.Dispatcher.EndInOrder(this, timeMs, row);
@@ -287,7 +292,7 @@ internal sealed class OpenCall(Run run, Call call, Task result, CancellationToke
 
         bool IsDueOrThrow()
         {
-            if (!isDue() && IsRegistered && !HasOutcome)
+            if (!isDue() && Registered.IsSet && !HasOutcome)
             {
                 ThrowIfCanceled();
             }

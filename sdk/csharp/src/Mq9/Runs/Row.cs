@@ -65,7 +65,7 @@ internal sealed class Row(string kind, Label label)
     /// <summary>The row as the broker has it, if an earlier run has made it.</summary>
     public WireRow? Stored { get; init; }
 
-    /// <summary>0 while the broker does not have the row.</summary>
+    /// <summary>The number of the row, or 0 while the broker does not have it.</summary>
     public long Number { get; set; }
 
     public long DueMs { get; set; }
@@ -80,7 +80,7 @@ internal sealed class Row(string kind, Label label)
 /// <summary>The value of a row. Each kind has some of these fields.</summary>
 internal sealed record RowValue
 {
-    /// <summary>It is undefined if the row has none.</summary>
+    /// <summary>The result in the row. It is undefined if the row has none.</summary>
     public JsonElement Result { get; set; }
 
     /// <summary>The result is the base64 of bytes.</summary>
@@ -97,17 +97,17 @@ internal sealed record RowValue
 
     public string? State { get; set; }
 
-    /// <summary>Those of NO_AGENT.</summary>
+    /// <summary>The candidates of NO_AGENT.</summary>
     public RoutingCandidate[]? Candidates { get; set; }
 
     public long EndMs { get; set; }
 
-    /// <summary>In this failed try, nested steps had their own keys.</summary>
+    /// <summary>Whether nested steps had their own keys in this failed try.</summary>
     public bool NestedKeys { get; set; }
 
     public StoredError? Exception { get; set; }
 
-    /// <summary>That of the result, if it extends the declared one.</summary>
+    /// <summary>The class of the result, if it extends the declared one.</summary>
     public string? Class { get; set; }
 
     /// <summary>The classes in a result of Python, or the mark that JSON has lost data.</summary>
@@ -122,10 +122,12 @@ internal sealed record RowValue
     /// <summary>The position of the item whose error has stopped a fan-out.</summary>
     public int? Item { get; set; }
 
-    /// <summary>That of a subtask.</summary>
+    /// <summary>The node of a subtask.</summary>
     public string? Node { get; set; }
 
-    /// <summary>With the snapshot: where the replay for a clean-up begins.</summary>
+    /// <summary>
+    /// Where the replay for a clean-up begins. Only the row with the snapshot has it.
+    /// </summary>
     public long Floor { get; set; }
 
     public JsonElement? Snapshot { get; set; }

@@ -8,7 +8,10 @@ namespace Mq9.Runs;
 /// <summary>A row with its times, and with messages for the same commit.</summary>
 internal sealed record RowWrite(Row Row, RowTimes Times = default, Outgoing[]? Sends = null)
 {
-    /// <summary>It fails if the broker refuses the row. Nobody can cancel it, because it can stand for finished work.</summary>
+    /// <summary>
+    /// Completes when the row is stored. It fails if the broker refuses the row. Nobody can cancel
+    /// it, because it can stand for finished work.
+    /// </summary>
     public TaskCompletionSource Stored { get; } =
         new(TaskCreationOptions.RunContinuationsAsynchronously);
 }
@@ -109,7 +112,10 @@ internal sealed class RowWriter(TaskLink link, StepStore store, Waits waits)
         }
     }
 
-    /// <summary>Only people read these names, so a failure does not matter.</summary>
+    /// <summary>
+    /// Tells the broker the names of the running steps. Only people read these names, so a failure
+    /// does not matter.
+    /// </summary>
     private async Task ReportRunningAsync()
     {
         _isRunningDue = false;
@@ -121,7 +127,7 @@ internal sealed class RowWriter(TaskLink link, StepStore store, Waits waits)
     private RowWrite Dequeue() =>
         Pending.TryDequeue(out var write) ? write : throw new InvalidOperationException("no row");
 
-    /// <summary>If the broker drops the order, the patch markers of a row go next.</summary>
+    /// <summary>Queues the patch markers of a row next, if the broker drops the order.</summary>
     private bool QueueMarkers(Row row)
     {
         var markers = store.IsUnordered ? UnorderedJournal.TakeMarkerRows(row) : [];

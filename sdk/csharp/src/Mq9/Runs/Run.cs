@@ -2,6 +2,7 @@ using System.Collections.Concurrent;
 using System.Security.Cryptography;
 using System.Text;
 using Mq9.Forms;
+using Mq9.Inspection;
 using Mq9.Replays;
 using Mq9.Sealing;
 
@@ -55,6 +56,10 @@ internal sealed record Scope(
         set => Local.Value = value;
     }
 
+    /// <summary>The paths around <see cref="Path"/>, from the inside.</summary>
+    /// <remarks>A name can contain "/", so the path hides them.</remarks>
+    public string[] OuterPaths { get; init; } = [];
+
     /// <summary>The innermost form around the code.</summary>
     public Block? Block { get; init; }
 
@@ -64,7 +69,7 @@ internal sealed record Scope(
     /// <summary>The task, unless the code belongs to a step.</summary>
     public RunningTask? OutsideSteps => Step is null ? Task : null;
 
-    /// <summary>That of the caller in this task.</summary>
+    /// <summary>Returns the scope of the caller in this task.</summary>
     public static Scope Of(RunningTask task) =>
         Current is { } scope && scope.Task == task ? scope : new(task, null);
 
@@ -73,7 +78,7 @@ internal sealed record Scope(
     public static StepTry? StepOf(RunningTask task) =>
         Current is { } scope && scope.Task == task ? scope.Step : null;
 
-    /// <summary>Those of the innermost step.</summary>
+    /// <summary>Returns the keys of the innermost step.</summary>
     public static StepKeys? KeysOf(RunningTask task) =>
         Current is { } scope && scope.Task == task ? scope.Keys : null;
 
@@ -84,6 +89,7 @@ internal sealed record Scope(
         this with
         {
             Path = Path is null ? name : $"{Path}/{name}",
+            OuterPaths = Path is null ? [] : [Path, .. OuterPaths],
         };
 
     /// <summary>The caller is in this scope until it disposes the result.</summary>
@@ -199,7 +205,7 @@ internal sealed class Run
     public bool IsRepeating =>
         IsCollecting || (!HasNewWork && Dispatcher.With(replay => replay.IsBehind()));
 
-    /// <summary>At least 1.</summary>
+    /// <summary>Returns the milliseconds since a time; at least 1.</summary>
     public static long AgeMs(TimeSpan since) => (long)(Clock.Now - since).TotalMilliseconds + 1;
 
     public void BecomeDurable()
@@ -253,6 +259,7 @@ internal sealed class Run
             IsBare = input is null,
             Plain = plain,
             Scope = NumberFor(path),
+            OuterScopes = [.. Scope.Of(Owner).OuterPaths.Select(NumberFor)],
         };
     }
 

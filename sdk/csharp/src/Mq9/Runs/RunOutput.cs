@@ -76,7 +76,7 @@ internal sealed class RunOutput(TaskLink link)
         }
     }
 
-    /// <summary>Those that are not void.</summary>
+    /// <summary>Returns the parts of a source that are not void.</summary>
     public JsonElement[] PartsOf(OutputSource source)
     {
         lock (_kept)

@@ -45,7 +45,10 @@ internal sealed class Sends(Run run)
         }
     }
 
-    /// <summary>For a request after which no run sends these messages again.</summary>
+    /// <summary>
+    /// Removes and returns the unsent messages, for a request after which no run sends these
+    /// messages again.
+    /// </summary>
     public Outgoing[] Take()
     {
         lock (_new)

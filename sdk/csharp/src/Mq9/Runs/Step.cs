@@ -257,7 +257,10 @@ internal sealed class Step<T>(Run run, StepPlan plan, CancellationToken cancella
         return encoded;
     }
 
-    /// <summary>Not if the function was told to stop, or wants the whole task to wait.</summary>
+    /// <summary>
+    /// Whether an exception counts as a failed try. It does not if the function was told to stop,
+    /// or wants the whole task to wait.
+    /// </summary>
     private bool IsFailedTry(Exception failure)
     {
         var isCanceled =

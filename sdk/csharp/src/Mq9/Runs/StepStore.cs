@@ -24,12 +24,12 @@ internal sealed class StepStore(TaskLink link, string name)
 
     public string Name => name;
 
-    /// <summary>Those that the broker has, in their order.</summary>
+    /// <summary>The rows that the broker has, in their order.</summary>
     public ImmutableList<Row> Rows => _rows;
 
     public long LastNumber => _rows is [.., var last] ? last.Number : 0;
 
-    /// <summary>That of the journals which the broker can store; null until it has replied.</summary>
+    /// <summary>The journal format that the broker can store; null until it has replied.</summary>
     public int? Format { get; set; }
 
     /// <summary>The broker is too old for the field <c>order</c>.</summary>

@@ -14,7 +14,7 @@ internal sealed class Subtask(Run run, Label? label, RunReply? receipt)
     /// <summary>The name that the program has given it.</summary>
     public string? Name { get; init; }
 
-    /// <summary>False if the task has only a result.</summary>
+    /// <summary>Whether the task has live output, and not only a result.</summary>
     public bool HasOutput => !run.IsCollecting;
 
     public static Call ResultCall(Label label) =>

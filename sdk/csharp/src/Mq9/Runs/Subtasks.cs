@@ -62,7 +62,10 @@ internal sealed class Subtasks(Run run)
                 .ConfigureAwait(false);
     }
 
-    /// <summary>Without what differs between processes: the order of the keys in a dictionary, and the ids of files.</summary>
+    /// <summary>
+    /// Returns the JSON without what differs between processes: the order of the keys in a
+    /// dictionary, and the ids of files.
+    /// </summary>
     private static JsonNode Stable(JsonElement json) =>
         json.ValueKind switch
         {
@@ -350,7 +353,10 @@ internal sealed class Subtasks(Run run)
             : refusal ?? Errors.Create(code, outcome.Reason ?? "");
     }
 
-    /// <summary>After a retry from a step, a child is new unless the task has kept the row of its submission.</summary>
+    /// <summary>
+    /// Returns the key of a child in the current round. After a retry from a step, a child is new
+    /// unless the task has kept the row of its submission.
+    /// </summary>
     private string KeyInRound(string first, SendOptions options)
     {
         var round = run.Store.Round;

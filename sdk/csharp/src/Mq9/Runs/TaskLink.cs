@@ -15,7 +15,7 @@ internal interface IWorkplace
 {
     Mq9Client Client { get; }
 
-    /// <summary>As the program has named the mailbox.</summary>
+    /// <summary>The mailbox, as the program has named it.</summary>
     string MailAddress { get; }
 
     /// <summary>Whether a parent also makes room when its subtasks are blocked.</summary>
@@ -33,13 +33,15 @@ internal interface IWorkplace
     /// <inheritdoc cref="ConsumeOptions.Strict"/>
     bool IsStrict => false;
 
-    /// <summary>It fetches no further message. See <see cref="Draining"/>.</summary>
+    /// <summary>
+    /// Whether the worker fetches no further message. See <see cref="Draining"/>.
+    /// </summary>
     bool IsDraining => false;
 
     /// <summary>While it drains: the time until it cancels its functions.</summary>
     TimeSpan DrainTimeLeft => TimeSpan.Zero;
 
-    /// <summary>Null if the lease has ended.</summary>
+    /// <summary>Returns the lease of a message, or null if the lease has ended.</summary>
     Lease? LeaseOf(Message message);
 
     /// <summary>Provides another worker, for example for a subtask in the same mailbox.</summary>
@@ -78,6 +80,7 @@ internal sealed class TaskLink(IWorkplace place, Message message)
     private readonly CancellationTokenSource _stop = new();
     private readonly Lock _placeGate = new();
     private ImmutableList<Exception> _finalErrors = [];
+    private ImmutableList<(RetryLaterException Deferral, TimeSpan Limit)> _deferralLimits = [];
     private bool _isPlaceSettled; // the worker has a replacement, or will not get one
 
     public IWorkplace Place => place;
@@ -152,7 +155,7 @@ internal sealed class TaskLink(IWorkplace place, Message message)
         }
     }
 
-    /// <summary>The same for a call without a result.</summary>
+    /// <summary>Runs a call of the running task that has no result.</summary>
     public Task OwnCallAsync(Func<Task> call) => OwnCallAsync(() => call().WithoutResultAsync());
 
     /// <summary>Remembers the error of a call of the running task, if no attempt can repair it.</summary>
@@ -168,6 +171,18 @@ internal sealed class TaskLink(IWorkplace place, Message message)
                 or "INVALID_ADDRESS"
                 or "PAYLOAD_TOO_LARGE";
         return isTreeFull || isWrong ? AsFinal(failure) : failure;
+    }
+
+    /// <summary>The deferral has left a durable timeout that had this much time to go.</summary>
+    public void LimitDeferral(RetryLaterException deferral, TimeSpan limit) =>
+        ImmutableInterlocked.Update(ref _deferralLimits, limits => limits.Add((deferral, limit)));
+
+    /// <summary>A deferral that ends by the deadline of each timeout that it has left.</summary>
+    public RetryLaterException WithinTimeouts(RetryLaterException deferral)
+    {
+        var limits = _deferralLimits.Where(each => each.Deferral == deferral);
+        var limit = limits.Min(each => (TimeSpan?)each.Limit);
+        return limit < deferral.Delay ? new(limit, deferral.Reason) : deferral;
     }
 
     /// <summary>The next attempt would get this error too.</summary>

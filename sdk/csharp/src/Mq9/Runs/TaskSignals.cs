@@ -281,7 +281,10 @@ internal sealed class TaskSignals(Run run)
         }
     }
 
-    /// <summary>Null if the caller has not sealed the signal under this name, or the broker repeats it.</summary>
+    /// <summary>
+    /// Unseals a signal. Returns null if the caller has not sealed the signal under this name, or
+    /// the broker repeats it.
+    /// </summary>
     private WireSignal? Opened(WireSignal signal)
     {
         var link = run.Link;

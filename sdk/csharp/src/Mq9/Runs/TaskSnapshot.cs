@@ -42,13 +42,13 @@ internal sealed class Asked(JsonElement question, Row row)
 
     public Row Row { get; set; } = row;
 
-    /// <summary>Its deadline.</summary>
+    /// <summary>The deadline of the question.</summary>
     public long UntilMs { get; set; }
 
-    /// <summary>Its id in the journal, or 0.</summary>
+    /// <summary>The id of the question's call in the journal, or 0.</summary>
     public long Call { get; set; }
 
-    /// <summary>That of the answer, if it has started this run.</summary>
+    /// <summary>The time of the answer, if it has started this run.</summary>
     public long? TimeMs { get; set; }
 
     /// <summary>The field <c>ask</c>, if this run asks it.</summary>
@@ -69,14 +69,14 @@ internal sealed class Asked(JsonElement question, Row row)
     /// <summary>The record has the same question directly after it.</summary>
     public bool IsRepeated { get; set; }
 
-    /// <summary>That of the envelopes with which a sealed task asks it.</summary>
+    /// <summary>The id of the envelopes with which a sealed task asks the question.</summary>
     public string? SealedId { get; set; }
 
     /// <summary>The broker keeps a question open while later runs repeat this key.</summary>
     public string Key(long round) =>
         SealedId is null ? $"{round}.{Call}" : $"{round}.{Call}.{SealedId}";
 
-    /// <summary>Its element of <c>questions</c>.</summary>
+    /// <summary>Returns the question's element of <c>questions</c>.</summary>
     public JsonArray ToEntry() =>
         Row.Value switch
         {
@@ -125,13 +125,16 @@ internal sealed class TaskSnapshot(TaskLink link)
     /// <summary>The snapshot replaces the rows up to this number.</summary>
     public long Floor { get; private set; }
 
-    /// <summary>Only then the function can skip the steps and questions before the snapshot.</summary>
+    /// <summary>
+    /// Whether the function has read the snapshot. Only then can it skip the steps and questions
+    /// before the snapshot.
+    /// </summary>
     public bool IsRead { get; set; }
 
     /// <summary>The value that belongs to the floor. A replay passes earlier ones.</summary>
     public JsonElement? StoredValue { get; private set; }
 
-    /// <summary>That of the function.</summary>
+    /// <summary>The snapshot of the function.</summary>
     public JsonElement? Value { get; set; }
 
     /// <summary>Whether the run has begun with a record.</summary>
@@ -175,11 +178,17 @@ internal sealed class TaskSnapshot(TaskLink link)
         run.Dispatcher.RestartCounts();
     }
 
-    /// <summary>For the end of a run. Without a question, the next run gets the first message, and no answer.</summary>
+    /// <summary>
+    /// Returns the snapshot to store at the end of a run. Without a question, the next run gets the
+    /// first message, and no answer.
+    /// </summary>
     public JsonNode ForNextRun(Asked? question) =>
         Stored(question, needsMessage: question is not null, newFloor: null);
 
-    /// <summary>Also sets the first message. Throws NOT_SEALED if the message and the snapshot do not belong together.</summary>
+    /// <summary>
+    /// Loads the snapshot, and sets the first message. Throws NOT_SEALED if the message and the
+    /// snapshot do not belong together.
+    /// </summary>
     public async Task LoadAsync()
     {
         var isContinued = link.Current.Headers.ContainsKey(ContinuedHeader);
@@ -199,7 +208,10 @@ internal sealed class TaskSnapshot(TaskLink link)
             .ConfigureAwait(false);
     }
 
-    /// <summary>The same from a reply. If the task is continued, the current message is the first one, and no answer.</summary>
+    /// <summary>
+    /// Loads the snapshot from a reply. If the task is continued, the current message is the first
+    /// one, and no answer.
+    /// </summary>
     public async Task LoadAsync(JsonElement? stored, bool isObject, bool isContinued)
     {
         Value = isObject ? await link.DownloadJsonAsync(stored).ConfigureAwait(false) : stored;

@@ -112,7 +112,9 @@ internal sealed class Trimming(Run run)
         return mark;
     }
 
-    /// <summary>Null if all rows must stay.</summary>
+    /// <summary>
+    /// Returns the number of the last row before the snapshot, or null if all rows must stay.
+    /// </summary>
     private long? LastKept(Replay replay) =>
         replay.NextOutcome() is null && replay.Index.HasReadSnapshot
             ? BeforeSnapshot

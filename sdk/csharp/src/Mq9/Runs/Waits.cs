@@ -9,7 +9,7 @@ internal sealed class Wait
 
     public long UntilMs { get; init; }
 
-    /// <summary>That of the sleep.</summary>
+    /// <summary>The name of the sleep.</summary>
     public string? Name { get; init; }
 
     /// <summary>The node of a subtask.</summary>
@@ -22,7 +22,9 @@ internal sealed class Wait
 
     public Asked? Question { get; init; }
 
-    /// <summary>That of a durable timeout. It alone does not end a run.</summary>
+    /// <summary>
+    /// Whether this is the sleep of a durable timeout. It alone does not end a run.
+    /// </summary>
     public bool IsTimer { get; init; }
 
     /// <summary>The broker has refused the wait.</summary>
@@ -104,7 +106,7 @@ internal sealed class Waits(IEnding ending, Run run)
     private Task? _handOver; // the broker is getting the waits
     private bool _isClosed;
 
-    /// <summary>It is canceled when nothing of this run can be stored any more.</summary>
+    /// <summary>A token that is canceled when nothing of this run can be stored any more.</summary>
     public CancellationToken Over => _over.Token;
 
     public bool IsSuspended { get; private set; }
@@ -116,7 +118,9 @@ internal sealed class Waits(IEnding ending, Run run)
 
     public bool HasWork => _workCount > 0;
 
-    /// <summary>Only a question ends a run that is not durable.</summary>
+    /// <summary>
+    /// Whether the run is durable. Only a question ends a run that is not durable.
+    /// </summary>
     public bool IsDurable { get; private set; }
 
     /// <summary>Whether the run ends unless something happens soon.</summary>
@@ -184,7 +188,7 @@ internal sealed class Waits(IEnding ending, Run run)
         ).ConfigureAwait(false);
     }
 
-    /// <summary>The same for an outcome without a value.</summary>
+    /// <summary>Waits for an outcome without a value.</summary>
     public Task WaitAsync(
         Wait wait,
         Func<CancellationToken, Task> outcome,

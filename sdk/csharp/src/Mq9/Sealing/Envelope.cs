@@ -42,7 +42,7 @@ internal sealed record Head(
     public static Head Now(string kind, string address, string id) =>
         new(id, DateTimeOffset.UtcNow.ToUnixTimeMilliseconds(), SignedAddress(address), kind);
 
-    /// <summary>Null if a field is missing, or has another type.</summary>
+    /// <summary>Decodes a head. Returns null if a field is missing, or has another type.</summary>
     public static Head? Decode(ReadOnlySpan<byte> json)
     {
         try
@@ -146,7 +146,10 @@ internal static class Envelope
             : throw Errors.NotSealed("its head is invalid");
     }
 
-    /// <summary>It includes the key of the recipient, so that a recipient cannot pass the content on to another agent.</summary>
+    /// <summary>
+    /// Returns the text that the signature covers. It includes the key of the recipient, so that a
+    /// recipient cannot pass the content on to another agent.
+    /// </summary>
     private static byte[] SignedText(Key recipient, ReadOnlySpan<byte> signed) =>
         [.. Info, 0, .. recipient.Point, .. signed];
 }

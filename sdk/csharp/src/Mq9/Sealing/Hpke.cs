@@ -85,7 +85,10 @@ internal static class Hpke
         }
     }
 
-    /// <summary>On Windows, .NET reports a point that is not on the curve as an unknown curve.</summary>
+    /// <summary>
+    /// Whether invalid data has caused the exception. On Windows, .NET reports a point that is not
+    /// on the curve as an unknown curve.
+    /// </summary>
     public static bool IsBadData(Exception failure) =>
         failure
             is CryptographicException

@@ -51,7 +51,7 @@ internal sealed class Key
     /// <summary>What the header mq9-sealed contains.</summary>
     public string Id { get; }
 
-    /// <summary>Null for the key of another agent.</summary>
+    /// <summary>The private key for decryption, or null for the key of another agent.</summary>
     public ECDiffieHellman? Decrypting { get; }
 
     public byte[] Sign(byte[] text)
@@ -115,7 +115,10 @@ internal sealed partial class Keyring
     /// <summary>Whether a name can be a key, also one that is cut or wrapped. An error must not show it.</summary>
     public static bool MayBeKey(string name) => PartOfAKey().IsMatch(name);
 
-    /// <summary>Also a key without its name and prefix is no name of a file, which an error would show.</summary>
+    /// <summary>
+    /// Whether a text is the content of a key file. A key without its name and prefix counts too,
+    /// because an error would show the name of a file.
+    /// </summary>
     private static bool IsContent(string text) => WholeKey().IsMatch(text);
 
     [GeneratedRegex($"{PublicPrefix}|{PrivatePrefix}|[A-Za-z0-9_-]{{171}}")]

@@ -138,7 +138,7 @@ public sealed record Simulation
             }
             else if (failure is RetryLaterException later)
             {
-                broker.Advance((long)later.Delay.TotalMilliseconds);
+                broker.Advance((long)task.Link.WithinTimeouts(later).Delay.TotalMilliseconds);
             }
             else if (!hasCrashed)
             {

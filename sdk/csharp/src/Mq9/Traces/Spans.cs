@@ -81,7 +81,10 @@ internal static class Spans
         }
     }
 
-    /// <summary>Without a parent, the span continues the current one.</summary>
+    /// <summary>
+    /// Starts the span for the processing of a message. Without a parent, the span continues the
+    /// current one.
+    /// </summary>
     public static Activity? StartProcess(Message message, ActivityContext? parent)
     {
         if (!IsEnabled)

@@ -29,7 +29,9 @@ internal static class TraceHeaders
         return RunningTask.Current?.Link.TraceContext;
     }
 
-    /// <summary>Null if the headers have no valid context.</summary>
+    /// <summary>
+    /// Returns the trace context in the headers, or null if they have no valid one.
+    /// </summary>
     public static ActivityContext? Read(IReadOnlyDictionary<string, string> headers) =>
         Find(headers, Parent) is { } parent
         && ActivityContext.TryParse(parent, Find(headers, State), isRemote: true, out var context)

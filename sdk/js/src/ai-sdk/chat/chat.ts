@@ -185,7 +185,7 @@ function cancel(task: Task, reason: string): Promise<void> {
   return task.cancel(reason).catch(unless(TaskEnded));
 }
 
-/** For `catch`: ignores one kind of error. */
+/** Return a handler for `catch` that ignores one kind of error. */
 function unless(kind: typeof NotFound): (failure: unknown) => undefined {
   return (failure) => {
     if (!(failure instanceof kind)) throw failure;

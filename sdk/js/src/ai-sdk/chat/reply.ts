@@ -65,7 +65,10 @@ export class Reply {
     if (isApproval) yield { type: "tool-approval-request", toolCallId, approvalId: toolCallId };
   }
 
-  /** Only the result is durable, so it replaces a text with gaps. */
+  /**
+   * Yield the chunks for the result of the task. Only the result is durable, so it replaces a text
+   * with gaps.
+   */
   *complete(result: unknown): Chunks {
     yield* this.#reset();
     if (typeof result !== "string") {
@@ -82,7 +85,7 @@ export class Reply {
     yield* this.#show({ value: result, id: "result" });
   }
 
-  /** Before the last chunk of a stream. */
+  /** Yield the chunks that must precede the last chunk of a stream. */
   *close(): Chunks {
     yield* this.#reset();
     yield* this.#endBlocks(() => true);

@@ -101,7 +101,10 @@ export class Mq9ChatTransport<Message extends UIMessage = UIMessage>
     });
   }
 
-  /** After an answer that does not fit, the page gets the question again, and then the error. */
+  /**
+   * Send the answers in a message. After an answer that does not fit, the page gets the question
+   * again, and then the error.
+   */
   async *#answer(call: Call, turn: string, message: UIMessage): Chunks {
     const answered: string[] = [];
     let refusal: Refused | undefined;

@@ -20,7 +20,7 @@ const QUOTATION =
 /** What a task knows about its conversation. @internal */
 export interface Earlier {
   session?: string;
-  /** As the previous task has stored it. */
+  /** The history, as the previous task has stored it. */
   history?: unknown[] | null;
   /** A message for the model, if there is no history. */
   quotation?: string;

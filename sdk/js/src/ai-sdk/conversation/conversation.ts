@@ -134,7 +134,10 @@ export class Conversation {
     if (history) await this.steps.addHistory({ session, form: this.form, history: null });
   }
 
-  /** If the provider refuses two requests without a response in between, the results that it has never accepted go too. */
+  /**
+   * Withdraw what the provider has refused. If the provider refuses two requests without a response
+   * in between, the results that it has never accepted go too.
+   */
   async onRefused(): Promise<void> {
     await this.withdrawRefused();
     if (this.#own?.order.length) {

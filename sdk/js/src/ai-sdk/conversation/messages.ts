@@ -23,7 +23,7 @@ export function resultMessage(
   };
 }
 
-/** For a call without a result. @internal */
+/** The placeholder for a call without a result. @internal */
 export function placeholder(call: Named): ModelMessage {
   return resultMessage(call, { type: "text", value: NO_RESULT });
 }

@@ -28,7 +28,10 @@ export class SessionLink {
     private readonly form: string,
   ) {}
 
-  /** With `enter`, only if all earlier turns have ended. Undefined: the broker cannot store this conversation. */
+  /**
+   * Read the conversation; with `enter`, only if all earlier turns have ended. Undefined: the
+   * broker cannot store this conversation.
+   */
   read(enter: boolean): Promise<StoredConversation | undefined> {
     return this.#read(enter).catch((failure) =>
       hasCode(failure, "UNKNOWN_COMMAND") ? undefined : throwFinal(failure),

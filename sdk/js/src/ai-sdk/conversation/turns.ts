@@ -83,7 +83,10 @@ export class Turn {
   }
 }
 
-/** By id, the oldest first. A turn that has lost an entry is void. @internal */
+/**
+ * The turns in these entries by id, the oldest first. A turn that has lost an entry is void.
+ * @internal
+ */
 export function turnsIn(entries: Entry[]): Map<string, Turn> {
   const turns = new Map<string, Turn>();
   for (const entry of entries) {

@@ -157,8 +157,8 @@ final class AckSender {
     }
 
     /**
-     * Those that are still leased to this connection. A broker that was restarted replies too, but
-     * knows nothing of others.
+     * Returns the ids of the messages that are still leased to this connection. A broker that was
+     * restarted replies too, but knows nothing of others.
      */
     private List<Long> knownIds(Map<Long, Lease> messages) {
         int generation = consumer.client.connection.generation.get();

@@ -10,8 +10,8 @@ public final class AgentFilter extends Options<AgentFilter> {
     }
 
     /**
-     * From 0 to 1. If no agent fits so well, the call fails with {@code NO_AGENT}. 0 accepts any
-     * similar agent.
+     * The least confidence, from 0 to 1. If no agent fits so well, the call fails with {@code
+     * NO_AGENT}. 0 accepts any similar agent.
      */
     public AgentFilter minConfidence(double threshold) {
         if (Double.isNaN(threshold) || threshold < 0 || threshold > 1) {

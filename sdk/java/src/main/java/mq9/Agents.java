@@ -18,7 +18,7 @@ public record Agents(List<Map<String, Object>> agents, long total) {
                 PartialList; // another component would break the record patterns of programs
     }
 
-    /** The same page, marked as partial. */
+    /** Returns the same page, marked as partial. */
     Agents asPartial() {
         return new Agents(new PartialList(agents), total);
     }

@@ -6,12 +6,12 @@ package mq9;
  */
 public enum AnnouncedServers {
     /**
-     * Only if the configured address leads directly to a broker, without a load balancer or a
-     * tunnel.
+     * Use the announced addresses only if the configured address leads directly to a broker,
+     * without a load balancer or a tunnel.
      */
     AUTO,
     /** Always. */
     FOLLOW,
-    /** Never. */
+    /** Never use the announced addresses. */
     IGNORE
 }

@@ -60,7 +60,10 @@ final class Arguments {
         return arguments;
     }
 
-    /** Empty for a single value, and for one with more fields. */
+    /**
+     * Returns the fields of a value. There are none for a single value, and for one with more
+     * fields.
+     */
     private static List<Argument> fieldsOf(Argument owner, int countMax) {
         List<Argument> fields = new ArrayList<>();
         if (owner.value instanceof List<?> items && items.size() <= countMax) {

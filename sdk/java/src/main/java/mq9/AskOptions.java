@@ -99,7 +99,7 @@ public final class AskOptions extends Options<AskOptions> {
                         || choices.stream().anyMatch(each -> Objects.equals(whole(each), value)));
     }
 
-    /** In JSON, 2.0 and 2 are the same number. */
+    /** Converts a whole number to a long. In JSON, 2.0 and 2 are the same number. */
     private static Object whole(Object value) {
         return value instanceof Double number && number == number.longValue()
                 ? (Object) number.longValue()

@@ -112,7 +112,7 @@ final class Asking {
         return judged;
     }
 
-    /** Null if the snapshot has none. */
+    /** Takes the answer for a call, or returns null if the snapshot has none. */
     private Asked takeAnswer(Call call) {
         synchronized (snapshot.answered) {
             for (Asked asked : snapshot.answered) {
@@ -139,8 +139,8 @@ final class Asking {
     }
 
     /**
-     * For a function that has saved before it became durable, and does not skip the question. Null
-     * in a loop, which asks again.
+     * Returns the answer in the snapshot, for a function that has saved before it became durable,
+     * and does not skip the question. Null in a loop, which asks again.
      */
     private Fields savedAnswer() {
         List<Asked> saved = snapshot.answered.stream().filter(each -> each.isSaved).toList();
@@ -175,7 +175,7 @@ final class Asking {
         return value.flag("default") || options.accepts(Row.resultIn(value));
     }
 
-    /** Null if the answer can become a value of the type. */
+    /** Returns why the answer cannot become a value of the type, or null if it can. */
     private String conversionProblem(Fields value) {
         try {
             converted(value);

@@ -36,15 +36,21 @@ final class Branches {
         final long startedNs = System.nanoTime();
         final boolean isForeign;
         Branch parent; // that has started it, or null
-        String scope = ""; // the path of RunningTask.branch
+        ScopePath scope = ScopePath.NONE;
 
-        /** It has canceled one of its threads, or reads them in the order of completion. */
+        /**
+         * Whether the branch has canceled one of its threads, or reads them in the order of
+         * completion.
+         */
         volatile boolean hasRace;
 
         boolean ownsScope; // it has entered the scope itself
         boolean hasReceived; // an outcome, and has not only inherited `last`
 
-        /** One of its threads has received an outcome, so its next call can name a winner. */
+        /**
+         * Whether one of the branch's threads has received an outcome, so its next call can name a
+         * winner.
+         */
         volatile boolean hasReceivingChild;
 
         Call last; // whose outcome it has received last, or null
@@ -58,11 +64,6 @@ final class Branches {
 
         Branch(boolean isForeign) {
             this.isForeign = isForeign;
-        }
-
-        /** The path of a scope inside the present one. */
-        String scopeFor(String name) {
-            return scope.isEmpty() ? name : scope + "/" + name;
         }
 
         /** The same as {@link #inScope}, for the code of a block. */
@@ -86,11 +87,11 @@ final class Branches {
 
         /** Throws the exceptions of the code unchanged. */
         <T> T inScope(String name, StepFunction<T, ?> code) {
-            String outer = scope;
+            ScopePath outer = scope;
             last = isForeign && outer.isEmpty() ? null : last;
             boolean ownedOuter = ownsScope;
             ownsScope = true;
-            scope = scopeFor(name);
+            scope = outer.child(name);
             try {
                 return Failures.call(code);
             } finally {
@@ -154,7 +155,7 @@ final class Branches {
     }
 
     /** Work for a new thread, which continues the branch of the caller. */
-    Runnable fork(String scope, Runnable work) {
+    Runnable fork(ScopePath scope, Runnable work) {
         Thread thread = Thread.currentThread();
         Branch parent = function.runsIn(thread) ? main : others.get(thread);
         Branch branch = new Branch(false);
@@ -166,7 +167,7 @@ final class Branches {
     }
 
     /** Work for a new thread of a form. */
-    Runnable forkForForm(Block block, String scope, Runnable work) {
+    Runnable forkForForm(Block block, ScopePath scope, Runnable work) {
         Branch branch = new Branch(false);
         branch.scope = scope;
         branch.block = block;
@@ -258,7 +259,9 @@ final class Branches {
                 && LockSupport.getBlocker(thread) instanceof Future;
     }
 
-    /** It computes, reads a socket, sleeps, or waits in the HTTP client of the JDK. */
+    /**
+     * Whether the thread computes, reads a socket, sleeps, or waits in the HTTP client of the JDK.
+     */
     private static boolean isBusy(Thread thread) {
         Thread.State state = thread.getState();
         boolean isSleeping =

@@ -15,8 +15,8 @@ public record BulkResult(long total, long done, long failed, List<Failure> failu
     private static final AddedFields<BulkResult, Instant> STARTED = new AddedFields<>(null);
 
     /**
-     * Null except for {@code accept} and {@code run}. As {@link TaskListOptions#until}, it limits
-     * them to the pauses that a dry run has counted.
+     * When the operation began; null except for {@code accept} and {@code run}. As {@link
+     * TaskListOptions#until}, it limits them to the pauses that a dry run has counted.
      */
     public Instant started() {
         return STARTED.of(this);

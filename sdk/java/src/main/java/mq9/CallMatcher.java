@@ -38,6 +38,8 @@ final class CallMatcher {
         QUEUED
     }
 
+    private static final Set<String> WAITS = Set.of(Row.SLEEP, Row.SIGNAL, Row.ANSWER, Row.RESULT);
+
     final RecordIndex index;
     final Lockstep lockstep;
     final CallKeys keys = new CallKeys();
@@ -51,11 +53,20 @@ final class CallMatcher {
     private final Map<List<Object>, Call> firstEqual = new HashMap<>(); // by identity and cause
     private final Set<List<Object>> twins = new HashSet<>(); // by identity and cause
 
-    /** By identity and cause: one such call or record was made out of lockstep. */
+    /** The identities and causes for which a call or a record was made out of lockstep. */
     private final Set<List<Object>> timed = new HashSet<>();
 
-    /** By the identity of the record that each has taken, and by its cause if only that differs. */
+    /**
+     * The calls that have taken another call's record, by the identity of the record that each has
+     * taken, and by its cause if only that differs.
+     */
     private final Map<List<Object>, Call> borrowers = new HashMap<>();
+
+    /** By scope: its latest twin. */
+    private final Map<Long, Call> scopeTwins = new HashMap<>();
+
+    /** By scope: the highest position that its calls have received. */
+    private final Map<Long, Long> scopePositions = new HashMap<>();
 
     /** By scope: the first call that has succeeded after its error was void. */
     private final Map<Long, Long> retriedIds = new HashMap<>();
@@ -106,12 +117,29 @@ final class CallMatcher {
         if (record == null && call.isInSequence()) {
             record = index.identicalInSequence(call);
         }
-        if (record == null || index.hasOlderForm(call, record)) {
+        if (record == null || index.hasOlderForm(call, record) || mayBeOfBranch(call)) {
             return null;
         }
         boolean mustWait =
                 !call.isInSequence() && (isAmbiguous(call, record) || mayGetTwin(call, record));
         return mustWait ? null : record;
+    }
+
+    /**
+     * Whether a call of the function, without arguments, also fits an older record of a branch. In
+     * some clients, a branch that is alone counts as the function itself. So if a release has
+     * changed the cause of the call, the record of the branch and a later one fit equally well.
+     */
+    private boolean mayBeOfBranch(Call call) {
+        if (!call.args.isEmpty() || !call.isMain || index.identical(call) != null) {
+            return false;
+        }
+        Recorded own = index.identicalInSequence(call);
+        if (own == null) {
+            return false;
+        }
+        Recorded oldest = index.withArguments(call, 1).stream().findFirst().orElse(own);
+        return oldest.began.id < own.began.id && !oldest.isInSequence() && oldest.scope() == 0;
     }
 
     /**
@@ -125,6 +153,20 @@ final class CallMatcher {
         }
         boolean hasTimedTwin = timed.contains(twinKey(call)) || timed.contains(twinKey(record));
         return hasTimedTwin || record.cause != index.causeOf(call);
+    }
+
+    /**
+     * Whether a twin in a scope comes behind a call that a release has added to that scope. All
+     * calls in a scope have the scope as their cause, so its twins have only their order. If each
+     * of them waits for its own added call, the ends of those calls decide that order.
+     */
+    private boolean isDelayedTwin(Call call) {
+        Long position = scopePositions.get(call.scope);
+        if (position == null || twins.isEmpty() || !twins.contains(twinKey(call))) {
+            return false;
+        }
+        Recorded record = index.identical(call);
+        return record != null && record.isSkipped && record.began.after < position;
     }
 
     /**
@@ -168,18 +210,66 @@ final class CallMatcher {
     }
 
     /**
+     * The records that the order of the held calls can assign, whatever their cause. Equal calls
+     * start in their recorded order only if one outcome has caused all of them, and none is
+     * missing. If each branch waits for its own added step, those steps decide the order.
+     */
+    Set<Recorded> claimedInOrder(Collection<Call> held) {
+        Map<Recorded, List<Call>> claimants = new HashMap<>();
+        for (Call call : held) {
+            for (Recorded first : index.withArguments(call, 1)) {
+                claimants.computeIfAbsent(first, key -> new ArrayList<>()).add(call);
+            }
+        }
+        Set<Recorded> inOrder = new HashSet<>();
+        for (List<Call> calls : claimants.values()) {
+            Set<Long> causes = new HashSet<>();
+            calls.stream().filter(call -> call.scope == 0).forEach(call -> causes.add(call.cause));
+            int count = calls.size();
+            List<Recorded> records = index.withArguments(calls.get(0), count + 1);
+            long after = records.get(0).began.after;
+            boolean lacksCall = records.size() > count && records.get(count).began.after == after;
+            if (causes.size() <= 1 && !lacksCall) {
+                inOrder.addAll(records.subList(0, Math.min(count, records.size())));
+            }
+        }
+        return inOrder;
+    }
+
+    /** For each scope, the latest attempt that has begun a wait which is still open. */
+    Map<Long, Long> newestWaits(Collection<Call> open) {
+        Map<Long, Long> attempts = new HashMap<>();
+        for (Call call : open) {
+            if (!WAITS.contains(call.kind) || (call.record == null && !isNew(call))) {
+                continue;
+            }
+            boolean isRecorded = call.record != null && call.record.began.id <= journal.last;
+            long attempt = isRecorded ? call.record.attempt : Long.MAX_VALUE;
+            attempts.merge(call.scope, attempt, Math::max);
+        }
+        return attempts;
+    }
+
+    /**
      * At a stall: the record that differs only in its cause, its scope or its key. A release has
      * changed the code around the call, or a pool has given its item to another thread.
      *
+     * @param inOrder the result of {@link #claimedInOrder}
+     * @param waits the result of {@link #newestWaits}
      * @param isContested whether another waiting call has the same name and arguments
      */
-    Recorded equalElsewhere(Call call, boolean isQueued, boolean isContested) {
-        List<Recorded> records = index.withArguments(call);
+    Recorded equalElsewhere(
+            Call call,
+            Set<Recorded> inOrder,
+            Map<Long, Long> waits,
+            boolean isQueued,
+            boolean isContested) {
+        List<Recorded> records = index.withArguments(call, 2);
         if (records.isEmpty() || isAmbiguous(call, records.get(0))) {
             return null;
         }
         Recorded record = records.get(0);
-        if (hasEqualTwin(record)) {
+        if (hasEqualTwin(record) || mayBeOfBranch(call)) {
             return null;
         }
         Recorded second = records.size() > 1 ? records.get(1) : null;
@@ -187,16 +277,29 @@ final class CallMatcher {
         if (isDescribed && (call.unseen == null || second == null)) {
             return record;
         }
+        if (ownerMayBeWaiting(call, record, waits)) {
+            return null;
+        }
         // Without arguments, only the order can say that the record is not that of another branch.
         boolean startsInOrder = call.isForked && !call.isShuffled && !record.isAfterVoid;
         boolean isInLockstep = lockstep.holdsFor(call, record);
-        if (startsInOrder && isInLockstep) {
+        if (startsInOrder && isInLockstep && inOrder.contains(record)) {
             return second == null || second.cause == record.cause ? record : null;
         }
         boolean overlaps =
                 second != null && (record.ended == null || second.began.after < record.ended.at);
         boolean ownerMayBeLate = call.isMain && !record.isInSequence() && !isInLockstep;
         return isQueued || ownerMayBeLate || isContested || overlaps ? null : record;
+    }
+
+    /**
+     * Whether a release may have put an open wait before the call that has made this record. A
+     * stall comes after the running steps, but not after waits, which can take days. Only a skip in
+     * lockstep shows a release: out of lockstep, unchanged code skips records too.
+     */
+    private boolean ownerMayBeWaiting(Call call, Recorded record, Map<Long, Long> waits) {
+        boolean hasNewerWait = waits.getOrDefault(record.scope(), 0L) > record.attempt;
+        return hasNewerWait && hasAbandonedRecords && lockstep.holdsFor(call, record);
     }
 
     /** Whether one of these twins has come unchanged. The others have then lost their order. */
@@ -301,6 +404,9 @@ final class CallMatcher {
             return false;
         }
         if (call.isInSequence()) {
+            if (mayBeOfBranch(call)) {
+                return false;
+            }
             boolean isPassed = record.began.id < call.passed;
             return !isPassed && (isConfirmed || !mayFollowOldError(record));
         }
@@ -459,7 +565,7 @@ final class CallMatcher {
         boolean mayBeEqual =
                 index.hasName(call)
                         && !(index.withInputAndCause(call).isEmpty()
-                                && index.withArguments(call).isEmpty());
+                                && index.withArguments(call, 1).isEmpty());
         return index.atPlace(call) == null && !mayBeEqual && blocker(call) == null;
     }
 
@@ -498,18 +604,30 @@ final class CallMatcher {
         return isReplayed && !lockstep.holdsFor(call, first.record) ? first : null;
     }
 
-    /** If one twin does not come: another one, which may have taken the wrong record. Or null. */
+    /**
+     * A twin that may have the wrong record, because this call does not come, or null. The missing
+     * call is another twin, or has preceded the twins of its scope, and so may have decided their
+     * order.
+     */
     Call misplacedTwin(Recorded skipped) {
         Call first = firstEqual.get(twinKey(skipped));
-        return twins.contains(twinKey(skipped)) && first != null && first.record != null
-                ? first
-                : null;
+        if (twins.contains(twinKey(skipped)) && first != null && first.record != null) {
+            return first;
+        }
+        Call twin = scopeTwins.get(skipped.scope());
+        if (twin == null || twin.record == null || skipped.ended == null) {
+            return null;
+        }
+        return skipped.ended.at <= twin.record.began.after ? twin : null;
     }
 
     // --- Events
 
     void onCall(Call call) {
         keys.assign(call);
+        if (isDelayedTwin(call)) {
+            lockstep.leave();
+        }
         lockstep.onCall(call);
         call.passed = highestClaimed.getOrDefault(call.topic(), 0L);
         if (call.isTimed) {
@@ -521,6 +639,16 @@ final class CallMatcher {
             if (call.isTwin) {
                 twins.add(twinKey(call));
             }
+            if (call.isTwin && call.scope != 0) {
+                scopeTwins.put(call.scope, call);
+            }
+        }
+    }
+
+    /** Notes that a call has received the outcome at this position. */
+    void onDelivered(Call call, long position) {
+        if (call.scope != 0) {
+            scopePositions.merge(call.scope, position, Math::max);
         }
     }
 

@@ -21,8 +21,8 @@ final class CallNames {
     private CallNames() {}
 
     /**
-     * That of a question without a name in a snapshot. Equal questions get their answers in order,
-     * so it has no count.
+     * The label of a question without a name in a snapshot. Equal questions get their answers in
+     * order, so it has no count.
      */
     static Row.Label unnamedQuestion(String secret, Object question) {
         return new Row.Label(

@@ -23,7 +23,10 @@ final class Cleanup implements Waits.Ending {
 
     /** A step for the clean-up, and the call of {@code onAbort} that has added it. */
     record Compensation(Step.Plan plan, Call call) {
-        /** That of its outcome, which unlike the order of threads is the same in each run. */
+        /**
+         * The position of the call's outcome, which unlike the order of threads is the same in each
+         * run.
+         */
         long position() {
             return call.record == null || call.record.ended == null
                     ? Long.MAX_VALUE

@@ -104,7 +104,7 @@ public final class Client extends Commands implements AutoCloseable {
         return receive(mailAddress, groupName, timeout, false);
     }
 
-    /** The same with options. */
+    /** Returns the next message of a mailbox, with options. */
     public Message receive(String mailAddress, ReceiveOptions options) {
         String groupName = options.get("group_name", DEFAULT_GROUP);
         return receive(
@@ -193,7 +193,7 @@ public final class Client extends Commands implements AutoCloseable {
         return agentWatch("");
     }
 
-    /** The same for the agents whose names begin with this text. */
+    /** Watches the agents whose names begin with this text. */
     public Iterable<WatchUpdate<Map<String, Object>>> agentWatch(String prefix) {
         return () -> RegistryWatch.ofAgents(this, prefix);
     }
@@ -203,7 +203,7 @@ public final class Client extends Commands implements AutoCloseable {
         return mailboxWatch("");
     }
 
-    /** The same for the mailboxes whose addresses begin with this text. */
+    /** Watches the mailboxes whose addresses begin with this text. */
     public Iterable<WatchUpdate<PublicMailbox>> mailboxWatch(String prefix) {
         return () -> RegistryWatch.ofMailboxes(this, prefix);
     }
@@ -214,8 +214,8 @@ public final class Client extends Commands implements AutoCloseable {
     }
 
     /**
-     * The same. The card contains more fields for the registry, for example {@code tags}, or {@code
-     * mailbox} for another address than the one that is made from the name.
+     * Runs an agent with a card. The card contains more fields for the registry, for example {@code
+     * tags}, or {@code mailbox} for another address than the one that is made from the name.
      */
     public Agent agent(String name, String description, Map<String, ?> card) {
         Object mailbox = card.get("mailbox");
@@ -251,7 +251,7 @@ public final class Client extends Commands implements AutoCloseable {
         drain(DRAIN_TIMEOUT);
     }
 
-    /** The same with another limit. */
+    /** Finishes the running work within this time, then closes. */
     public void drain(Duration timeout) {
         if (Workers.current() != null && Workers.current().client == this) {
             connection.executor.execute(() -> drain(timeout));

@@ -89,7 +89,7 @@ public class Commands {
         this.ackIds = other.ackIds;
     }
 
-    /** The same client, with another deadline for its calls. */
+    /** Returns the same client with another deadline for its calls. */
     public Commands withTimeout(Duration timeout) {
         return new Commands(this, timeout);
     }
@@ -116,7 +116,7 @@ public class Commands {
                 tokens);
     }
 
-    /** The same with any headers. */
+    /** Sends a command with any headers. */
     final Fields callWith(
             Duration wait,
             Map<String, String> headers,
@@ -272,7 +272,7 @@ public class Commands {
         return MailboxInfo.from(call("MAILBOX.INFO", Map.of(), mailAddress));
     }
 
-    /** The same, without the agent key. */
+    /** Returns the state of a mailbox, without trying the agent key. */
     final MailboxInfo exactMailboxInfo(String mailAddress) {
         return MailboxInfo.from(
                 callOnce(Duration.ZERO, Map.of(), "MAILBOX.INFO", Map.of(), mailAddress));
@@ -350,12 +350,12 @@ public class Commands {
         }
     }
 
-    /** The same for the rest of a stream, whose size need not be known. The stream stays open. */
+    /** Sends the rest of a stream, whose size need not be known. The stream stays open. */
     public Receipt sendFile(String mailAddress, InputStream content) throws IOException {
         return sendFile(mailAddress, content, new SendOptions());
     }
 
-    /** The same with options. */
+    /** Sends the rest of a stream, with options. */
     public Receipt sendFile(String mailAddress, InputStream content, SendOptions options)
             throws IOException {
         return send(
@@ -452,8 +452,8 @@ public class Commands {
     }
 
     /**
-     * The same, and the length of the lease: as requested, or as the mailbox defines it. Older
-     * brokers do not say it.
+     * Returns the fetched messages, and the length of the lease: as requested, or as the mailbox
+     * defines it. Older brokers do not say it.
      */
     final Wire.Batch fetchLeased(String mailAddress, FetchOptions options) {
         return fetchLeased(mailAddress, options, () -> false);
@@ -548,7 +548,7 @@ public class Commands {
         connection.spans.ack(mailAddress, groupName, Waits.withoutResult(request));
     }
 
-    /** The same for the client's own acknowledgements and lease renewals, which have no span. */
+    /** Sends the client's own acknowledgements and lease renewals, which have no span. */
     final void settle(String mailAddress, String groupName, List<Long> msgIds, AckOptions options) {
         Map<String, Object> body =
                 new LinkedHashMap<>(Map.of("group_name", groupName, "mail_address", mailAddress));
@@ -665,7 +665,7 @@ public class Commands {
                 .timeMs("due_ms");
     }
 
-    /** The same for a point in time. */
+    /** Makes a delayed message due at a point in time. */
     public Instant delayedMove(String mailAddress, String delayId, Instant at) {
         return callDelayed("MSG.MOVE", "delayedMove", Wire.dueFields(at), mailAddress, delayId)
                 .timeMs("due_ms");
@@ -771,8 +771,8 @@ public class Commands {
     }
 
     /**
-     * The same with the options of {@code submit}. {@link #sendFile(String, Path, SendOptions)} has
-     * the rules for the file.
+     * Submits a file as a task, with the options of {@code submit}. {@link #sendFile(String, Path,
+     * SendOptions)} has the rules for the file.
      */
     public Task submitFile(String mailAddress, Path file, SendOptions options) throws IOException {
         try (InputStream content = Upload.open(file)) {
@@ -780,12 +780,14 @@ public class Commands {
         }
     }
 
-    /** The same for the rest of a stream, whose size need not be known. The stream stays open. */
+    /**
+     * Submits as a task the rest of a stream, whose size need not be known. The stream stays open.
+     */
     public Task submitFile(String mailAddress, InputStream content) throws IOException {
         return submitFile(mailAddress, content, new SendOptions());
     }
 
-    /** The same with options. */
+    /** Submits the rest of a stream as a task, with options. */
     public Task submitFile(String mailAddress, InputStream content, SendOptions options)
             throws IOException {
         return submit(
@@ -840,7 +842,7 @@ public class Commands {
         return findTask(mailAddress, msgId, null);
     }
 
-    /** The same for a task that was sealed for this agent. */
+    /** Finds a task that was sealed for this agent. */
     public Task findTask(String mailAddress, String msgId, String sealFor) {
         return new TaskSearch(this, mailAddress).find(msgId, sealFor);
     }
@@ -859,7 +861,7 @@ public class Commands {
         return taskBulk(mailAddress, action, filter, new BulkOptions());
     }
 
-    /** The same with a dry run, a rate limit or progress. */
+    /** Changes all tasks that match, with a dry run, a rate limit or progress. */
     public BulkResult taskBulk(
             String mailAddress, String action, TaskListOptions filter, BulkOptions options) {
         return new TaskSearch(this, mailAddress).bulk(action, filter, options);
@@ -874,7 +876,7 @@ public class Commands {
         return checkReplay(mailAddress, function, false);
     }
 
-    /** The same for a worker with {@link ConsumeOptions#strict}. */
+    /** Replays the open tasks for a worker with {@link ConsumeOptions#strict}. */
     public List<ReplayReport> checkReplay(
             String mailAddress, WorkFunction function, boolean isStrict) {
         return new ReplayCheck(this, names.verify(mailAddress), function, isStrict).run();
@@ -905,7 +907,7 @@ public class Commands {
         return schedule(mailAddress, every, payload, new ScheduleOptions());
     }
 
-    /** The same with options. */
+    /** Sets a schedule with a fixed time between the runs, with options. */
     public Schedule schedule(
             String mailAddress, Duration every, Object payload, ScheduleOptions options) {
         if (every.isNegative() || every.isZero()) {
@@ -920,7 +922,7 @@ public class Commands {
         return schedule(mailAddress, at, payload, new ScheduleOptions());
     }
 
-    /** The same with options. */
+    /** Sets a schedule with one run, with options. */
     public Schedule schedule(
             String mailAddress, Instant at, Object payload, ScheduleOptions options) {
         return setSchedule(mailAddress, Wire.dueFields(at), payload, options);
@@ -994,7 +996,7 @@ public class Commands {
         return webhookSet(mailAddress, url, null);
     }
 
-    /** The same with a secret, which begins with {@code whsec_}. */
+    /** Sets the webhook of a mailbox with a secret, which begins with {@code whsec_}. */
     public Webhook webhookSet(String mailAddress, String url, String secret) {
         Map<String, String> body =
                 secret == null ? Map.of("url", url) : Map.of("url", url, "secret", secret);
@@ -1060,7 +1062,7 @@ public class Commands {
         return agentRoute(capability, null);
     }
 
-    /** The same for a request in this conversation. */
+    /** Returns the agent that would get a request in this conversation. */
     public Routing agentRoute(String capability, String session) {
         return route(
                 Capability.is(capability) ? capability : Mq9.capability(capability), session, null);

@@ -140,7 +140,7 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
         EXECUTOR.execute(this::run);
     }
 
-    /** For a subclass that answers the requests itself. */
+    /** Creates a connection for a subclass that answers the requests itself. */
     Connection(String where) {
         this.where = where;
         inbox = "";
@@ -185,7 +185,8 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
     }
 
     /**
-     * If this request waits at the broker, it gets its reply at once, and its place there is free.
+     * Ends the wait of a request at the broker, so that it gets its reply at once and frees its
+     * place.
      */
     private void endWait(String token, String subject) {
         Matcher found = WAITS.matcher(subject);
@@ -419,7 +420,10 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
         return true;
     }
 
-    /** Until the other broker has accepted the login, nothing changes for the program. */
+    /**
+     * Moves the connection to another broker. Until the other broker has accepted the login,
+     * nothing changes for the program.
+     */
     private void move(Link from, Server server) {
         Link next;
         try {

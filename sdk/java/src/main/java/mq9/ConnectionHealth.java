@@ -17,15 +17,15 @@ public record ConnectionHealth(
         State state, String server, Instant since, String lastError, long reconnects) {
     /** The states of a client. */
     public enum State {
-        /** It has logged in at a broker. */
+        /** The client has logged in at a broker. */
         CONNECTED,
-        /** It has lost its connection, and dials. Calls wait until their deadline. */
+        /** The client has lost its connection, and dials. Calls wait until their deadline. */
         RECONNECTING,
         /** The program has closed it, or it has used up its reconnect attempts. This is final. */
         CLOSED
     }
 
-    /** For a readiness probe. */
+    /** Whether the client is connected, for a readiness probe. */
     public boolean isConnected() {
         return state == State.CONNECTED;
     }

@@ -26,7 +26,7 @@ final class Consent {
 
     private Consent() {}
 
-    /** Null if the answer is neither a clear yes nor a clear no. */
+    /** Returns true for a clear yes, false for a clear no, and null for any other answer. */
     static Boolean in(Object answer) {
         if (!(answer instanceof Map<?, ?> fields)) {
             return meaningOf(answer);

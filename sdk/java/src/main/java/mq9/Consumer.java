@@ -224,8 +224,8 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     }
 
     /**
-     * The same for a thread of the program. If it reads the messages itself, in a loop, it has
-     * ended its work.
+     * Drains for a thread of the program. If this thread reads the messages itself, in a loop, it
+     * has ended its work.
      */
     void drain(Thread caller) {
         stopFetching();
@@ -448,8 +448,8 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     }
 
     /**
-     * Until a worker takes a message, the buffered ones have waited too long, or an idle window
-     * gets one.
+     * Waits until a worker takes a message, the buffered ones have waited too long, or an idle
+     * window gets one.
      */
     private void awaitChange() {
         if (isStopping.isSet()) {

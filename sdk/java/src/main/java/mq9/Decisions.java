@@ -20,7 +20,10 @@ final class Decisions {
 
     private Decisions() {}
 
-    /** False inside a step, and for a message that is no task. The forms then store nothing. */
+    /**
+     * Whether the forms can store rows. They cannot inside a step, or for a message that is no
+     * task.
+     */
     static boolean canRecord(Run run) {
         return run.link.hasTask() && run.step() == null;
     }
@@ -66,7 +69,10 @@ final class Decisions {
         return run.link.isSealed() ? System.currentTimeMillis() : run.store.nowMs();
     }
 
-    /** The same, but it first asks for the time if no reply has told it to this run. */
+    /**
+     * Returns the time of the task, and first asks the broker for it if no reply has told it to
+     * this run.
+     */
     static long synchronizedClockMs(Run run) {
         TaskLink link = run.link;
         if (link.hasTask() && !link.isSealed() && run.store.format == 0) {

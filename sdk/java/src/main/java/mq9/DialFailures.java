@@ -56,7 +56,10 @@ final class DialFailures {
         return causes.toString();
     }
 
-    /** Null if no server of this kind has failed. */
+    /**
+     * Returns the server with the most telling failure, or null if no server of this kind has
+     * failed.
+     */
     private Server mostTelling(boolean isAnnounced) {
         return inLastRound.keySet().stream()
                 .filter(server -> (server.origin() != null) == isAnnounced)

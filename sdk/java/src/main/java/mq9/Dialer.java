@@ -256,7 +256,7 @@ final class Dialer {
             }
         }
 
-        /** Only one server at a time gets the credentials. */
+        /** Logs in. Only one server at a time gets the credentials. */
         private void logIn(Link link) throws IOException {
             loginTurn.acquireUninterruptibly();
             try {

@@ -52,7 +52,7 @@ public final class DiscoverOptions extends Options<DiscoverOptions> {
         return set("explain", value);
     }
 
-    /** Also the agents of other clusters; false by default. */
+    /** Whether to include the agents of other clusters; false by default. */
     public DiscoverOptions clusters(boolean value) {
         return set("clusters", value ? true : null);
     }

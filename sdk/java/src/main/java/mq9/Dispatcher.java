@@ -87,7 +87,7 @@ final class Dispatcher {
         open.values().forEach(OpenCall::wake);
     }
 
-    /** For a request that a replay does not repeat: no outcome overtakes its branch. */
+    /** Runs a request that a replay does not repeat, so that no outcome overtakes its branch. */
     <T> T holding(Supplier<T> request) {
         apply(any -> holds++);
         try {
@@ -251,7 +251,7 @@ final class Dispatcher {
         return write;
     }
 
-    /** The same for a row of a call that is not its outcome. */
+    /** Writes a row of a call that is not its outcome. */
     synchronized Write note(OpenCall opened, Write write) {
         opened.throwIfCanceled();
         Call call = opened.call;
@@ -305,7 +305,7 @@ final class Dispatcher {
         return call.record != null && call.record.ended != null && call.record.dropped == null;
     }
 
-    /** False if it is too late. Otherwise the call gets no outcome any more. */
+    /** Whether a call can still be canceled. If so, it gets no outcome any more. */
     synchronized boolean mayCancel(OpenCall opened) {
         ready.removeIf(each -> each.opened == opened);
         return !hasOutcome(opened.call);

@@ -11,7 +11,7 @@ final class Draining {
     /** A long step says little about a step with another name. */
     private static final long OTHER_STEP_MS_MAX = 10_000;
 
-    /** For storing the result. */
+    /** The time that is reserved for storing the result. */
     private static final long RESERVE_MS = 1000;
 
     private final Run run;
@@ -44,7 +44,10 @@ final class Draining {
         return run.link.place.drainLeft().get().toMillis() < expectedMs + RESERVE_MS;
     }
 
-    /** True if the broker cannot say: a hand-over repeats no step. */
+    /**
+     * Whether another worker can continue the task. True also if the broker cannot say: a hand-over
+     * repeats no step.
+     */
     private boolean hasSuccessor() {
         try {
             return !Boolean.FALSE.equals(run.link.readQueue().map().get("successor"));

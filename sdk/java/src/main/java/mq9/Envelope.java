@@ -93,8 +93,8 @@ final class Envelope {
     }
 
     /**
-     * It includes the key of the recipient, so that a recipient cannot pass the content on to
-     * another agent.
+     * Returns the text that the signature covers. It includes the key of the recipient, so that a
+     * recipient cannot pass the content on to another agent.
      */
     private static byte[] signedText(SealKey recipient, byte[] signed) {
         return Bytes.join(

@@ -13,7 +13,7 @@ final class Environment {
 
     private static final Pattern TENANT = Pattern.compile("[a-z0-9]{0,32}");
 
-    /** With one of these, the program has chosen who the client is. */
+    /** The options with which the program chooses who the client is. */
     private static final List<String> LOGIN_OPTIONS =
             List.of(
                     "token",

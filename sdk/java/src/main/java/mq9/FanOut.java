@@ -50,7 +50,7 @@ final class FanOut<T, R> {
     private final FanOutPlan<T> plan;
     private final ItemFunction<? super T, ? extends R, ?> function;
     private final boolean isRecorded;
-    private final String outerScope;
+    private final ScopePath outerScope;
     private final Block coordinatorBlock;
     private final Block itemsBlock; // around the open items
 
@@ -80,7 +80,7 @@ final class FanOut<T, R> {
         this.function = function;
         this.monitor = new Monitor(run);
         this.isRecorded = Decisions.canRecord(run);
-        this.outerScope = isRecorded ? run.branches.current().scopeFor("") : "";
+        this.outerScope = isRecorded ? run.branches.current().scope : ScopePath.NONE;
         this.coordinatorBlock = new Block(run, isRecorded ? run.branches.current().block : null);
         this.itemsBlock = new Block(run, coordinatorBlock);
     }
@@ -123,7 +123,7 @@ final class FanOut<T, R> {
                     }
                 };
         countAsOpen(1);
-        run.startThread(coordinatorBlock, outerScope + id, this::runCoordinator);
+        run.startThread(coordinatorBlock, outerScope.child(id), this::runCoordinator);
         return this;
     }
 
@@ -148,7 +148,10 @@ final class FanOut<T, R> {
         return results;
     }
 
-    /** Null after the last one. Recorded results come first, also before an error. */
+    /**
+     * Returns the next result, or null after the last one. Recorded results come first, also before
+     * an error.
+     */
     Result<R> nextResult() {
         monitor.change(() -> isConsumerWaiting = true);
         try {
@@ -333,7 +336,8 @@ final class FanOut<T, R> {
     }
 
     /**
-     * Without rows there are no durable calls to cancel, and no replay, so an interrupt will do.
+     * Cancels a block. Without rows there are no durable calls to cancel, and no replay, so an
+     * interrupt will do.
      */
     private void cancel(Block block) {
         if (isRecorded) {
@@ -363,8 +367,8 @@ final class FanOut<T, R> {
                         open.add(position);
                         threadCount++;
                     });
-            run.startThread(
-                    item.block, outerScope + id + "." + position, () -> runItem(item, position));
+            ScopePath scope = outerScope.child(id + "." + position);
+            run.startThread(item.block, scope, () -> runItem(item, position));
         }
         return monitor.read(() -> !open.isEmpty());
     }

@@ -94,13 +94,28 @@ record FanOutPlan<T>(String name, List<T> items, List<String> keys, int limit) {
 
     /** The index of the item for each recorded key, or null if the items differ. */
     List<Integer> indexesFor(List<String> recordedKeys) {
-        if (!recordedKeys.stream().sorted().toList().equals(keys.stream().sorted().toList())) {
+        // The release that has started the fan-out may have passed no `key`.
+        List<String> digests = areSame(keys, recordedKeys) ? keys : digestsWithoutKey();
+        if (digests == null || !areSame(digests, recordedKeys)) {
             return null;
         }
         Map<String, Queue<Integer>> indexes = new HashMap<>();
-        for (int index = 0; index < keys.size(); index++) {
-            indexes.computeIfAbsent(keys.get(index), missing -> new ArrayDeque<>()).add(index);
+        for (int index = 0; index < digests.size(); index++) {
+            indexes.computeIfAbsent(digests.get(index), missing -> new ArrayDeque<>()).add(index);
         }
         return recordedKeys.stream().map(key -> indexes.get(key).remove()).toList();
+    }
+
+    /** Null if an item has no JSON: such a fan-out has always had a key. */
+    private List<String> digestsWithoutKey() {
+        try {
+            return items.stream().map(FanOutPlan::digestOf).toList();
+        } catch (Mq9Exception withoutJson) {
+            return null;
+        }
+    }
+
+    private static boolean areSame(List<String> keys, List<String> others) {
+        return keys.stream().sorted().toList().equals(others.stream().sorted().toList());
     }
 }

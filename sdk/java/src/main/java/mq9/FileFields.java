@@ -87,7 +87,10 @@ final class FileFields {
         return (T) withFiles(client, with(READING, client, convert));
     }
 
-    /** For maps and lists whose type does not say where the files are. */
+    /**
+     * Replaces references with files, in maps and lists whose type does not say where the files
+     * are.
+     */
     @SuppressWarnings("unchecked")
     private static Object withFiles(Commands client, Object value) {
         if (ObjectReference.isReference(value)) {

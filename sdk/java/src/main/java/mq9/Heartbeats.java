@@ -14,7 +14,9 @@ import java.util.concurrent.atomic.AtomicBoolean;
  * the protocol.
  */
 final class Heartbeats {
-    /** After three missing heartbeats, DISCOVER omits the agent. */
+    /**
+     * The time between two heartbeats. After three missing heartbeats, DISCOVER omits the agent.
+     */
     static final Duration INTERVAL = Duration.ofSeconds(10);
 
     private static final Duration CHECK =

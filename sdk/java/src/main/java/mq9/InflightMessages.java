@@ -244,7 +244,7 @@ final class InflightMessages {
         return messages;
     }
 
-    /** If the message is reported, it needs an ordinary acknowledgement. */
+    /** Lets a message that is already reported get an ordinary acknowledgement. */
     void repeat(long id) {
         Message message = reported.remove(id);
         if (message != null) {

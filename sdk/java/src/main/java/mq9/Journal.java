@@ -53,7 +53,7 @@ final class Journal {
                 record -> record.cause = record.began.cause > lastSaved ? record.began.cause : 0);
     }
 
-    /** Null for a row that belongs to no call. */
+    /** Returns the kind of the call to which a row belongs, or null if it belongs to none. */
     static String kindOfCall(Row row) {
         return switch (row.kind) {
             case Row.FAILURE -> Row.STEP;

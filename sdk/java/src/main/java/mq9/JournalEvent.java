@@ -132,7 +132,7 @@ final class JournalEvent {
         return fields;
     }
 
-    /** The same call for the journal behind a snapshot. */
+    /** Returns the same call for the journal behind a snapshot. */
     JournalEvent afterSnapshot() {
         JournalEvent event = from(new Fields(fields()));
         event.after = 0;

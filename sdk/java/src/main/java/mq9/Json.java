@@ -75,8 +75,8 @@ final class Json {
     }
 
     /**
-     * The same as {@code parse} for sealed text. The errors of Gson and of constructors quote the
-     * value, and this one does not.
+     * Parses sealed text, as {@code parse} does for other text. The errors of Gson and of
+     * constructors quote the value, and this one does not.
      */
     static <T> T parseSealed(String text, Type type) {
         try {

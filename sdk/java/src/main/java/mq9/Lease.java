@@ -24,8 +24,8 @@ final class Lease {
     final long arrivedNs;
 
     /**
-     * Of a message that has arrived in a window: that window, and the subject that acknowledges the
-     * message.
+     * The window in which the only message has arrived, if any, and the subject that acknowledges
+     * the message.
      */
     Window window;
 

@@ -23,8 +23,8 @@ final class LeaseKeeper {
             Duration.ofSeconds(3); // the next check repeats a longer renewal
 
     /**
-     * Also protects the messages in flight of all consumers, because they change together with the
-     * leases.
+     * The lock for the leases. It also protects the messages in flight of all consumers, because
+     * they change together with the leases.
      */
     private final ReentrantLock lock = new ReentrantLock();
 

@@ -60,7 +60,7 @@ final class Login {
         return fields;
     }
 
-    /** Null without a file of credentials. */
+    /** Returns the key of the user, or null without a file of credentials. */
     private AuthHandler readKey() throws Credentials.Unreadable {
         String path = options.get("credentials", null);
         return path == null ? null : Credentials.userKey(path);

@@ -108,7 +108,7 @@ final class MailboxPattern {
         hasTurns.set();
     }
 
-    /** Null if no member has requested one. */
+    /** Returns the member whose turn is next, or null if no member has requested one. */
     private Consumer takeTurn() {
         synchronized (turns) {
             Iterator<Consumer> waiting = turns.iterator();

@@ -100,7 +100,7 @@ public final class Message {
         this.attempt = attempt;
     }
 
-    /** Its id in the mailbox: 1, 2, 3 ... */
+    /** The id of the message in its mailbox: 1, 2, 3 ... */
     public long msgId() {
         return msgId;
     }

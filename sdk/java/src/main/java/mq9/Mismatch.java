@@ -30,7 +30,10 @@ final class Mismatch extends RuntimeException {
         }
     }
 
-    /** Both decisions are irreversible, and only a person can know which one is right. */
+    /**
+     * The advice for an operator. Both decisions are irreversible, and only a person can know which
+     * one is right.
+     */
     private static final String ADVICE =
             ". Roll back the change, or decide: `accept` the recorded outcome if this is the same"
                     + " call, and `run` the call only if it is another one. A decision also holds"
@@ -74,7 +77,10 @@ final class Mismatch extends RuntimeException {
         return kind + " \"" + name + "\"";
     }
 
-    /** For example: step "pay" at Shop.java:12, which differs in `input.token` */
+    /**
+     * Describes the actual call, for example: step "pay" at Shop.java:12, which differs in
+     * `input.token`
+     */
     private String actualCall() {
         if (actual == null) {
             return "no call";
@@ -107,7 +113,7 @@ final class Mismatch extends RuntimeException {
         return fields;
     }
 
-    /** Without the detail. */
+    /** Describes the mismatch without its detail. */
     String summary() {
         return getMessage() + "; expected " + expected + ", found " + actualCall();
     }

@@ -49,7 +49,7 @@ final class Monitor {
         await(condition, Task.NO_LIMIT);
     }
 
-    /** The same, but it also returns after this time. */
+    /** Waits for the condition, but at most for this time. */
     void await(BooleanSupplier condition, Duration limit) {
         try {
             awaitInterruptibly(condition, limit.toNanos());

@@ -14,7 +14,7 @@ public final class Mq9 {
         return connect(new ConnectOptions());
     }
 
-    /** The same with options. */
+    /** Connects to the server in MQ9_URL, or to the default one, with options. */
     public static Client connect(ConnectOptions options) {
         return connect(Environment.variable("MQ9_URL", Environment.DEFAULT_URL), options);
     }

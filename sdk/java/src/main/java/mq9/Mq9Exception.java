@@ -295,7 +295,7 @@ public abstract class Mq9Exception extends RuntimeException {
         }
 
         /**
-         * The same as a constant.
+         * The state of the task as a constant.
          *
          * @return {@code FAILED}, {@code REJECTED} or {@code CANCELED}
          */

@@ -70,12 +70,12 @@ public final class Mq9File {
                 reference.mediaType());
     }
 
-    /** The same content with another name. */
+    /** Returns the same content with another name. */
     public Mq9File withName(String name) {
         return new Mq9File(reference, source, size, name, mediaType);
     }
 
-    /** The same content with a media type, for example {@code application/pdf}. */
+    /** Returns the same content with a media type, for example {@code application/pdf}. */
     public Mq9File withMediaType(String mediaType) {
         return new Mq9File(reference, source, size, name, mediaType);
     }

@@ -42,13 +42,19 @@ public final class Mq9OpenTelemetry extends Mq9Tracing {
         this.library = library;
     }
 
-    /** For {@link ConnectOptions#tracing}, if the instance is not the global one, as in Spring. */
+    /**
+     * Returns the tracing for {@link ConnectOptions#tracing}, if the instance is not the global
+     * one, as in Spring.
+     */
     public static Mq9Tracing of(OpenTelemetry openTelemetry) {
         Objects.requireNonNull(openTelemetry, "openTelemetry");
         return new Mq9OpenTelemetry(() -> openTelemetry);
     }
 
-    /** It looks each time, so the program can set the global instance after it has connected. */
+    /**
+     * Returns the tracing of the global instance. It looks the instance up each time, so the
+     * program can set the global instance after it has connected.
+     */
     static Mq9Tracing global() {
         return new Mq9OpenTelemetry(GlobalOpenTelemetry::getOrNoop);
     }
@@ -138,7 +144,10 @@ public final class Mq9OpenTelemetry extends Mq9Tracing {
                                     .build());
         }
 
-        /** Without {@code recordException}, which fails if the text of an exception throws one. */
+        /**
+         * Marks the span as failed, without {@code recordException}, which fails if the text of an
+         * exception throws one.
+         */
         @Override
         public void fail(String errorType, Throwable shown) {
             span().setAttribute("error.type", errorType);

@@ -37,7 +37,10 @@ public sealed class Mq9Tracing permits Mq9OpenTelemetry {
         return null;
     }
 
-    /** With the parent {@link Span#NONE}, the span begins a trace. A time of null means now. */
+    /**
+     * Starts a span. With the parent {@link Span#NONE}, the span begins a trace. A time of null
+     * means now.
+     */
     Span start(
             String name,
             Span.Kind kind,

@@ -19,7 +19,7 @@ final class Names {
     private final Commands client;
     private final Map<String, String> addresses;
 
-    /** It shares what it knows with {@code other}, which can be null. */
+    /** Creates names that share what they know with {@code other}, which can be null. */
     Names(Commands client, Names other) {
         this.client = client;
         this.addresses = other == null ? new ConcurrentHashMap<>() : other.addresses;
@@ -41,8 +41,8 @@ final class Names {
     }
 
     /**
-     * The same for a request that cannot be repeated with another address: this asks about each new
-     * text.
+     * Resolves a name for a request that cannot be repeated with another address: this asks about
+     * each new text.
      */
     String verify(String text) {
         String address = addresses.get(text);
@@ -91,7 +91,7 @@ final class Names {
         return resolved;
     }
 
-    /** The same for the headers of a message, which it changes. */
+    /** Resolves the names in the headers of a message, which it changes. */
     Map<String, String> inHeaders(Map<String, String> headers) {
         headers.computeIfPresent("mq9-session", (name, text) -> resolve(text));
         return headers;

@@ -89,7 +89,7 @@ record ObjectReference(
         }
     }
 
-    /** The same object as this file inside a value. */
+    /** Returns the same object as this file inside a value. */
     ObjectReference describing(Mq9File file) {
         return new ObjectReference(
                 id, mailbox, size, parts, sha256, "", key, file.name(), file.mediaType());

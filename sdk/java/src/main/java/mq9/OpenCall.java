@@ -146,12 +146,12 @@ final class OpenCall {
         return call.record.label();
     }
 
-    /** Those of all runs. */
+    /** The rows that all runs have written for the call. */
     List<Row> rows() {
         return call.record.rows;
     }
 
-    /** Null if the call has none. */
+    /** Returns the last row of the call, or null if it has none. */
     Row lastRow() {
         return call.record.lastRow();
     }
@@ -176,7 +176,7 @@ final class OpenCall {
     }
 
     /**
-     * The same for a wait that has ended at this time of the broker, perhaps while no run was
+     * Ends the call of a wait that has ended at this time of the broker, perhaps while no run was
      * active.
      */
     void endAt(long timeMs, Row row) {

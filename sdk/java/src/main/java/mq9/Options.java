@@ -8,7 +8,7 @@ import java.util.Map;
 abstract class Options<T extends Options<T>> {
     final Map<String, Object> fields = new LinkedHashMap<>();
 
-    /** Null, an empty text and an empty list mean that the option is absent. */
+    /** Sets an option. Null, an empty text and an empty list mean that the option is absent. */
     @SuppressWarnings("unchecked")
     final T set(String name, Object value) {
         boolean isEmpty = value instanceof Collection<?> items ? items.isEmpty() : "".equals(value);
@@ -20,7 +20,7 @@ abstract class Options<T extends Options<T>> {
         return (T) this;
     }
 
-    /** For an option whose empty value has a meaning. Null means that it is absent. */
+    /** Sets an option whose empty value has a meaning. Null means that it is absent. */
     final T setAlsoEmpty(String name, Object value) {
         T self = set(name, value);
         if (value != null) {

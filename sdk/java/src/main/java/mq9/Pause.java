@@ -12,7 +12,10 @@ import java.util.List;
  *     both, or nothing
  */
 public record Pause(String expected, String actual, String version, List<String> decisions) {
-    /** Null if the task waits for another reason, or the client may not know the calls. */
+    /**
+     * Returns the pause of a task, or null if the task waits for another reason, or the client may
+     * not know the calls.
+     */
     static Pause from(Fields waiting) {
         if (!waiting.has("expected")) {
             return null;

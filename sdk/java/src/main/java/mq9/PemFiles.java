@@ -51,7 +51,7 @@ record PemFiles(String authorities, String certificate, String key) {
     /** In the first byte of a DER length: the other bits count the bytes that follow. */
     private static final int DER_LONG_LENGTH = 0x80;
 
-    /** Null if the options name no such file. */
+    /** Returns the PEM files in the options, or null if they name none. */
     static PemFiles of(ConnectOptions options) {
         String authorities = options.get("tlsCa", null);
         String certificate = options.get("tlsCert", null);
@@ -109,7 +109,10 @@ record PemFiles(String authorities, String certificate, String key) {
         return store;
     }
 
-    /** At least one. The file can also contain a key, or have a binary format. */
+    /**
+     * Returns the certificates in a file: at least one. The file can also contain a key, or have a
+     * binary format.
+     */
     private static Certificate[] certificatesIn(String path) throws Unreadable {
         byte[] content = Credentials.bytes(path);
         List<MatchResult> blocks =

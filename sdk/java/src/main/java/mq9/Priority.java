@@ -6,7 +6,7 @@ import java.util.Locale;
 public enum Priority {
     /** The first messages. */
     CRITICAL,
-    /** Before normal messages. */
+    /** Delivered before normal messages. */
     URGENT,
     /** The default. */
     NORMAL,

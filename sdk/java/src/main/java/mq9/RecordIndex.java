@@ -142,7 +142,7 @@ final class RecordIndex {
         peersOfRecord.getOrDefault(record, List.of()).forEach(each -> each.remove(record));
     }
 
-    /** From now on, only an equal call can claim this record, and it holds up no call. */
+    /** Retires a record: from now on, only an equal call can claim it, and it holds up no call. */
     void retire(Recorded record) {
         record.isRetired = true;
         record.isRequired = false;
@@ -215,8 +215,8 @@ final class RecordIndex {
                 .toList();
     }
 
-    /** The first two with equal arguments and function, whatever their cause, scope or key. */
-    List<Recorded> withArguments(Call call) {
+    /** Up to {@code limit} with equal arguments and function, and any cause, scope or key. */
+    List<Recorded> withArguments(Call call, int limit) {
         List<Recorded> oldest = List.of();
         List<List<String>> contents =
                 List.of(
@@ -235,7 +235,7 @@ final class RecordIndex {
                                                     form,
                                                     content,
                                                     work))
-                                    .limit(2)
+                                    .limit(limit)
                                     .toList();
                     boolean isOlder =
                             !found.isEmpty()
@@ -256,10 +256,13 @@ final class RecordIndex {
      * new release has made.
      */
     boolean hasOlderForm(Call call, Recorded record) {
+        if (!call.outerScopes.isEmpty() && hasOlderInOuterScope(call)) {
+            return true;
+        }
         if (!mixedNames.contains(List.of(call.kind, call.name))) {
             return false;
         }
-        List<Recorded> equal = withArguments(call);
+        List<Recorded> equal = withArguments(call, 1);
         Recorded older = equal.isEmpty() ? oldestBeforeScopes(call) : equal.get(0);
         if (older == null || older.began.id >= record.began.id) {
             return false;
@@ -268,13 +271,28 @@ final class RecordIndex {
         return members.first("style", call.kind, call.name, older.attempt, style) == null;
     }
 
+    /**
+     * Whether an outer scope has an unclaimed record with this name from an earlier attempt. If the
+     * scope of the call has got the name only later, a release may have added that scope.
+     */
+    private boolean hasOlderInOuterScope(Call call) {
+        Recorded first = members.first("name", call.kind, call.name, new Form(call.scope, false));
+        if (first == null) {
+            return false;
+        }
+        return call.outerScopes.stream()
+                .map(scope -> peersWith("name", call.kind, call.name, new Form(scope, false)))
+                .flatMap(peers -> peers.unclaimed.values().stream().limit(1))
+                .anyMatch(each -> each.began.id < first.began.id && each.attempt != first.attempt);
+    }
+
     /** If a release has added scopes and the arguments vary, this record can be the call's. */
     private Recorded oldestBeforeScopes(Call call) {
         Recorded oldest = candidates.first("name", call.kind, call.name);
         return call.scope != 0 && oldest != null && oldest.scope() == 0 ? oldest : null;
     }
 
-    /** Those with the name of the call in its sequence, or else with its cause. */
+    /** Returns the records with the name of the call in its sequence, or else with its cause. */
     Stream<Recorded> nextInOrder(Call call) {
         return candidates.all(orderKey(call));
     }
@@ -290,7 +308,10 @@ final class RecordIndex {
 
     // --- Peers
 
-    /** If the attempt that has stored a record has used both names, they are two steps. */
+    /**
+     * Whether the call may be the recorded step under a new name. If the attempt that has stored a
+     * record has used both names, they are two steps.
+     */
     boolean mayBeRenamed(Call call, Recorded record) {
         return members.first("named", call.kind, call.name, record.attempt) == null;
     }

@@ -13,6 +13,7 @@ final class Recorded {
     boolean isByName; // it is found by key and place alone
     boolean isSaved; // the snapshot replaces it
     boolean isClaimed; // by a call of this run
+    boolean isSkipped; // a stall has stopped waiting for its call
     boolean isAfterVoid; // it has followed an error whose call runs again
     boolean wasVoided; // it has failed, and has run again or will
     boolean isRetired; // only an equal call can claim it, and it holds up no other
@@ -58,12 +59,12 @@ final class Recorded {
         return List.of(began.kind, began.name, input(), began.captured, began.work);
     }
 
-    /** That of its rows. */
+    /** The label of the record's rows. */
     Row.Label label() {
         return new Row.Label(began.name, began.key, began.place);
     }
 
-    /** Null if it has none. */
+    /** Returns the last row of the record, or null if it has none. */
     Row lastRow() {
         return rows.isEmpty() ? null : rows.get(rows.size() - 1);
     }

@@ -35,7 +35,7 @@ import mq9.Repairs.Decision;
  * sdk/conformance/vectors/replay.json has the scenarios of all clients.
  */
 final class Replay {
-    /** For code outside steps that was quick in the first run. */
+    /** The time until the first stall, for code outside steps that was quick in the first run. */
     private static final long FIRST_STALL_MS = 1000;
 
     private static final long NEXT_STALL_MS = 20; // the order is lost already
@@ -71,7 +71,7 @@ final class Replay {
     private Retries retries = new Retries();
     private long firstReplacedId; // of a record in whose place an operator has let a call run
 
-    /** With {@code isStrict}, each warning is thrown. */
+    /** Creates a replay. With {@code isStrict}, each warning is thrown. */
     Replay(Journal journal, boolean isStrict, String version) {
         this.journal = journal;
         this.matcher = new CallMatcher(journal);
@@ -143,7 +143,10 @@ final class Replay {
         }
     }
 
-    /** False if the task has passed this point without the marker. */
+    /**
+     * Whether the task takes the patched code. It does not if it has passed this point without the
+     * marker.
+     */
     boolean patched(String name) {
         if (!patches.containsKey(name)) {
             boolean isRecorded = journal.patches.containsKey(name);
@@ -242,6 +245,7 @@ final class Replay {
         position = Math.max(position, next);
         open.remove(call);
         retries.onDelivered(call);
+        matcher.onDelivered(call, next);
         return call;
     }
 
@@ -312,7 +316,7 @@ final class Replay {
         return some.isEmpty() ? null : some.iterator().next();
     }
 
-    /** Its position, or 0. */
+    /** Returns the position of the next outcome, or 0. */
     long nextOutcome() {
         while (!outcomes.isEmpty() && !open.contains(outcomes.firstEntry().getValue())) {
             outcomes.pollFirstEntry();
@@ -358,9 +362,14 @@ final class Replay {
         }
         Map<List<Object>, Long> counts =
                 held.stream().collect(Collectors.groupingBy(Call::identity, Collectors.counting()));
+        Set<Recorded> inOrder = matcher.claimedInOrder(held);
+        Map<Long, Long> waits = matcher.newestWaits(open);
         return takeEach(
                 held,
-                call -> matcher.equalElsewhere(call, isQueued, counts.get(call.identity()) > 1));
+                call -> {
+                    boolean isContested = counts.get(call.identity()) > 1;
+                    return matcher.equalElsewhere(call, inOrder, waits, isQueued, isContested);
+                });
     }
 
     private boolean takeEach(Collection<Call> calls, Function<Call, Recorded> find) {
@@ -422,9 +431,7 @@ final class Replay {
             if (record == null) {
                 continue;
             }
-            boolean isSingledOut = matcher.index.peers(call).singledOut(call).contains(record);
-            Decision decision =
-                    repairs.find(call, record, call.isInSequence() || isSingledOut || !isQueued);
+            Decision decision = repairs.find(call, record, isOnlyClaimant(call, record, isQueued));
             if (decision == Decision.ACCEPT) {
                 claim(call, record);
             } else if (decision == Decision.RUN) {
@@ -434,15 +441,41 @@ final class Replay {
         return held.size() < count;
     }
 
+    /** Whether nothing suggests that the blocker of a call belongs to a queued branch. */
+    private boolean isOnlyClaimant(Call call, Recorded record, boolean isQueued) {
+        boolean isSingledOut = matcher.index.peers(call).singledOut(call).contains(record);
+        return call.isInSequence() || isSingledOut || !isQueued;
+    }
+
+    /**
+     * Whether a skip would pass over the outcome of this call, which a release has changed. Later
+     * outcomes would then win the races that this call has won in the first run. The record of a
+     * renamed step could also go to a later call that still has the old name.
+     */
+    private boolean wouldOvertake(Pair blocked, long at, boolean isQueued) {
+        Call call = blocked.call();
+        Recorded record = blocked.record();
+        if (record.ended == null || record.isAfterVoid || record.began.after >= at) {
+            return false;
+        }
+        boolean isOnlyClaimant = isOnlyClaimant(call, record, isQueued);
+        if (!record.began.name.equals(call.name)) {
+            // Out of lockstep, a semaphore can have admitted another item with a name of its own.
+            return isOnlyClaimant || matcher.lockstep.holdsFor(call, record);
+        }
+        return isOnlyClaimant && !call.differingArguments(record).isEmpty();
+    }
+
     /** Stops waiting for the calls before this position. Their records stay available. */
     private boolean skipExpected(long at, boolean isQueued) {
         if (!lacksCall(at)) {
             return false;
         }
         Recorded first = missing();
-        Pair blocked = isStrict ? firstBlocked() : null;
-        if (blocked != null) { // an operator can decide this one
-            throw matcher.mismatch(blocked.call(), blocked.record());
+        List<Pair> blocked = blocked();
+        boolean overtakes = blocked.stream().anyMatch(each -> wouldOvertake(each, at, isQueued));
+        if (!blocked.isEmpty() && (isStrict || overtakes)) { // an operator can decide this one
+            throw matcher.mismatch(blocked.get(0).call(), blocked.get(0).record());
         }
         // A call that has run in place of a record cannot give its outcome in the recorded order.
         if (first.began.after < firstReplacedId) {
@@ -458,18 +491,18 @@ final class Replay {
         }
         while (lacksCall(at)) {
             checkNotTaken(matcher.misplacedTwin(missing()));
+            missing().isSkipped = true;
             missing().isRequired = false;
         }
         return true;
     }
 
-    /** Null if the gate holds back no call. */
-    private Pair firstBlocked() {
+    /** Returns the held calls that an unclaimed record blocks, each with that record. */
+    private List<Pair> blocked() {
         return held.stream()
                 .map(call -> new Pair(call, matcher.blocker(call)))
                 .filter(pair -> pair.record() != null)
-                .findFirst()
-                .orElse(null);
+                .toList();
     }
 
     /**
@@ -478,7 +511,7 @@ final class Replay {
      * first, and the task pauses only if that does not help.
      */
     private void passGate(boolean isQueued) {
-        Pair blocked = firstBlocked();
+        Pair blocked = blocked().stream().findFirst().orElse(null);
         if (blocked == null || isQueued || blocked.record().isAfterVoid) {
             held.stream()
                     .filter(call -> matcher.blocker(call) == null)
@@ -571,7 +604,7 @@ final class Replay {
     // --- Snapshots, and the end of the function
     // ---------------------------------------------------------------------
 
-    /** Before a snapshot: the next row has what must outlast the earlier ones. */
+    /** Adds the events that must outlast the earlier rows to the next row, before a snapshot. */
     void mark() {
         events.add(JournalEvent.marked(last, version));
         patches.keySet().stream()

@@ -39,7 +39,7 @@ record ReplayCheck(Commands client, String mailAddress, WorkFunction function, b
         return List.copyOf(names);
     }
 
-    /** Null if the task has nothing to replay. */
+    /** Replays one task. Returns null if the task has nothing to replay. */
     private ReplayReport check(String name) {
         try {
             Fields details =

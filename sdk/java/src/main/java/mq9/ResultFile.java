@@ -33,7 +33,7 @@ public final class ResultFile {
         return stream == null ? Upload.open(file) : stream;
     }
 
-    /** Also for a stream that the worker has not sent. */
+    /** Closes the stream, also if the worker has not sent it. */
     void close() {
         try {
             if (stream != null) {

@@ -79,7 +79,10 @@ final class ResultScan {
         }
     }
 
-    /** Null if a module hides the field. Gson has then used the accessor of a record. */
+    /**
+     * Returns the value of a field, or null if a module hides the field. Gson has then used the
+     * accessor of a record.
+     */
     private static Object read(Field field, Object owner) {
         try {
             return field.trySetAccessible() ? field.get(owner) : null;

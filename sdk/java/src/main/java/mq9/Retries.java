@@ -39,7 +39,7 @@ final class Retries {
         failures.put(call, calls.size());
     }
 
-    /** For the parameters, see {@link Replay#fail}. */
+    /** Returns the calls whose errors become void. For the parameters, see {@link Replay#fail}. */
     Set<Call> voided(Set<Call> causes, boolean defers) {
         Set<Call> voided = unhandled(causes);
         if (defers) {

@@ -10,7 +10,7 @@ public final class RetryOptions extends Options<RetryOptions> {
         return setAlsoEmpty("from_step", name);
     }
 
-    /** The same from the step with this {@link TaskStep#number}. */
+    /** Repeats the task from the step with this {@link TaskStep#number}. */
     public RetryOptions fromStep(long number) {
         return set("from_step", number);
     }

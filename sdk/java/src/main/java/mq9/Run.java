@@ -1,6 +1,5 @@
 package mq9;
 
-import java.util.ArrayList;
 import java.util.HashSet;
 import java.util.List;
 import java.util.Queue;
@@ -99,9 +98,9 @@ final class Run {
     }
 
     /** Starts a thread of a form, in the step of the caller if there is one. */
-    void startThread(Block block, String branchScope, Runnable code) {
+    void startThread(Block block, ScopePath branchScope, Runnable code) {
         Scope.Try step = step();
-        Scope scope = new Scope(task, step == null ? null : step.inItem(branchScope));
+        Scope scope = new Scope(task, step == null ? null : step.inItem(branchScope.text()));
         Runnable work = () -> scope.call(Waits.withoutResult(code));
         function.startBranch(
                 link.executor,
@@ -157,7 +156,7 @@ final class Run {
                         label.key()));
     }
 
-    /** At least 1. */
+    /** Returns the milliseconds since a time; at least 1. */
     static long ageMs(long sinceNs) {
         return TimeUnit.NANOSECONDS.toMillis(System.nanoTime() - sinceNs) + 1;
     }
@@ -167,7 +166,7 @@ final class Run {
 
     /** A call that this thread is about to make. */
     Call describe(String kind, String name, byte[] input) {
-        String scope = branches.current().scope;
+        String scope = branches.current().scope.text();
         byte[] scoped = scope.isEmpty() ? input : Bytes.join(Bytes.utf8(scope + "\n"), input);
         Call call =
                 new Call(
@@ -194,14 +193,6 @@ final class Run {
     /** Identifies a scope with this path. */
     long numberFor(String path) {
         return Long.parseLong(CallNames.digest(secret, Bytes.utf8(path)), 0, SCOPE_DIGITS, 16) + 1;
-    }
-
-    private List<Long> scopesAround(String path) {
-        List<Long> scopes = new ArrayList<>();
-        for (int end = path.lastIndexOf('/'); end > 0; end = path.lastIndexOf('/', end - 1)) {
-            scopes.add(numberFor(path.substring(0, end)));
-        }
-        return scopes;
     }
 
     /** Notes the line of the program that is making this call. A sealed task shows none. */
@@ -231,11 +222,11 @@ final class Run {
         boolean mayNameWinner = branch.hasReceivingChild && !call.args.isEmpty();
         call.isForked = branch.isForeign || !(branch.hasReceived || mayNameWinner);
         if (!branch.scope.isEmpty()) {
-            call.cause = numberFor(branch.scope);
+            call.cause = numberFor(branch.scope.text());
+            call.outerScopes = branch.scope.outer().stream().map(this::numberFor).toList();
             if (call.scope == 0) { // otherwise the id of a message takes the place of the scope
                 call.scope = call.cause;
                 call.isOrdered = branch.ownsScope;
-                call.outerScopes = scopesAround(branch.scope);
             }
         } else if (branch.last != null && !branch.isForeign) {
             call.cause = branch.last.record.began.id;

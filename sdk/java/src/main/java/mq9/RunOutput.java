@@ -80,7 +80,7 @@ final class RunOutput {
         }
     }
 
-    /** Those that are not void. */
+    /** Returns the parts of a source that are not void. */
     synchronized List<JsonElement> partsOf(Source source) {
         return source.parts.stream().filter(part -> !part.isVoid()).map(Emitted::value).toList();
     }

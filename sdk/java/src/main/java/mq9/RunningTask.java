@@ -111,7 +111,7 @@ public final class RunningTask {
         return (T) message().load(type);
     }
 
-    /** The same for a type with parameters. */
+    /** Returns the input as a type with parameters. */
     @SuppressWarnings("unchecked")
     public <T> T input(JsonType<T> type) {
         return (T) message().load(type.type);
@@ -122,7 +122,7 @@ public final class RunningTask {
         return Json.as(readSnapshot(), type, link.isSealed());
     }
 
-    /** The same for a type with parameters. */
+    /** Returns the snapshot as a type with parameters. */
     public <T> T snapshot(JsonType<T> type) {
         return Json.as(readSnapshot(), type.type, link.isSealed());
     }
@@ -150,7 +150,7 @@ public final class RunningTask {
         return map(name, items, function, new MapOptions<>());
     }
 
-    /** The same with a limit, or with keys. */
+    /** Runs a function for each item, with a limit or with keys. */
     public <T, R, E extends Exception> List<R> map(
             String name,
             Iterable<? extends T> items,
@@ -163,15 +163,16 @@ public final class RunningTask {
     }
 
     /**
-     * The same as {@code map}, but the results come in the order of completion, which is the same
-     * in each replay. Use it in {@code try (...)}: leaving early stops the remaining items.
+     * Runs a function for each item as {@code map} does, but the results come in the order of
+     * completion, which is the same in each replay. Use it in {@code try (...)}: leaving early
+     * stops the remaining items.
      */
     public <T, R, E extends Exception> Completions<T, R> asCompleted(
             String name, Iterable<? extends T> items, ItemFunction<T, R, E> function) throws E {
         return asCompleted(name, items, function, new MapOptions<>());
     }
 
-    /** The same with a limit, or with keys. */
+    /** Returns the results in the order of completion, with a limit or with keys. */
     public <T, R, E extends Exception> Completions<T, R> asCompleted(
             String name,
             Iterable<? extends T> items,
@@ -198,7 +199,7 @@ public final class RunningTask {
         return newTimeout(name).after(duration, code);
     }
 
-    /** The same until a time. */
+    /** Runs the code under a durable timeout that ends at a time. */
     public <T, E extends Exception> T timeout(
             String name, Instant deadline, StepFunction<T, E> code) throws E {
         return newTimeout(name).at(deadline, code);
@@ -213,7 +214,7 @@ public final class RunningTask {
         return approve(question, new ApproveOptions());
     }
 
-    /** The same with a name, or with a time after which it returns false. */
+    /** Asks for an approval with a name, or with a time after which it returns false. */
     public boolean approve(Object question, ApproveOptions options) {
         AskOptions rules = new AskOptions().name(options.name);
         StepFunction<Boolean, RuntimeException> asking =
@@ -262,20 +263,20 @@ public final class RunningTask {
         return runStep(name, type, new StepOptions(), function);
     }
 
-    /** The same for a type with parameters. */
+    /** Runs a step whose result has a type with parameters. */
     public <T, E extends Exception> T step(
             String name, JsonType<T> type, StepFunction<? extends T, E> function) throws E {
         return runStep(name, type.type, new StepOptions(), function);
     }
 
-    /** The same with retries, a time limit or an input. */
+    /** Runs a step with retries, a time limit or an input. */
     public <T, E extends Exception> T step(
             String name, Class<T> type, StepOptions options, StepFunction<? extends T, E> function)
             throws E {
         return runStep(name, type, options, function);
     }
 
-    /** The same for a type with parameters. */
+    /** Runs a step with options, whose result has a type with parameters. */
     public <T, E extends Exception> T step(
             String name,
             JsonType<T> type,
@@ -290,7 +291,7 @@ public final class RunningTask {
         step(name, new StepOptions(), action);
     }
 
-    /** The same with options. */
+    /** Runs a step without a result, with options. */
     public <E extends Exception> void step(String name, StepOptions options, StepAction<E> action)
             throws E {
         runStep(name, Object.class, options, functionOf(action));
@@ -333,7 +334,7 @@ public final class RunningTask {
     public Executor executor() {
         Scope scope = new Scope(this, Scope.stepOf(this));
         Run current = runOfCaller();
-        String path = scope.step() == null ? current.branches.current().scope : "";
+        ScopePath path = scope.step() == null ? current.branches.current().scope : ScopePath.NONE;
         return branch -> {
             Runnable work = () -> scope.call(Waits.withoutResult(branch));
             if (scope.step() == null
@@ -387,7 +388,7 @@ public final class RunningTask {
         perform("sleep", () -> Sleeps.sleep(runOfCaller(), name, duration));
     }
 
-    /** The same until a time. */
+    /** Sleeps durably until a time. */
     public void sleep(String name, Instant end) {
         perform("sleep", () -> Sleeps.sleep(runOfCaller(), name, end));
     }
@@ -400,20 +401,20 @@ public final class RunningTask {
         return signal(name, type, null, null);
     }
 
-    /** The same for a type with parameters. */
+    /** Waits for a signal whose value has a type with parameters. */
     public <T> T waitFor(String name, JsonType<T> type) {
         return signal(name, type.type, null, null);
     }
 
     /**
-     * The same with a deadline, after which it returns {@code otherwise}. With {@link
+     * Waits for a signal with a deadline, after which it returns {@code otherwise}. With {@link
      * Duration#ZERO}, it only looks.
      */
     public <T> T waitFor(String name, Class<T> type, Duration timeout, T otherwise) {
         return signal(name, type, Objects.requireNonNull(timeout, "timeout"), otherwise);
     }
 
-    /** The same for a type with parameters. */
+    /** Waits with a deadline for a signal whose value has a type with parameters. */
     public <T> T waitFor(String name, JsonType<T> type, Duration timeout, T otherwise) {
         return signal(name, type.type, Objects.requireNonNull(timeout, "timeout"), otherwise);
     }
@@ -434,20 +435,20 @@ public final class RunningTask {
         return answerTo(question, type, new AskOptions());
     }
 
-    /** The same for a type with parameters. */
+    /** Asks a question whose answer has a type with parameters. */
     public <T> T ask(Object question, JsonType<T> type) {
         return answerTo(question, type.type, new AskOptions());
     }
 
     /**
-     * The same with choices or a deadline. The question stays open after an answer that does not
-     * fit.
+     * Asks the caller a question with choices or a deadline. The question stays open after an
+     * answer that does not fit.
      */
     public <T> T ask(Object question, Class<T> type, AskOptions options) {
         return answerTo(question, type, options.expecting(type));
     }
 
-    /** The same for a type with parameters. */
+    /** Asks a question with options, whose answer has a type with parameters. */
     public <T> T ask(Object question, JsonType<T> type, AskOptions options) {
         return answerTo(question, type.type, options);
     }
@@ -465,7 +466,7 @@ public final class RunningTask {
         onAbort(name, new StepOptions(), action);
     }
 
-    /** The same with the options of a step. */
+    /** Registers a clean-up action with the options of a step. */
     public void onAbort(String name, StepOptions options, StepAction<?> action) {
         perform(
                 "onAbort",
@@ -487,9 +488,9 @@ public final class RunningTask {
     }
 
     /**
-     * The same with options. The broker stores both or nothing. So the message is sent exactly
-     * once, also if the function runs several times. Also in a sealed task, it is sealed only with
-     * its own {@code sealFor}.
+     * Sends a message with options. The broker stores both or nothing. So the message is sent
+     * exactly once, also if the function runs several times. Also in a sealed task, it is sealed
+     * only with its own {@code sealFor}.
      */
     public void send(String mailAddress, Object payload, SendOptions options) {
         Send send =
@@ -525,7 +526,7 @@ public final class RunningTask {
     }
 
     /**
-     * The same with options.
+     * Submits a subtask with options, and returns its result.
      *
      * @throws Mq9Exception.TaskFailed if there is no result. Unless the function catches it, this
      *     task fails too.
@@ -539,7 +540,7 @@ public final class RunningTask {
         return call(mailAddress, payload, type, new SendOptions());
     }
 
-    /** The same with options. */
+    /** Submits a subtask with options, and returns its result as a type with parameters. */
     public <T> T call(String mailAddress, Object payload, JsonType<T> type, SendOptions options) {
         return resultOfChild(mailAddress, payload, type.type, options);
     }
@@ -562,7 +563,7 @@ public final class RunningTask {
         return relayed(child, type);
     }
 
-    /** The same for a type with parameters. */
+    /** Relays the output of a subtask, and returns its result as a type with parameters. */
     public <T> T relay(Task child, JsonType<T> type) {
         return relayed(child, type.type);
     }
@@ -691,8 +692,8 @@ public final class RunningTask {
     }
 
     /**
-     * In a clean-up, only its steps may do something new. Threads that the function has left
-     * running may not.
+     * Returns the run for the calling code. In a clean-up, only its steps may do something new.
+     * Threads that the function has left running may not.
      */
     private Run runOfCaller() {
         return collecting == null || Scope.stepOf(this) != null ? ownRun() : collecting;
@@ -820,7 +821,7 @@ public final class RunningTask {
         }
     }
 
-    /** Not null if the worker must return the message without an attempt. */
+    /** Returns why the worker must return the message without an attempt, or null. */
     RetryLater release() {
         return run == null ? null : run.ending.release;
     }

@@ -23,7 +23,7 @@ public final class ScheduleOptions extends Options<ScheduleOptions> {
         return set("timezone", name);
     }
 
-    /** The same for a zone that has such a name. */
+    /** Sets the time zone from a zone that has an IANA name. */
     public ScheduleOptions timezone(ZoneId zone) {
         return timezone(zone.normalized().equals(ZoneOffset.UTC) ? "UTC" : zone.getId());
     }

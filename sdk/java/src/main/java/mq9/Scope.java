@@ -67,8 +67,8 @@ record Scope(RunningTask task, Try step, Span span) {
         }
 
         /**
-         * The same try, for an item of a fan-out. The name enters the keys of nested steps, which
-         * would otherwise follow the order of the threads.
+         * Returns the same try for an item of a fan-out. The name enters the keys of nested steps,
+         * which would otherwise follow the order of the threads.
          */
         Try inItem(String name) {
             return new Try(this, ownKey, nestedCalls, items + name + "\n");
@@ -84,7 +84,7 @@ record Scope(RunningTask task, Try step, Span span) {
         }
     }
 
-    /** Null in a thread that belongs to no function. */
+    /** Returns the scope of this thread, or null if the thread belongs to no function. */
     static Scope current() {
         return CURRENT.get();
     }

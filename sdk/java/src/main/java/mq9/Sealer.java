@@ -21,8 +21,8 @@ final class Sealer {
     private static final String VERSION = "1";
 
     /**
-     * With these headers, the broker would need to read the message, or could give it to another
-     * agent.
+     * The headers that a sealed message must not have. With them, the broker would need to read the
+     * message, or could give it to another agent.
      */
     private static final List<String> EXCLUDED =
             List.of(ContextHeader.NAME, "mq9-alternatives", "mq9-capability");

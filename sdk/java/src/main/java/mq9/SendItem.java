@@ -42,12 +42,14 @@ public final class SendItem {
         return fields;
     }
 
-    /** The same message with the context of this span. */
+    /** Returns the same message with the context of this span. */
     SendItem withTrace(Span span) {
         return new SendItem(withTrace(fields, span));
     }
 
-    /** The same for the fields of a message. No seal covers these headers. */
+    /**
+     * Returns the fields of a message with the context of this span. No seal covers these headers.
+     */
     static Map<String, Object> withTrace(Map<String, Object> fields, Span span) {
         TraceContext context = span.context();
         if (context == null) {

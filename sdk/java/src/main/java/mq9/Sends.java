@@ -58,7 +58,8 @@ final class Sends {
     }
 
     /**
-     * For a snapshot or the result, after which no run calls {@code send} for these messages again.
+     * Removes and returns the unsent messages, for a snapshot or the result, after which no run
+     * calls {@code send} for these messages again.
      */
     synchronized List<Send> take() {
         List<Send> taken = unsent().stream().map(Unsent::send).toList();

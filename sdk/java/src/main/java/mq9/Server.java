@@ -28,7 +28,9 @@ record Server(URI url, String host, int port, Origin origin) {
             return other == null ? null : new Server(url, other.host, other.port, this);
         }
 
-        /** Before release 0.6, brokers have no id. */
+        /**
+         * Whether a greeting comes from the same cluster. Before release 0.6, brokers have no id.
+         */
         boolean isSameCluster(Fields greeting) {
             return cluster.equals(greeting.text("cluster"))
                     && (!cluster.isEmpty() || greeting.has("connect_urls"));
@@ -103,7 +105,7 @@ record Server(URI url, String host, int port, Origin origin) {
         return origin == null ? toString() : url.getScheme() + "://" + address();
     }
 
-    /** Without the credentials. */
+    /** Returns the address without the credentials. */
     @Override
     public String toString() {
         return origin == null ? redacted(url.toString()) : address();

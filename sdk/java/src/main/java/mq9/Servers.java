@@ -31,7 +31,7 @@ final class Servers {
         return inOrder(configured);
     }
 
-    /** Empty if the client must not use them. */
+    /** Returns the announced servers, or none if the client must not use them. */
     synchronized CompletableFuture<List<Server>> announced() {
         List<Server> servers = inOrder(announced);
         return follows.thenApply(isAllowed -> isAllowed ? servers : List.of());

@@ -183,7 +183,10 @@ final class Signals {
         }
     }
 
-    /** If there are none, the wait skips the signals with other names. */
+    /**
+     * Whether a wait has new signals. If there are none, the wait skips the signals with other
+     * names.
+     */
     private synchronized boolean hasNews(Wait wait) {
         boolean hasNews = untaken(wait.signal).higherKey(wait.signalsAfter) != null;
         if (!hasNews) {
@@ -229,7 +232,10 @@ final class Signals {
         }
     }
 
-    /** Null if the caller has not sealed the signal under this name, or the broker repeats it. */
+    /**
+     * Unseals a signal. Returns null if the caller has not sealed the signal under this name, or
+     * the broker repeats it.
+     */
     private Fields opened(Fields item) {
         TaskLink link = run.link;
         Sealer.TaskSeal seal =

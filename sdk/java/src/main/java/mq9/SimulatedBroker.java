@@ -126,7 +126,7 @@ final class SimulatedBroker extends Connection {
         }
     }
 
-    /** Null if there is none before the end of another wait. */
+    /** Returns the scripted answer, or null if there is none before the end of another wait. */
     private Values.Encoded answerTo(Fields update, long untilMs) {
         List<Fields> marks = update.object("snapshot").object(Snapshot.RECORD).list("marks");
         String name = marks.isEmpty() ? "" : marks.get(marks.size() - 1).text("name");

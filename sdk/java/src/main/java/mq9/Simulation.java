@@ -48,7 +48,7 @@ public final class Simulation {
             return resultAs(type);
         }
 
-        /** The same for a type with parameters. */
+        /** Returns the result as a type with parameters. */
         public <T> T result(JsonType<T> type) {
             return resultAs(type.type);
         }
@@ -70,7 +70,7 @@ public final class Simulation {
             return broker.task.steps();
         }
 
-        /** The same for the clean-up of a task that has failed. */
+        /** Returns the steps of the clean-up of a task that has failed. */
         public List<TaskStep> cleanup() {
             return broker.cleanup.steps();
         }
@@ -135,8 +135,8 @@ public final class Simulation {
     }
 
     /**
-     * The same with a crash after each step, and after everything else that the function stores. So
-     * code outside steps runs again and again, and the test can count its effects.
+     * Runs the function with a crash after each step, and after everything else that the function
+     * stores. So code outside steps runs again and again, and the test can count its effects.
      */
     public Outcome runWithCrashes(Object payload) {
         return simulate(payload, true);
@@ -197,7 +197,7 @@ public final class Simulation {
             if (task.isSuspended()) {
                 broker.endWait(stored);
             } else if (failure instanceof RetryLater later) {
-                broker.advance(later.pause.toMillis());
+                broker.advance(task.link.withinTimeouts(later).pause.toMillis());
             } else if (!hasCrashed.get()) {
                 return failure == null ? complete(task) : failure;
             }

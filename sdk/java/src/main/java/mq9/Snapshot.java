@@ -68,7 +68,7 @@ final class Snapshot {
             return round + "." + call + (sealedId.isEmpty() ? "" : "." + sealedId);
         }
 
-        /** Its element of {@code questions}. */
+        /** Returns the question's element of {@code questions}. */
         List<Object> entry() {
             List<Object> entry = new ArrayList<>();
             entry.add(question);
@@ -82,8 +82,8 @@ final class Snapshot {
         }
 
         /**
-         * Its element of {@code marks}. Without a {@code ref}, that of its row is its position,
-         * from 1.
+         * Returns the question's element of {@code marks}. Without a {@code ref}, the ref of its
+         * row is its position, from 1.
          */
         Map<String, Object> marks(int position, boolean isSaving) {
             Map<String, Object> marks = new HashMap<>();
@@ -228,8 +228,8 @@ final class Snapshot {
     // ----------------------------------------------------------------------------------------------------
 
     /**
-     * Also sets the first message of the link. Throws NOT_SEALED if the message and the snapshot do
-     * not belong together.
+     * Loads the snapshot, and sets the first message of the link. Throws NOT_SEALED if the message
+     * and the snapshot do not belong together.
      */
     void load() {
         Message current = link.current;
@@ -361,7 +361,7 @@ final class Snapshot {
         return saved.re();
     }
 
-    /** Null for the snapshot of a function. */
+    /** Returns the record in a stored snapshot, or null for the plain snapshot of a function. */
     private static Fields recordIn(Object snapshot) {
         return snapshot instanceof Map<?, ?> saved && saved.containsKey(RECORD)
                 ? Fields.of(saved.get(RECORD))

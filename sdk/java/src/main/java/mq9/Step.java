@@ -34,7 +34,7 @@ final class Step {
     private static final String UNSTORED = "unstored"; // the code of a warning
     private static final String NESTED_KEYS = "nested_keys"; // in the value of a failure
 
-    /** Those of the attempts of an agent. */
+    /** The pauses between tries, which are those between the attempts of an agent. */
     static final List<Duration> RETRY_DELAYS =
             LongStream.of(1, 2, 5, 10, 30, 60).mapToObj(Duration::ofSeconds).toList();
 
@@ -261,7 +261,10 @@ final class Step {
         return TimeUnit.NANOSECONDS.toMillis(System.nanoTime() - startNs);
     }
 
-    /** Not if the function was told to stop, or wants the whole task to wait. */
+    /**
+     * Whether an exception counts as a failed try. It does not if the function was told to stop, or
+     * wants the whole task to wait.
+     */
     private boolean isFailedTry(Throwable failure) {
         Throwable reason = Failures.unwrapped(failure);
         boolean isError = reason instanceof Exception && !(reason instanceof RetryLater);

@@ -18,7 +18,7 @@ final class StepStore {
     /** A task in the mailbox of the link. */
     final String name;
 
-    /** Those that the broker has, by number. */
+    /** The rows that the broker has, by number. */
     final NavigableMap<Long, Row> rows = new ConcurrentSkipListMap<>();
 
     volatile long format; // of the journals that the broker can store; 0 until it has replied

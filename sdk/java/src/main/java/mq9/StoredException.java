@@ -147,7 +147,7 @@ final class StoredException {
         }
     }
 
-    /** Null if there is no such exception class. */
+    /** Returns the exception class with this name, or null if there is no such exception class. */
     private static Class<?> find(String name, ClassLoader loader) {
         try {
             return Class.forName(name, false, loader).asSubclass(Exception.class);

@@ -97,7 +97,7 @@ final class Subtask extends Task {
         }
     }
 
-    /** At least 1. */
+    /** Returns a time in milliseconds since 1970, or 1 for null. */
     private static long epochMs(Instant time) {
         return time == null ? 1 : time.toEpochMilli();
     }

@@ -303,7 +303,8 @@ final class Subtasks {
     }
 
     /**
-     * After a retry from a step, a child is new unless the task has kept the row of its submission.
+     * Returns the key of a child in the current round. After a retry from a step, a child is new
+     * unless the task has kept the row of its submission.
      */
     private String keyInRound(Request request, String first) {
         long round = rounds.getOrDefault(first, run.store.round);

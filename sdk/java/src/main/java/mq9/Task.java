@@ -42,26 +42,29 @@ public sealed class Task permits Subtask {
     private static final Map<String, Object> WHY = Map.of("limit", 0, "why", true);
     private static final Map<String, Object> DETAILS = Map.of("limit", 0, "details", true);
 
-    /** With its generation. The zeros mark a question beside another wait. */
+    /**
+     * Matches the id of the task's own question, with its generation. The zeros mark a question
+     * beside another wait.
+     */
     private static final Pattern OWN_QUESTION = Pattern.compile("(?:0{16})?\\.(\\d{1,18})");
 
     /** The states of a task. {@link #toString} returns the word of the protocol. */
     public enum State {
-        /** It waits for a worker. */
+        /** The task waits for a worker. */
         SUBMITTED,
         /** A worker has begun it. */
         WORKING,
-        /** It waits for an answer. */
+        /** The task waits for an answer. */
         INPUT_REQUIRED,
-        /** It waits for credentials. */
+        /** The task waits for credentials. */
         AUTH_REQUIRED,
-        /** It has its result. */
+        /** The task has its result. */
         COMPLETED,
-        /** It has ended with an error. */
+        /** The task has ended with an error. */
         FAILED,
-        /** Its agent has declined it. */
+        /** The agent has declined the task. */
         REJECTED,
-        /** Its caller has canceled it. */
+        /** The caller has canceled the task. */
         CANCELED,
         /** A state of a newer broker. */
         UNKNOWN;
@@ -172,7 +175,7 @@ public sealed class Task permits Subtask {
         return loadInput(type);
     }
 
-    /** The same for a type with parameters. */
+    /** Returns the input of the task as a type with parameters. */
     public <T> T input(JsonType<T> type) {
         return loadInput(type.type);
     }
@@ -229,7 +232,7 @@ public sealed class Task permits Subtask {
         return steps(0);
     }
 
-    /** The same, without those until this {@link TaskStep#number}. */
+    /** Returns the steps after this {@link TaskStep#number}. */
     public List<TaskStep> steps(long after) {
         current(); // finds the current address
         client.opensWithKey(client.names.known(address)); // only the owner gets results
@@ -244,7 +247,10 @@ public sealed class Task permits Subtask {
         return steps;
     }
 
-    /** Of a sealed task, only its own questions: the broker could invent all others. */
+    /**
+     * Whether the caller gets this question. For a sealed task, it gets only the task's own
+     * questions: the broker could invent all others.
+     */
     private boolean isShown(Fields asked) {
         return asked.has("id") && (seal == null || ownGeneration(asked.text("id")) != 0);
     }
@@ -270,14 +276,14 @@ public sealed class Task permits Subtask {
     }
 
     /**
-     * The same, but the task forgets the first step with this name and all later ones; with an
+     * Runs the task again. It forgets the first step with this name and all later ones; with an
      * empty name, all steps.
      */
     public void retry(String fromStep) {
         retryWith(Map.of("from_step", fromStep.isEmpty() ? "" : storedName(fromStep)));
     }
 
-    /** The same from the step with this {@link TaskStep#number}. */
+    /** Runs the task again from the step with this {@link TaskStep#number}. */
     public void retry(long fromStep) {
         retryWith(Map.of("from_step", fromStep));
     }
@@ -287,7 +293,9 @@ public sealed class Task permits Subtask {
         retryWithInput(input, new RetryOptions());
     }
 
-    /** The same for any task. The input can be anything that {@code submit} accepts. */
+    /**
+     * Runs any task again with a new input. The input can be anything that {@code submit} accepts.
+     */
     public void retryWithInput(Object input, RetryOptions options) {
         Fields oldInput = get(Duration.ZERO, DETAILS).object("input"); // finds the current address
         new Correction(client, client.names.known(address), task, seal)
@@ -381,7 +389,7 @@ public sealed class Task permits Subtask {
         return signal(name, value, null);
     }
 
-    /** The same with an idempotency key: signals with the same one count once. */
+    /** Sends a signal with an idempotency key: signals with the same one count once. */
     public boolean signal(String name, Object value, String msgId) {
         TaskSignal signal = new TaskSignal(name, value, msgId);
         Map<String, Object> body = signal.fields(client, seal);
@@ -395,7 +403,10 @@ public sealed class Task permits Subtask {
         }
     }
 
-    /** Of a sealed task, {@code result} contains the result, or the reason for a failure. */
+    /**
+     * Decodes the status in a reply. For a sealed task, {@code result} contains the result, or the
+     * reason for a failure.
+     */
     private TaskStatus status(Fields reply) {
         if (seal == null) {
             return TaskStatus.from(id, reply);
@@ -427,13 +438,16 @@ public sealed class Task permits Subtask {
         return result((Type) type, NO_LIMIT);
     }
 
-    /** The same for a type with parameters: {@code task.result(new JsonType<List<Order>>() {})}. */
+    /**
+     * Waits for a result of a type with parameters: {@code task.result(new JsonType<List<Order>>()
+     * {})}.
+     */
     public <T> T result(JsonType<T> type) {
         return result(type.type, NO_LIMIT);
     }
 
     /**
-     * The same with a deadline.
+     * Waits for the result, with a deadline.
      *
      * @throws Mq9Exception.RequestTimeout at the deadline. The task continues.
      */
@@ -441,7 +455,7 @@ public sealed class Task permits Subtask {
         return result((Type) type, timeout);
     }
 
-    /** The same for a type with parameters. */
+    /** Waits for a result of a type with parameters, with a deadline. */
     public <T> T result(JsonType<T> type, Duration timeout) {
         return result(type.type, timeout);
     }
@@ -457,7 +471,7 @@ public sealed class Task permits Subtask {
         return inBackground(() -> result(type));
     }
 
-    /** The same for a type with parameters. */
+    /** Returns a future for a result of a type with parameters. */
     public <T> CompletableFuture<T> resultAsync(JsonType<T> type) {
         return inBackground(() -> result(type));
     }
@@ -476,7 +490,7 @@ public sealed class Task permits Subtask {
         return openResult(NO_LIMIT);
     }
 
-    /** The same with a deadline for the end of the task. */
+    /** Returns the result as a stream, with a deadline for the end of the task. */
     public InputStream openResult(Duration timeout) {
         TaskStatus status = awaitCompleted(timeout);
         if (status.resultObject()) {
@@ -497,7 +511,7 @@ public sealed class Task permits Subtask {
         saveResult(file, NO_LIMIT);
     }
 
-    /** The same with a deadline for the end of the task. */
+    /** Writes the result to a file, with a deadline for the end of the task. */
     public void saveResult(Path file, Duration timeout) throws IOException {
         Download.save(openResult(timeout), file);
     }
@@ -537,7 +551,7 @@ public sealed class Task permits Subtask {
         return request.get();
     }
 
-    /** False if the task has only a result. */
+    /** Whether the task has live output, and not only a result. */
     boolean hasOutput() {
         return true;
     }
@@ -608,12 +622,12 @@ public sealed class Task permits Subtask {
         return events(0);
     }
 
-    /** The same, without the events until this generation. */
+    /** Returns the events after this generation, and then new ones. */
     public Iterable<TaskEvent> events(long after) {
         return () -> opened(new Events(after, true), this::shownEvent);
     }
 
-    /** Only what has happened to the task until now, without the events until this generation. */
+    /** Returns the past events of the task after this generation, without waiting for new ones. */
     public Iterable<TaskEvent> pastEvents(long after) {
         return () -> opened(new Events(after, false), this::shownEvent);
     }
@@ -715,7 +729,7 @@ public sealed class Task permits Subtask {
         return stream(new StreamOptions());
     }
 
-    /** The same with questions, or from a cursor on. */
+    /** Streams the live output with questions, or from a cursor on. */
     public Iterable<Part> stream(StreamOptions options) {
         return () -> opened(new Parts(options, true), Supplier::get);
     }
@@ -726,7 +740,8 @@ public sealed class Task permits Subtask {
     }
 
     /**
-     * Of a sealed task, only values that its agent has sealed: the broker could invent all others.
+     * Decodes a part of the live output. For a sealed task, this accepts only values that its agent
+     * has sealed: the broker could invent all others.
      */
     private Part part(Fields item) {
         String kind = item.text("kind");
@@ -807,9 +822,7 @@ public sealed class Task permits Subtask {
         return answer(payload, null);
     }
 
-    /**
-     * The same for the question with this {@link TaskQuestion#id}, which can be that of a subtask.
-     */
+    /** Answers the question with this {@link TaskQuestion#id}, which can be that of a subtask. */
     public boolean answer(Object payload, String questionId) {
         TaskStatus status = TaskStatus.from(id, current());
         boolean isSelected = questionId != null && !questionId.isEmpty();
@@ -933,7 +946,7 @@ public sealed class Task permits Subtask {
         return client.call("TASK.MOVE", Wire.dueFields(delay), address, task).timeMs("due_ms");
     }
 
-    /** The same for a point in time. */
+    /** Makes a delayed task due at a point in time. */
     public Instant move(Instant at) {
         return client.call("TASK.MOVE", Wire.dueFields(at), address, task).timeMs("due_ms");
     }

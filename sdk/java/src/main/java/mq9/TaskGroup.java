@@ -88,13 +88,13 @@ public final class TaskGroup {
         return results((Type) type, Task.NO_LIMIT);
     }
 
-    /** The same for a type with parameters. */
+    /** Waits for all results, which have a type with parameters. */
     public <T> List<T> results(JsonType<T> type) {
         return results(type.type, Task.NO_LIMIT);
     }
 
     /**
-     * The same with a deadline.
+     * Waits for all results, with a deadline.
      *
      * @throws Mq9Exception.RequestTimeout at the deadline. The tasks continue.
      */
@@ -102,7 +102,7 @@ public final class TaskGroup {
         return results((Type) type, timeout);
     }
 
-    /** The same for a type with parameters. */
+    /** Waits with a deadline for all results, which have a type with parameters. */
     public <T> List<T> results(JsonType<T> type, Duration timeout) {
         return results(type.type, timeout);
     }

@@ -10,10 +10,12 @@ import java.util.Map;
 import java.util.Queue;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ConcurrentLinkedQueue;
 import java.util.concurrent.Executor;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicReference;
+import java.util.function.BinaryOperator;
 import java.util.function.Function;
 import java.util.function.Supplier;
 
@@ -58,6 +60,7 @@ final class TaskLink {
     private final Event stopped = new Event();
     private final AtomicReference<Mq9Exception> stopReason = new AtomicReference<>();
     private final Queue<Throwable> finalErrors = new ConcurrentLinkedQueue<>();
+    private final Map<RetryLater, Duration> deferralLimits = new ConcurrentHashMap<>();
 
     TaskLink(Workplace place, Message message, Runnable onStop) {
         this.place = place;
@@ -110,7 +113,7 @@ final class TaskLink {
         return stopReason.get() != null;
     }
 
-    /** Null unless it is stopped. */
+    /** Returns why the function was stopped, or null if it was not. */
     Mq9Exception stopReason() {
         return stopReason.get();
     }
@@ -121,7 +124,7 @@ final class TaskLink {
         }
     }
 
-    /** Otherwise the call would blame the connection. */
+    /** Throws if the function has ended. Otherwise the call would blame the connection. */
     void checkRunning(String call) {
         if (ended.isSet()) {
             throw Mq9Exception.invalidRequest(
@@ -150,6 +153,18 @@ final class TaskLink {
         return failure;
     }
 
+    /** The deferral has left a durable timeout that has this much time to go. */
+    void limitDeferral(RetryLater deferral, Duration remaining) {
+        deferralLimits.merge(deferral, remaining, BinaryOperator.minBy(Duration::compareTo));
+    }
+
+    /** Returns a deferral that ends by the deadline of each timeout that this one has left. */
+    RetryLater withinTimeouts(RetryLater deferral) {
+        Duration limit = deferralLimits.getOrDefault(deferral, deferral.pause);
+        boolean isTooLong = deferral.pause.compareTo(limit) > 0;
+        return isTooLong ? new RetryLater(limit, deferral.getMessage()) : deferral;
+    }
+
     /** Whether the next attempt would get this error too. */
     boolean isFinal(Throwable failure) {
         return finalErrors.stream().anyMatch(each -> each == failure);
@@ -164,7 +179,8 @@ final class TaskLink {
     }
 
     /**
-     * The same with the id for the envelopes of a sealed task. If it is empty, they get a new one.
+     * Sends an update with the id for the envelopes of a sealed task. If it is empty, they get a
+     * new one.
      */
     void update(Map<String, Object> fields, Map<String, String> headers, String sealedId) {
         Map<String, Object> body = new HashMap<>(fields);

@@ -22,7 +22,7 @@ public final class TaskListOptions extends Options<TaskListOptions> {
         return set("state", List.of(states));
     }
 
-    /** The same with constants. */
+    /** Only tasks in these states, given as constants. */
     public TaskListOptions taskState(Task.State... states) {
         return state(Stream.of(states).map(Task.State::toString).toArray(String[]::new));
     }

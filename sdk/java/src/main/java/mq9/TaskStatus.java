@@ -58,7 +58,10 @@ public record TaskStatus(
         return REPLY.of(this).object("waiting").text("text");
     }
 
-    /** The same for programs, for example {@code no_worker} or {@code key_in_use}. */
+    /**
+     * The reason why the task waits, as a code for programs, for example {@code no_worker} or
+     * {@code key_in_use}.
+     */
     public String waitingCode() {
         return REPLY.of(this).object("waiting").text("code");
     }
@@ -78,7 +81,7 @@ public record TaskStatus(
         return REPLY.of(this).items("running", String.class);
     }
 
-    /** In a list: the start of its input. */
+    /** The start of the task's input. Only tasks in a list have it. */
     public String inputPreview() {
         return REPLY.of(this).text("input_preview");
     }
@@ -88,7 +91,7 @@ public record TaskStatus(
         return (int) REPLY.of(this).number("failed_attempts");
     }
 
-    /** Of a task that has ended: the signals that its function has never read. */
+    /** The signals that the function has never read, once the task has ended. */
     public List<UnreadSignal> unreadSignals() {
         return REPLY.of(this).list("unread_signals").stream().map(UnreadSignal::from).toList();
     }

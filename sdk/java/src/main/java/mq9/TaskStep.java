@@ -53,7 +53,7 @@ public record TaskStep(
                     "candidates",
                     "$sealed");
 
-    /** Without the rows that only order calls. */
+    /** Returns the steps, without the rows that only order calls. */
     static List<TaskStep> allIn(Fields reply) {
         return reply.list("steps").stream()
                 .filter(item -> !item.text("kind").equals(Row.CALLS))

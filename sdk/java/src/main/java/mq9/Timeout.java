@@ -11,8 +11,8 @@ import java.util.function.Supplier;
  *
  * <p>The end of a sleep is an outcome, so each replay cancels the block at the same point of the
  * journal. If the block ends first, it cancels the sleep, and the journal records that too. The
- * timeout has expired only if it has canceled a call: how long other code takes differs between
- * runs.
+ * timeout has expired only if it has canceled a call, or if the block defers its task: how long
+ * other code takes differs between runs.
  */
 final class Timeout {
     private final Run run;
@@ -65,8 +65,9 @@ final class Timeout {
         Branches.Branch branch = run.branches.current();
         Block body = new Block(run, branch.block);
         body.deadlineMs = start.number("deadline_ms");
-        Block timer = startTimer(body, branch.scopeFor(start.text("id") + ".timer"));
+        Block timer = startTimer(body, branch.scope.child(start.text("id") + ".timer"));
         T result = null;
+        Throwable deferral = null; // a RetryLater, or an exception of the JDK around one
         run.openForms.incrementAndGet();
         try {
             monitor.await(() -> sleep != null || hasTimerEnded); // its call precedes all others
@@ -74,7 +75,10 @@ final class Timeout {
         } catch (Throwable failure) {
             boolean isCancellation =
                     Failures.chain(failure).stream().anyMatch(Block.Canceled.class::isInstance);
-            if (!isCancellation || !body.hasCanceledACall) {
+            if (Failures.unwrapped(failure) instanceof RetryLater later) {
+                deferral = failure;
+                limitDeferral(later, body.deadlineMs);
+            } else if (!isCancellation || !body.hasCanceledACall) {
                 throw failure;
             }
         } finally {
@@ -82,14 +86,41 @@ final class Timeout {
             stopTimer(timer);
             body.end();
         }
-        if (body.hasCanceledACall) {
+        if (deferral != null && !body.isCanceled) {
+            throw Failures.<RuntimeException>rethrow(deferral);
+        }
+        if (deferral != null || body.hasCanceledACall) {
             RuntimeException refusal = monitor.read(() -> timerFailure);
             throw refusal == null ? run.link.asFinal(new TimeoutExpiredException(name)) : refusal;
         }
         return result;
     }
 
-    private Block startTimer(Block body, String scope) {
+    /**
+     * Keeps a deferral that leaves the block from postponing the timeout.
+     *
+     * <p>Before the deadline, the worker shortens its pause. After it, this waits for the timer,
+     * because code that throws at once would outrun the timer in every run.
+     */
+    private void limitDeferral(RetryLater deferral, long deadlineMs) {
+        OpenCall opened = monitor.read(() -> sleep);
+        if (opened == null || run.dispatcher.with(replay -> wasLeftInTime(replay, opened.call))) {
+            return;
+        }
+        long remainingMs = deadlineMs - Decisions.clockMs(run);
+        if (remainingMs > 0) {
+            run.link.limitDeferral(deferral, Duration.ofMillis(remainingMs));
+        } else {
+            monitor.await(() -> hasTimerEnded);
+        }
+    }
+
+    /** Whether an earlier run has continued after the block. */
+    private static boolean wasLeftInTime(Replay replay, Call timer) {
+        return replay.isBehind() || (timer.record != null && timer.record.dropped != null);
+    }
+
+    private Block startTimer(Block body, ScopePath scope) {
         Block timer = new Block(run, body.outer);
         timer.isTimer = true;
         timer.onCall = opened -> monitor.change(() -> sleep = opened);

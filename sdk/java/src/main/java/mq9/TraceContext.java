@@ -22,7 +22,10 @@ record TraceContext(String parent, String state) implements Span {
     /** The standard asks to pass on at least this length. More could exceed the header limit. */
     private static final Pattern VALID_STATE = Pattern.compile("[\\t -~]{0,512}");
 
-    /** Null unless the headers have a valid {@code traceparent}. */
+    /**
+     * Returns the trace context in the headers, or null unless they have a valid {@code
+     * traceparent}.
+     */
     static TraceContext in(Map<String, String> headers) {
         String parent = Wire.header(headers, PARENT, "").strip();
         if (parent.isEmpty() || !VALID_PARENT.matcher(parent).matches()) {

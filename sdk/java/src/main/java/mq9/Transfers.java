@@ -18,8 +18,8 @@ import java.util.function.Supplier;
  */
 final class Transfers<T> {
     /**
-     * For all objects of a client together, so that its other requests, for example to renew a
-     * lease, wait only briefly.
+     * The most parts in flight for all objects of a client together, so that its other requests,
+     * for example to renew a lease, wait only briefly.
      */
     static final int CLIENT_PARTS_MAX = 8;
 

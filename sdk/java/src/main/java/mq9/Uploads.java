@@ -9,7 +9,7 @@ import java.util.function.Supplier;
  * first one.
  */
 final class Uploads implements Supplier<Upload> {
-    /** For the message: they lead it to its files. */
+    /** The headers that lead the message to its files. */
     final Map<String, String> headers = new HashMap<>();
 
     private final Commands client;

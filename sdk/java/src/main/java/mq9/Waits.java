@@ -127,7 +127,7 @@ final class Waits {
         change(() -> workCount += count);
     }
 
-    /** Only a question ends a run that is not durable. */
+    /** Whether the run is durable. Only a question ends a run that is not durable. */
     boolean isDurable() {
         return isDurable;
     }
@@ -203,7 +203,7 @@ final class Waits {
         }
     }
 
-    /** The same for work without a result. */
+    /** Runs work without a result. */
     void run(Runnable work) {
         work(withoutResult(work));
     }

@@ -24,7 +24,7 @@ public record Webhook(
                 fields.text("problem"));
     }
 
-    /** Without the secret, because programs write records to their logs. */
+    /** Shows the fields without the secret, because programs write records to their logs. */
     @Override
     public String toString() {
         return "Webhook[url=%s, calls=%s, failures=%s, last=%s, problem=%s]"

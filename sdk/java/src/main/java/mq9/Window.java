@@ -58,8 +58,8 @@ final class Window implements Connection.Listener {
     private int batched; // messages that have arrived in batches since the last single one
 
     /**
-     * After {@code lifetime}, an ordinary FETCH shows that the broker still serves the consumer.
-     * The caller holds the lock.
+     * Creates a window. After {@code lifetime}, an ordinary FETCH shows that the broker still
+     * serves the consumer. The caller holds the lock.
      */
     Window(Consumer consumer, int workers, Duration lifetime) {
         this.consumer = consumer;
@@ -158,7 +158,10 @@ final class Window implements Connection.Listener {
         return Wire.subject("MSG.FETCH", client.ownAgents.complete(address));
     }
 
-    /** It does not wait, so a broker without windows replies at once. */
+    /**
+     * Returns the request for a window of this size. It does not wait, so a broker without windows
+     * replies at once.
+     */
     private byte[] request(int newSize) {
         Map<String, Object> config =
                 new HashMap<>(

@@ -131,7 +131,7 @@ final class Wire {
         return Map.of("delay", seconds(delay));
     }
 
-    /** The same for a point in time. */
+    /** Returns the field of a request that makes something due at a point in time. */
     static Map<String, Double> dueFields(Instant at) {
         return Map.of("at", epochSeconds(at));
     }

@@ -39,7 +39,7 @@ final class Workers {
     private final Set<Long> reporting = ConcurrentHashMap.newKeySet(); // their runs have ended
 
     private record Attempt(RunningTask task, Message message, Thread thread, AtomicBoolean isOver) {
-        /** True for the first caller only, which then continues as the worker. */
+        /** Ends the attempt. True for the first caller only, which then continues as the worker. */
         boolean end() {
             return isOver.compareAndSet(false, true);
         }
@@ -340,7 +340,8 @@ final class Workers {
             consumer.refuse(message, refusal.reason);
             return;
         }
-        if (reason instanceof RetryLater later) {
+        if (reason instanceof RetryLater deferral) {
+            RetryLater later = task.link.withinTimeouts(deferral);
             String text = message.isSealed() ? "RetryLater" : later.getMessage();
             consumer.log(
                     "message " + message.msgId() + " waits for " + later.pause + ": " + text, null);

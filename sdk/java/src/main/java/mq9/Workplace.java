@@ -38,7 +38,7 @@ record Workplace(
         }
     }
 
-    /** For a simulation or a replay check. */
+    /** Returns a workplace for a simulation or a replay check. */
     static Workplace withoutWorker(Commands client, String mailAddress, boolean isStrict) {
         Lease lease =
                 new Lease(

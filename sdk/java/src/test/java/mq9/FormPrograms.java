@@ -26,6 +26,8 @@ record FormPrograms(Runs runs) implements WorkFunction {
                                     items,
                                     item -> step(task, "pay", item),
                                     TWO_AT_A_TIME);
+                    case "first_key" -> firstKey(task, items);
+                    case "deferral" -> deferral(task);
                     case "deadline" -> deadline(task, items);
                     case "approvals" ->
                             items.stream().map(item -> task.approve(item, forADay)).toList();
@@ -57,6 +59,28 @@ record FormPrograms(Runs runs) implements WorkFunction {
             }
         }
         return completed;
+    }
+
+    private Object firstKey(RunningTask task, List<String> items) throws Exception {
+        MapOptions<String> options = new MapOptions<String>().limit(1);
+        if (task.message().attempt() > 1) {
+            options = options.key(String::toUpperCase);
+        }
+        return task.map("payments", items, item -> step(task, "pay", item), options);
+    }
+
+    private Object deferral(RunningTask task) throws Exception {
+        try {
+            return task.timeout(
+                    "day",
+                    DAY,
+                    () -> {
+                        step(task, "poll", "poll");
+                        throw new RetryLater(DAY.multipliedBy(7), "pending");
+                    });
+        } catch (TimeoutExpiredException expired) {
+            return "expired";
+        }
     }
 
     private static Object deadline(RunningTask task, List<String> items) {

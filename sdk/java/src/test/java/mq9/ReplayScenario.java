@@ -133,6 +133,8 @@ final class ReplayScenario {
         call.work = with.text("work");
         call.unseen = with.has("unseen") ? with.text("unseen").intern() : null;
         call.scope = with.number("scope");
+        call.outerScopes =
+                with.items("outer_scopes", Number.class).stream().map(Number::longValue).toList();
         call.isOrdered = with.flag("ordered");
         call.isForked = with.flag("forked");
         call.handles = with.flag("handles");

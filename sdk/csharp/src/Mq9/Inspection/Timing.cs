@@ -1,6 +1,7 @@
 using Mq9.Replays;
+using Mq9.Runs;
 
-namespace Mq9.Runs;
+namespace Mq9.Inspection;
 
 /// <summary>Notices when more than the outcomes can have decided the order of calls.</summary>
 /// <remarks>
@@ -38,10 +39,14 @@ internal sealed class Timing(Run run, Replay replay)
         }
     }
 
-    /// <summary>Before the replay gets a call that <see cref="Branches"/> has described.</summary>
+    /// <summary>
+    /// Notes the timing of a call that <see cref="Branches"/> has described, before the replay gets
+    /// it.
+    /// </summary>
     public void OnCall(OpenCall opened)
     {
         var (call, isFunction) = (opened.Call, opened.Branch == Function);
+        var wasTimed = replay.Matcher.Lockstep.IsTimed;
 
         // The end of a branch can have woken the function.
         var isWokenByBranch = isFunction && _hasBranches && !opened.Turn.IsPrompt;
@@ -54,7 +59,7 @@ internal sealed class Timing(Run run, Replay replay)
         {
             return;
         }
-        call.Raced = call.InSequence && FollowsRace(opened);
+        call.Raced = call.InSequence && FollowsRace(opened, wasTimed);
         if (!isFunction && !opened.IsOfForm)
         {
             AddRival(opened);
@@ -81,7 +86,7 @@ internal sealed class Timing(Run run, Replay replay)
 
     public void Forget() => _rivals.Clear();
 
-    private bool FollowsRace(OpenCall opened)
+    private bool FollowsRace(OpenCall opened, bool wasTimed)
     {
         if (!_rivals.Remove(opened.Path ?? "", out var rivals))
         {
@@ -92,7 +97,10 @@ internal sealed class Timing(Run run, Replay replay)
         var mayHaveLeftBranch =
             rivals.Unjoined.Count > 0
             && (isBranchMissing || rivals.Unjoined.Any(branch => !branch.IsCompleted));
-        return rivals.HasRace || mayHaveLeftBranch || rivals.HasSeveralErrors();
+        return rivals.HasRace
+            || mayHaveLeftBranch
+            || rivals.HasRaceInWhenEach(wasTimed)
+            || rivals.HasSeveralErrors();
     }
 
     /// <summary>The explicit forms record their winner, so their branches are no rivals.</summary>
@@ -126,6 +134,7 @@ internal sealed class Timing(Run run, Replay replay)
     private sealed class Rivals
     {
         private readonly HashSet<Task> _all = [];
+        private readonly HashSet<Queue<Task>> _whenEachQueues = [];
 
         /// <summary>The branches for which no WhenAll waits.</summary>
         public HashSet<Task> Unjoined { get; } = [];
@@ -141,7 +150,19 @@ internal sealed class Timing(Run run, Replay replay)
             {
                 Unjoined.Add(branch);
             }
+            if (Awaiters.WhenEachQueue(branch) is { } queue)
+            {
+                _whenEachQueues.Add(queue);
+            }
         }
+
+        /// <summary>WhenEach shows the order of its branches, also when all have ended.</summary>
+        /// <remarks>
+        /// A call inside its loop acts on a winner. A call after the loop counts only if the
+        /// branches have left lockstep, because their outcomes decide the order otherwise.
+        /// </remarks>
+        public bool HasRaceInWhenEach(bool wasTimed) =>
+            _whenEachQueues.Any(queue => wasTimed || queue.Count > 0);
 
         /// <summary>WhenAll throws the error that came first, so two errors are a race.</summary>
         public bool HasSeveralErrors()

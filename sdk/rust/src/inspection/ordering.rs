@@ -60,8 +60,9 @@ impl State {
         open
     }
 
-    /// In lockstep, one outcome causes as many equal calls as in the first run. Otherwise IO was
-    /// ready at once in only one of the runs, and the calls may be those of other branches.
+    /// Whether the run has other equal calls than the journal. In lockstep, one outcome causes as
+    /// many equal calls as in the first run. Otherwise IO was ready at once in only one of the
+    /// runs, and the calls may be those of other branches.
     pub fn has_other_twins(&self) -> bool {
         let index = &self.machine.matcher.index;
         if index.unclaimed_count == 0 {

@@ -1,6 +1,7 @@
 using Mq9.Replays;
+using Mq9.Runs;
 
-namespace Mq9.Runs;
+namespace Mq9.Inspection;
 
 /// <summary>What a function does in one thread until it next awaits. The dispatcher decides nothing meanwhile.</summary>
 /// <remarks>
@@ -37,7 +38,7 @@ internal sealed class Turn
     /// <summary>The code still runs, and needs some time to await its call.</summary>
     public void OnCall() => _latestCall = Clock.Now;
 
-    /// <summary>That of the caller.</summary>
+    /// <summary>Returns the turn of the caller.</summary>
     public static Turn Current()
     {
         var turn = _current ??= new();

@@ -1,7 +1,8 @@
 using System.Runtime.CompilerServices;
 using Mq9.Replays;
+using Mq9.Runs;
 
-namespace Mq9.Runs;
+namespace Mq9.Inspection;
 
 /// <summary>Tells the replay which branch has made a call. The lock of the dispatcher protects it.</summary>
 /// <remarks>A branch is the stack of async methods that await the call.</remarks>
@@ -82,7 +83,7 @@ internal sealed class Branches(Run run, Replay replay)
         }
     }
 
-    /// <summary>As in a run that starts from the snapshot.</summary>
+    /// <summary>Forgets all branches, as in a run that starts from the snapshot.</summary>
     public void Forget()
     {
         _received.Clear();

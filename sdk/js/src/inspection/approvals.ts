@@ -20,13 +20,16 @@ const TESTS = [
   [/([({]|=>|\breturn|[\w\s]=)\s*$/, /^\s*\?[^.?]/],
 ] as const;
 
-/** The same for one that is compared with a text, so that the function recognizes a refusal. */
+/**
+ * The code around an answer that is compared with a text, so that the function recognizes a
+ * refusal.
+ */
 const COMPARISONS = [
   [/$/, /^(\.\w+\(\))*\s*[!=]==?\s*["'`]/],
   [/["'`]\s*[!=]==?\s*$/, /^/],
   [/\bswitch\s*\(\s*$/, /^\s*\)/],
 ] as const;
-/** The same for one that becomes a part of a text, or whose field is read. */
+/** The code around an answer that becomes a part of a text, or whose field is read. */
 const READS = [
   [/\$\{\s*$/, /^\s*\}/],
   [/\+\s*$/, /^/],

@@ -118,12 +118,12 @@ impl FunctionWaker {
         self.follows_io.store(false, Ordering::Relaxed);
     }
 
-    /// For how many futures the function waits. This is valid between two of its polls.
+    /// The number of futures for which the function waits. This is valid between two of its polls.
     pub fn future_count(self: &Arc<Self>) -> usize {
         Arc::strong_count(self) - 1 + usize::from(self.is_woken())
     }
 
-    /// The same before the present poll.
+    /// The number of futures for which the function waited before the present poll.
     pub fn previous_future_count(&self) -> usize {
         self.previous_future_count.load(Ordering::Relaxed)
     }
@@ -145,7 +145,7 @@ pub(crate) struct Branches {
     pub is_reacting: bool,
     main: Option<Id>,
     by_task: HashMap<Option<Id>, Origin>,
-    /// Of the calls without input, the latest that was received: the id of its record.
+    /// The id of the latest received record, among the calls without input.
     last_equal: HashMap<Key, i64>,
     started: Instant,
     last_received: Instant,
@@ -188,7 +188,7 @@ impl Branches {
             .unwrap_or_default();
     }
 
-    /// For a call that the function drops now.
+    /// Returns `late_ms` for a call that the function drops now.
     pub fn drop_late_ms(&self) -> u64 {
         self.late_ms(self.started)
     }

@@ -1,6 +1,6 @@
 using System.Reflection;
 
-namespace Mq9.Runs;
+namespace Mq9.Inspection;
 
 /// <summary>Who waits for a task. This says which branch has made a call, and whether a function can continue.</summary>
 /// <remarks>
@@ -53,6 +53,10 @@ internal static class Awaiters
     /// <summary>The WhenAll or the like that waits for a task.</summary>
     public static Task? Join(Task task) =>
         Of(task).OfType<Task>().FirstOrDefault(each => !IsAwait(each));
+
+    /// <summary>If a WhenEach waits for a task: the ended tasks that it has yet to yield.</summary>
+    public static Queue<Task>? WhenEachQueue(Task task) =>
+        Of(task).OfType<Queue<Task>>().FirstOrDefault();
 
     /// <summary>Whether somebody blocks a thread until this task has ended.</summary>
     public static bool BlocksThread(Task task, Task? function) =>

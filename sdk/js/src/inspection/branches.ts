@@ -8,11 +8,11 @@
 /** The start of a function, or the outcome of a call. */
 export interface Origin {
   readonly branches: Branches;
-  /** That of the scope in which the code runs. */
+  /** The activity of the scope in which the code runs. */
   readonly activity: Activity;
   /** The code did not get this outcome as a branch of its own, so several branches can share it. */
   readonly isInherited: boolean;
-  /** Of the call. */
+  /** The id of the call. */
   readonly id: number;
   /** The origin of the call. */
   readonly parent?: Origin;
@@ -27,13 +27,18 @@ export interface Origin {
 
 /** What is known of a promise. A *leaf* waits for no other promise, so it stands for I/O, a timer or a semaphore. */
 interface Trace {
-  /** Of the code that has created the promise, and then of the code that has settled it. */
+  /**
+   * The origin of the code that has created the promise, and then of the code that has settled it.
+   */
   origin: Origin;
   awaits?: Traced;
   /** The value of `awaitCount` at its creation. An async function or a combinator awaits something before it is awaited. */
   awaitsBefore: number;
   isLeaf: boolean;
-  /** Of an open promise without `awaits`. V8 formats the stack only when it is read. */
+  /**
+   * The stack that has created an open promise without `awaits`. V8 formats the stack only when it
+   * is read.
+   */
   creator?: { stack?: string };
 }
 
@@ -203,17 +208,20 @@ class Leaves {
 
 /** What the code of one scope waits for, without the scopes inside it. */
 export class Activity extends Leaves {
-  /** Of its calls. */
+  /** The number of the scope's open calls. */
   openCount = 0;
-  /** Of its running calls of `task.branch`. */
+  /** The number of the scope's running calls of `task.branch`. */
   branchCount = 0;
   /** I/O has woken one of them beside another, and so can have chosen which one ends first. */
   hasTimedBranch = false;
-  /** That of the code that has called `task.branch`. */
+  /** The activity of the code that has called `task.branch`. */
   parent?: Activity;
   /** The id of the latest outcome that it has received, itself or through an ended branch. */
   latestId = 0;
-  /** The same of a branch that has ended since its own latest outcome, or 0. */
+  /**
+   * The id of the latest outcome of a branch that has ended since the scope's own latest outcome,
+   * or 0.
+   */
   winnerId = 0;
 
   /** Whether a branch has just ended, and others still run. */
@@ -251,7 +259,7 @@ export class Branches {
     return this.#isInTurn;
   }
 
-  /** That of the running code. */
+  /** The origin of the running code. */
   get origin(): Origin {
     return current?.branches === this ? current : this.#latest;
   }
@@ -261,7 +269,7 @@ export class Branches {
     return this.origin === this.#latest;
   }
 
-  /** For a call of the running code. */
+  /** The cause for a call of the running code. */
   get cause(): number {
     // While scopes race, the outcome of the winner shows whether another run had the same one.
     const { hasWinner, winnerId } = this.origin.activity;
@@ -282,7 +290,10 @@ export class Branches {
     return within({ ...current, activity, isInherited: true, leafCount: 0 }, call);
   }
 
-  /** 0 in a turn. Otherwise I/O has woken the running code: this begins a turn, and returns the time since an origin. */
+  /**
+   * How late the running code is: 0 in a turn. Otherwise I/O has woken the running code: this
+   * begins a turn, and returns the time since an origin.
+   */
   measureLateMs(since = this.#start): number {
     if (this.#isInTurn) return 0;
     this.#beginTurn();

@@ -1,6 +1,6 @@
 using System.Diagnostics;
 
-namespace Mq9.Runs;
+namespace Mq9.Inspection;
 
 /// <summary>
 /// Where the program makes a call. Only the text of a pause or a warning uses it.
