@@ -15,7 +15,7 @@ x-environment: &environment
   MQ9_META_SECRET_FILE: /run/mq9/meta-secret
 
 x-meta: &meta
-  image: mq9:${MQ9_VERSION:-0.7.0}
+  image: mq9:${MQ9_VERSION:-0.8.0}
   pull_policy: never
   profiles: [cluster, agent, prometheus]
   command: [meta]

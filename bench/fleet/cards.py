@@ -26,6 +26,7 @@ from bench.systems import HOST
 from broker_node.registry.embedding_http import HttpEmbedding
 from mq9.cli.cluster_files import broker_names
 from mq9.clock import SystemClock
+from mq9.limits import DISK_RESERVE_BYTES
 from tests.support.ports import free_ports
 from tests.support.process import Process
 
@@ -69,7 +70,7 @@ class Measurement:
     async def read_oracle(self) -> None:
         body = {"queries": self._catalog.queries[:CHECKED_QUERIES], "count": PAGE}
         async with (
-            aiohttp.ClientSession() as session,
+            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(READY_S)) as session,
             session.post(f"{self._service_url}/nearest", json=body) as response,
         ):
             self._nearest = await response.json()
@@ -167,6 +168,7 @@ class Measurement:
 
     async def disturb(self, subject: str, event: Callable[[], Awaitable[None]]) -> None:
         """Search until the event has ended and the result is complete again."""
+        cpu_before_s, epoch_before = self._cpu_s_by_pid(), await self._mean_epoch()
         started_s = complete_s = time.monotonic()
         happening, gaps_s = asyncio.ensure_future(event()), [0.0]
         has_ended = False
@@ -179,12 +181,22 @@ class Measurement:
                 gaps_s.append(time.monotonic() - complete_s)
                 complete_s = time.monotonic()
         gap = f"at most {max(gaps_s):.1f} s between complete results"
+        cpu_s = [used_s - cpu_before_s.get(pid, 0) for pid, used_s in self._cpu_s_by_pid().items()]
         show(
             subject,
             f"{complete_s - started_s:.1f} s",
             gap,
+            " + ".join(f"{each:.0f}" for each in cpu_s) + " s of CPU time",
+            f"{await self._mean_epoch() - epoch_before:.1f} new epochs per slot",
             f"then {self._usage().memory_mb:,.0f} MB of memory",
         )
+
+    def _cpu_s_by_pid(self) -> dict[int, float]:
+        return {pid: Usage.of([pid]).cpu_s for pid in map(self._cluster.pid, self._running)}
+
+    async def _mean_epoch(self) -> float:
+        """Each new leader of a slot starts an epoch, and loads the cards of the slot."""
+        return statistics.fmean(slot.epoch for slot in (await self._cluster.read_view()).slots)
 
     async def _is_complete(self) -> bool:
         with suppress(mq9.Mq9Error):
@@ -212,6 +224,8 @@ def embedding_service(count: int, port: int, directory: Path) -> Iterator[str]:
 
 def start_cluster(directory: Path, stack: ExitStack, service_url: str) -> Mq9Cluster:
     flags = ["--embedding", "http", "--embedding-url", service_url, "--embedding-model", MODEL]
+    # The default is a share of the disk, and can be as large as the three stores together.
+    flags += ["--disk-reserve", str(DISK_RESERVE_BYTES)]
     cluster = Mq9Cluster(directory, stack, broker_flags=dict.fromkeys(broker_names(3), flags))
     for name in cluster.names:
         stack.callback(cluster.kill, name)  # a graceful stop would first hand over all cards

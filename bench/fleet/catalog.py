@@ -84,7 +84,10 @@ class CatalogModel:
         self._sentences = model.embed(catalog.sentences)
         self._words = WORD_WEIGHT * model.embed(catalog.words)
         self._embed_other = cache(lambda text: model.embed([text])[0])
-        for query in catalog.queries:
+
+    def prepare_queries(self) -> None:
+        """Embed the queries in advance, so that the times of searches exclude the model."""
+        for query in self._catalog.queries:
             self.embed(query_texts(query))
 
     def embed(self, texts: list[str]) -> Vectors:
@@ -119,6 +122,7 @@ class CatalogModel:
 
 def serve(model: CatalogModel, port: int) -> None:
     """Prints `ready`, and runs until a signal ends it. `/nearest` is the exact search."""
+    model.prepare_queries()
 
     async def embeddings(request: web.Request) -> web.Response:
         vectors = model.embed(msgspec.json.decode(await request.read())["input"])

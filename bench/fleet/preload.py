@@ -23,7 +23,7 @@ from broker_node.registry.vector_records import SpaceVectors, StoredTerms, Vecto
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import agent_key, slot_of
 from broker_node.storage.lmdb_store import LmdbStore
-from mq9.limits import SLOTS
+from mq9.limits import DISK_RESERVE_BYTES, SLOTS
 
 Embed = Callable[[list[str]], Vectors]
 
@@ -37,7 +37,10 @@ def preload(
         slots.setdefault(slot_of(catalog.name(number).encode(), SLOTS), []).append(number)
     first_ms = time.time_ns() // 1_000_000 - count
     with ExitStack() as stack:
-        stores = [stack.enter_context(closing(LmdbStore(directory))) for directory in directories]
+        stores = [
+            stack.enter_context(closing(LmdbStore(directory, reserve_bytes=DISK_RESERVE_BYTES)))
+            for directory in directories
+        ]
         for slot, numbers in sorted(slots.items()):
             batch = Batch()
             cards = [

@@ -13,11 +13,16 @@ import time
 from typing import Final
 
 import nats
+from nats.aio.msg import Msg
+from nats.js import JetStreamContext
+from nats.js.errors import ServiceUnavailableError
 
 import mq9
 
 # nats-py does not fetch ahead. The consumers of mq9 fetch as many messages with one request.
 BATCH: Final = 100
+RETRIES_MAX: Final = 50
+RETRY_S: Final = 0.1
 
 
 async def consume_mq9(url: str, mailbox: str, group: str, count: int) -> float:
@@ -39,7 +44,7 @@ async def consume_jetstream(url: str, stream: str, group: str, count: int) -> fl
     client = await nats.connect(url)
     subscription = await client.jetstream().pull_subscribe("", durable=group, stream=stream)
     while handled < count:
-        for message in await subscription.fetch(BATCH):
+        for message in await _fetch(subscription):
             started = started or time.perf_counter()
             handled += 1
             if handled == count:
@@ -49,6 +54,16 @@ async def consume_jetstream(url: str, stream: str, group: str, count: int) -> fl
     elapsed = time.perf_counter() - started
     await client.close()
     return elapsed
+
+
+async def _fetch(subscription: JetStreamContext.PullSubscription) -> list[Msg]:
+    """Retry while a new consumer has no responder, as in a cluster directly after its creation."""
+    for _ in range(RETRIES_MAX):
+        try:
+            return await subscription.fetch(BATCH)
+        except ServiceUnavailableError:
+            await asyncio.sleep(RETRY_S)
+    return await subscription.fetch(BATCH)
 
 
 if __name__ == "__main__":

@@ -17,7 +17,7 @@ from mq9.features import FEATURE_LEVEL
 from tests.containers.clients import python_in
 from tests.containers.host import ROOT, Host, output_of, until
 from tests.containers.images import Image
-from tests.containers.release import BROKERS, PROTOCOLS, SMALL, Release
+from tests.containers.release import BROKERS, META, PROTOCOLS, SMALL, Release
 from tests.containers.results import KILLED_S, PLANNED_S
 from tests.support.certificates import SECRET_NAMES, Authority
 from tests.support.releases import PREVIOUS
@@ -33,6 +33,15 @@ def _wait_for_three_copies(release: Release) -> None:
         )
 
     until("each slot is on three brokers", has_copies)
+
+
+def _wait_for_meta_nodes(release: Release, names: list[str]) -> None:
+    def are_members() -> bool:
+        roles = {each["node"]: each["role"] for each in release.settle()["meta"]}
+        voting_roles = ["follower"] * (len(names) - 1) + ["leader"]
+        return sorted(roles) == names and sorted(roles.values()) == voting_roles
+
+    until(f"the meta nodes are {names}", are_members)
 
 
 def test_secret_with_a_line_break_admits_clients(new_release: NewRelease) -> None:
@@ -131,6 +140,20 @@ def test_one_broker_grows_to_three(new_release: NewRelease) -> None:
         release.apply({"broker": {"replicas": 3}})
         _wait_for_three_copies(release)
     assert before < {pod["metadata"]["uid"] for pod in release.pods().values()}
+
+
+def test_meta_service_grows_and_shrinks(new_release: NewRelease) -> None:
+    release = new_release("meta")
+    release.apply({"meta": {"replicas": 1}})
+    with release.clients().load("Kubernetes: 1 to 3 meta nodes", KILLED_S):
+        release.apply({"meta": {"replicas": 3}})
+        _wait_for_meta_nodes(release, META)
+        release.kill(META[0])
+        _wait_for_meta_nodes(release, META)
+    # The remaining node restarts together with a broker, so clients wait.
+    with release.clients().load("Kubernetes: 3 meta nodes to 1"):
+        release.apply({"meta": {"replicas": 1}})
+        _wait_for_meta_nodes(release, META[:1])
 
 
 def test_mode_single_becomes_a_cluster(new_release: NewRelease) -> None:

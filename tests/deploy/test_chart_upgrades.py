@@ -274,10 +274,12 @@ def test_a_hook_changes_the_meta_nodes(default_release: list[Manifest]) -> None:
         (hook,) = of_kind(manifests, "Pod", "drain-check")
         return hook["spec"]["containers"][0]
 
-    assert hook_for(1)["args"] == ["remove", "box-mq9-meta-1", "box-mq9-meta-2"]
+    assert hook_for(1)["args"][:-2] == ["remove", "box-mq9-meta-1", "box-mq9-meta-2"]
     growing = hook_for(5)
-    *words, nodes = growing["args"]
+    *words, nodes, asked, _ = growing["args"]
     assert words == ["add", "--no-wait"]
+    running = [f"box-mq9-meta-{each}" for each in range(3)]
+    assert [each.split(".")[0] for each in asked.removeprefix("--meta=").split(",")] == running
     assert list(parse_nodes(nodes.split(","))) == [f"box-mq9-meta-{each}" for each in range(5)]
     assert {"MQ9_META", "MQ9_CLUSTER_TOKEN"} <= {each["name"] for each in growing["env"]}
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import pytest
 from websockets.exceptions import ConnectionClosed
-from websockets.sync.client import connect
+from websockets.sync.client import ClientConnection, connect
 
 from mq9.limits import WEBSOCKET_FRAME_BYTES_MAX
 from tests.docs.readme import Program, programs
@@ -133,12 +133,20 @@ def check_only_frames_are_limited(url: str) -> None:
     with connect(url, ping_timeout=None) as client:
         client.recv()
         client.send(b'CONNECT {"verbose":false}\r\nPING\r\n')
-        assert client.recv() == b"PONG\r\n"
+        assert next_reply(client) == b"PONG\r\n"
         client.send([frame] * (WEBSOCKET_FRAME_BYTES_MAX // len(frame) + 1) + [b"PING\r\n"])
-        assert client.recv() == b"PONG\r\n"
+        assert next_reply(client) == b"PONG\r\n"
         with pytest.raises(ConnectionClosed):
             client.send(frame * (WEBSOCKET_FRAME_BYTES_MAX // len(frame) + 1) + b"PING\r\n")
-            client.recv()
+            next_reply(client)
+
+
+def next_reply(client: ClientConnection) -> bytes:
+    """Skips the PINGs that the broker sends as signs of life, if an upload takes long."""
+    reply = b""
+    while not reply:
+        reply = client.recv().replace(b"PING\r\n", b"")
+    return reply
 
 
 def test_git_for_windows_checks_out_the_same_bytes(tmp_path: Path):

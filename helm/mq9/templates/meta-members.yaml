@@ -36,6 +36,10 @@ spec:
         - {{ include "mq9.meta" $ }}-{{ . }}
         {{- end }}
         {{- end }}
+        {{- /* New nodes have no address yet, and their errors would hide that of a running one. */}}
+        {{- $addresses := splitList "," (include "mq9.metaAddresses" .) }}
+        - --meta={{ join "," (slice $addresses 0 (min $installed $wanted)) }}
+        - --timeout=60
       {{- include "mq9.metaAccess" . }}
 {{- end }}
 {{- end }}
