@@ -28,7 +28,7 @@ class Document(NamedTuple):
 
 
 class _Loader(yaml.SafeLoader):
-    yaml_implicit_resolvers: dict[str, list[tuple[str, re.Pattern[str]]]] = {}  # noqa: RUF012  # set below
+    yaml_implicit_resolvers: dict[str | None, list[tuple[str, re.Pattern[str]]]] = {}  # noqa: RUF012  # set below
     yaml_constructors = {  # noqa: RUF012  # those of the types of JSON; None: the error for all others
         tag: yaml.SafeLoader.yaml_constructors[tag]
         for tag in (
