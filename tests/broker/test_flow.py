@@ -293,12 +293,16 @@ def test_closed_connections_leave_no_memory(hosted: Hosted) -> None:
     tracemalloc.start()
     try:
         rounds(20)
-        before = _allocated_bytes()
-        rounds(200)
-        after = _allocated_bytes()
+        sizes = [_allocated_bytes()]
+        for _ in range(3):
+            rounds(200)
+            sizes.append(_allocated_bytes())
     finally:
         tracemalloc.stop()
-    assert after - before < 200 * 20, "closed connections use memory"
+    # A timer of the broker replaces its untraced state when it first fires, which looks like growth
+    # in that one period. A leak grows in all of them.
+    growth = [after - before for before, after in itertools.pairwise(sizes)]
+    assert min(growth) < 200 * 20, "closed connections use memory"
 
 
 @pytest.mark.slow
