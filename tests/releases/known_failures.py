@@ -1,4 +1,4 @@
-"""Reads known_failures.toml: the tests of earlier releases that must fail, with the reasons."""
+"""Reads known_failures.toml: the tests of earlier releases that fail, with the reasons."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 FILE: Final = Path(__file__).with_suffix(".toml")
 # Each entry has exactly one of these fields. The file explains them.
-KINDS: Final = ("corrected", "added", "open")
+KINDS: Final = ("corrected", "added", "open", "flaky")
 
 
 class KnownFailure(NamedTuple):

@@ -159,7 +159,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
 
 
 def _expect_known_failures(config: pytest.Config, programs: list[pytest.Function]) -> None:
-    """A listed test fails the run if it passes, or if it does not exist."""
+    """A listed test fails the run if it passes, or if it does not exist.
+
+    A flaky one does not run: neither result would show anything, and it can hang until its timeout.
+    """
     this_run = config.getoption("release"), config.getoption("new")
     for failure in known_failures.read(config.getoption("known_failures")):
         if (failure.release, failure.new_side) != this_run:
@@ -169,7 +172,8 @@ def _expect_known_failures(config: pytest.Config, programs: list[pytest.Function
             raise pytest.UsageError(f"known_failures.toml: no such test: {failure.test}")
         for item in listed:
             reason = f"{failure.kind}: {failure.reason} (known_failures.toml)"
-            item.add_marker(pytest.mark.xfail(strict=True, reason=reason))
+            is_flaky = failure.kind == "flaky"
+            item.add_marker(pytest.mark.xfail(strict=True, run=not is_flaky, reason=reason))
 
 
 def _is_fully_collected(config: pytest.Config, file: str) -> bool:

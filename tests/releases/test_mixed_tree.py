@@ -54,11 +54,11 @@ def test_broken():
 """
 
 
-def run_probe(tree, *listed):
+def run_probe(tree, *listed, kind="open"):
     path = tree.directory / "listed.toml"
     path.write_text(
         f'[[failure]]\nreleases = ["{RELEASE.name}"]\nnew = {list(SIDES)}\n'
-        f"tests = {[f'{PROBE}::{name}' for name in listed]}\nopen = 'the cause'"
+        f"tests = {[f'{PROBE}::{name}' for name in listed]}\n{kind} = 'the cause'"
     )
     arguments = ["-q", PROBE, f"--known-failures={path}"]
     done = tree.run_tests(arguments, capture_output=True, text=True)
@@ -82,5 +82,7 @@ def test_old_tests_run_with_the_new_side(side, tmp_path):
     if side == "client":  # The list works alike for both sides.
         code, output = run_probe(tree, "test_broken", "test_client")
         assert (code, f"FAILED {PROBE}::test_client" in output) == (1, True), output
+        code, output = run_probe(tree, "test_broken", "test_client", kind="flaky")
+        assert (code, "2 passed, 1 deselected, 2 xfailed" in output) == (0, True), output
         code, output = run_probe(tree, "test_broken", "test_removed")
         assert (code, "no such test" in output) == (pytest.ExitCode.USAGE_ERROR, True), output
