@@ -52,6 +52,9 @@ type machine struct {
 	canceled map[recordKey][]*runCall
 
 	firstReplacedID int64 // of the records in whose place an operator has let a call run
+
+	// The finished records whose equal calls were canceled while they were held.
+	withheld []*callRecord
 }
 
 // seenError is an error or a cancellation that the function has seen.
@@ -135,6 +138,10 @@ func (m *machine) drop(call *runCall, lateMs int64) {
 	m.unplaced = without(m.unplaced, call)
 	record := call.record
 	if record == nil {
+		equal := m.matcher.index.identical(call)
+		if equal != nil && equal.ended != nil && equal.dropped == nil {
+			m.withheld = append(m.withheld, equal)
+		}
 		if !call.Keyed {
 			m.rememberCanceled(call)
 		}
@@ -154,6 +161,18 @@ func (m *machine) drop(call *runCall, lateMs int64) {
 			callTraits: callTraits{LateMs: lateMs},
 		},
 	)
+}
+
+// checkWithheld pauses if the function goes on without an outcome that this replay has withheld.
+//
+// The wait for a twin has let a timeout win, whose fallback would follow a finished step.
+// The cancellation alone is no reason to pause: an error of a sibling causes one too.
+func (m *machine) checkWithheld() {
+	for _, record := range m.withheld {
+		if record.isRequired && !record.isClaimed {
+			m.pause(mismatch{code: mismatchCanceled, expected: record})
+		}
+	}
 }
 
 // rememberCanceled keeps the canceled calls of a topic in the order in which they were made.
@@ -511,6 +530,7 @@ func (m *machine) skipExpected(position int64, isQueued bool) bool {
 	if first == nil || first.began.After >= position {
 		return false
 	}
+	m.checkWithheld()
 	blocked := m.blocked()
 	overtakes := slices.ContainsFunc(blocked, func(each pair) bool {
 		return m.wouldOvertake(each, position, isQueued)
@@ -691,6 +711,7 @@ func (m *machine) saved() {
 
 // complete: the function has returned a result.
 func (m *machine) complete() {
+	m.checkWithheld()
 	if missing := orDefault(
 		m.missing(),
 		firstOf(filter(m.journal.records, isLostReaction)),

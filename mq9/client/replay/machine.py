@@ -107,6 +107,8 @@ class Replay:
         self._call_count = 0
         # The calls that were canceled while held, in a heap by number for each `_topic_of`.
         self._canceled: defaultdict[Key, list[tuple[int, Call]]] = defaultdict(list)
+        # The finished records whose equal calls were canceled while they were held.
+        self._withheld: list[Record] = []
         self._unstarted: dict[Call, None] = {}  # These have a record, and their work is due.
         self._outcomes: list[tuple[int, Call]] = []  # The undelivered ones, a heap by position.
         self._unstored: set[Call] = set()
@@ -163,6 +165,9 @@ class Replay:
         self._unstarted.pop(call, None)
         self._undropped.pop(call, None)
         if (record := call.record) is None:
+            equal = self.matcher.index.identical(call)
+            if equal is not None and equal.ended and not equal.dropped:
+                self._withheld.append(equal)
             if not call.keyed:
                 heapq.heappush(self._canceled[_topic_of(call)], (call.number, call))
             return
@@ -458,6 +463,7 @@ class Replay:
         first = self.missing()
         if first is None or first.began.after >= position:
             return False
+        self._check_withheld()
         blocked = self._blocked()
         overtakes = any(self._would_overtake(*each, position, queued=queued) for each in blocked)
         if blocked and (self._is_strict or overtakes):
@@ -474,6 +480,16 @@ class Replay:
             self._check_not_taken(self.matcher.misplaced_twin(record))
             record.is_required, record.is_skipped = False, True
         return True
+
+    def _check_withheld(self) -> None:
+        """Pause if the function goes on without an outcome that this replay has withheld.
+
+        The wait for a twin has let a timeout win, whose fallback would follow a finished step.
+        The cancellation alone is no reason to pause: an error of a sibling causes one too.
+        """
+        for record in self._withheld:
+            if record.is_required and not record.is_claimed:
+                raise Mismatch(CANCELED, record)
 
     def _would_overtake(self, call: Call, record: Record, position: int, *, queued: bool) -> bool:
         """Whether a skip would pass over the outcome of this call, which a release has changed.
@@ -633,6 +649,7 @@ class Replay:
 
     def complete(self) -> None:
         """Warn if the function has returned without making a recorded call."""
+        self._check_withheld()
         if (missing := self.missing() or self._lost_reaction()) is not None:
             self._warn(Mismatch(MISSING, missing))
 

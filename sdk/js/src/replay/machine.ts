@@ -71,6 +71,8 @@ export class Replay {
   readonly #patches = new Map<string, boolean>();
   #received: Outcomes = { calls: [], delivered: new Set(), failures: new Map() };
   #expected: RecordQueue;
+  /** The finished records whose equal calls were canceled while they were held. */
+  readonly #withheld: Recorded[] = [];
   readonly #undropped = new Map<Call, Dropped>(); // the first run has canceled them
 
   constructor(
@@ -141,6 +143,8 @@ export class Replay {
       calls.delete(call);
     const { record } = call;
     if (!record) {
+      const equal = this.matcher.index.identical(call);
+      if (equal?.ended && !equal.dropped) this.#withheld.push(equal);
       if (!call.keyed) this.#rememberCanceled(call);
       return;
     }
@@ -150,6 +154,17 @@ export class Replay {
       throw new Mismatch("canceled", record, call);
     record.dropped = { is: "drop", id: record.began.id, after: this.position, late_ms: lateMs };
     this.#events.push(record.dropped);
+  }
+
+  /**
+   * Pauses if the function goes on without an outcome that this replay has withheld.
+   *
+   * The wait for a twin has let a timeout win, whose fallback would follow a finished step.
+   * The cancellation alone is no reason to pause: an error of a sibling causes one too.
+   */
+  #checkWithheld(): void {
+    const record = this.#withheld.find((each) => each.isRequired && !each.isClaimed);
+    if (record) throw new Mismatch("canceled", record);
   }
 
   #rememberCanceled(call: Call): void {
@@ -448,6 +463,7 @@ export class Replay {
   #skipExpected(position: number, queued: boolean): boolean {
     const first = this.missing();
     if (!first || first.began.after >= position) return false;
+    this.#checkWithheld();
     const blocked = this.#blocked();
     const overtakes = blocked.some((each) => this.#wouldOvertake(each, position, queued));
     // An operator can decide this mismatch.
@@ -600,6 +616,7 @@ export class Replay {
 
   /** The function has returned. */
   complete(): void {
+    this.#checkWithheld();
     const missing = this.missing() ?? this.#lostReaction();
     if (missing) this.#warn(new Mismatch("missing", missing));
   }

@@ -57,6 +57,8 @@ pub(crate) struct Machine {
     /// The lowest id of a record in whose place an operator has let a call run.
     first_replaced_id: i64,
     patches: BTreeMap<String, bool>,
+    /// The finished records whose equal calls were canceled while they were held.
+    withheld: Vec<i64>,
 }
 
 impl Machine {
@@ -146,7 +148,13 @@ impl Machine {
     /// The function cancels a call. `late_ms` is not 0 if no outcome has caused this: the age of the run.
     pub fn drop(&mut self, call: CallId, late_ms: u64) -> OrPause {
         self.open.remove(&call);
-        if self.held.remove(&call) && !self.calls[&call].keyed {
+        let was_held = self.held.remove(&call);
+        if was_held {
+            let equal = self.matcher.index.identical(&self.calls[&call]);
+            let finished = equal.filter(|each| each.ended.is_some() && each.dropped.is_none());
+            self.withheld.extend(finished.map(|each| each.began.id));
+        }
+        if was_held && !self.calls[&call].keyed {
             let topic = self.calls[&call].topic();
             self.canceled.entry(topic).or_default().insert(call);
         }
@@ -176,6 +184,19 @@ impl Machine {
                 late_ms,
             })));
         Ok(())
+    }
+
+    /// Pause if the function goes on without an outcome that this replay has withheld.
+    ///
+    /// The wait for a twin has let a timeout win, whose fallback would follow a finished step.
+    /// The cancellation alone is no reason to pause: an error of a sibling causes one too.
+    fn check_withheld(&self) -> OrPause {
+        let records = &self.matcher.index.journal.records;
+        let mut withheld = self.withheld.iter().filter_map(|id| records.get(id));
+        match withheld.find(|record| record.is_required && !record.is_claimed) {
+            None => Ok(()),
+            record => Err(Difference::Canceled.between(record, None)),
+        }
     }
 
     fn on_error(&mut self, call: CallId) {
@@ -549,6 +570,7 @@ impl Machine {
         else {
             return Ok(false);
         };
+        self.check_withheld()?;
         let blocked = self.blocked();
         let overtakes = blocked
             .iter()
@@ -802,6 +824,7 @@ impl Machine {
 
     /// The function has returned a result.
     pub fn complete(&mut self) -> OrPause {
+        self.check_withheld()?;
         match self.missing().or_else(|| self.lost_reaction()) {
             None => Ok(()),
             missing => self.warn(Difference::Missing.between(missing, None)),

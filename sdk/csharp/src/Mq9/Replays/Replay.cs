@@ -24,6 +24,9 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
     private readonly List<Call> _held = []; // without a record
     private readonly HashSet<Call> _unplaced = []; // the held calls whose position is not tried yet
     private readonly List<Call> _unstarted = []; // with a record, but without an outcome
+
+    // The finished records whose equal calls were canceled while they were held.
+    private readonly List<Recorded> _withheld = [];
     private readonly List<Call> _undropped = []; // the first run has canceled them
     private readonly PriorityQueue<Call, long> _outcomes = new(); // by position
     private readonly HashSet<Call> _unstored = [];
@@ -107,6 +110,10 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
         Array.ForEach([_held, _unstarted, _undropped], calls => calls.Remove(call));
         if (call.Record is not { } record)
         {
+            if (Index.Identical(call) is { Ended: not null, Dropped: null } equal)
+            {
+                _withheld.Add(equal);
+            }
             if (!call.Keyed)
             {
                 _canceled.TryAdd(call.Topic, new());
@@ -124,6 +131,21 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
             _events.Add(
                 record.Dropped = new(JournalEvent.Drop, call.Id, After: _position, LateMs: lateMs)
             );
+        }
+    }
+
+    /// <summary>
+    /// Pauses if the function goes on without an outcome that this replay has withheld.
+    /// </summary>
+    /// <remarks>
+    /// The wait for a twin has let a timeout win, whose fallback would follow a finished step.
+    /// The cancellation alone is no reason to pause: an error of a sibling causes one too.
+    /// </remarks>
+    private void CheckWithheld()
+    {
+        if (_withheld.Find(each => each is { IsRequired: true, IsClaimed: false }) is { } record)
+        {
+            throw new MismatchException(Difference.Canceled, record);
         }
     }
 
@@ -348,6 +370,7 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
     /// <summary>The function has returned.</summary>
     public void Complete()
     {
+        CheckWithheld();
         if ((Missing() ?? Journal.Records.Find(IsLostReaction)) is { } missing)
         {
             Warn(new(Difference.Missing, missing));
@@ -547,6 +570,7 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
         {
             return false;
         }
+        CheckWithheld();
         var blocked = Blocked();
         var overtakes = blocked.Exists(each => WouldOvertake(each, at, isQueued));
         if (blocked is not [] && (isStrict || overtakes))

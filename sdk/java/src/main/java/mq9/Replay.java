@@ -56,6 +56,9 @@ final class Replay {
     private final Set<Call> unstored = new HashSet<>();
     private final Set<Call> undropped = new LinkedHashSet<>(); // the first run has canceled them
 
+    /** The finished records whose equal calls were canceled while they were held. */
+    private final List<Recorded> withheld = new ArrayList<>();
+
     /** The calls that were canceled while they were held: by topic, and then by number. */
     private final Map<List<Object>, NavigableMap<Long, Call>> canceled = new HashMap<>();
 
@@ -125,6 +128,10 @@ final class Replay {
         List.of(open, held, unplaced, unstarted, undropped).forEach(each -> each.remove(call));
         Recorded record = call.record;
         if (record == null) {
+            Recorded equal = matcher.index.identical(call);
+            if (equal != null && equal.ended != null && equal.dropped == null) {
+                withheld.add(equal);
+            }
             if (!call.isKeyed) {
                 canceled.putIfAbsent(call.topic(), new TreeMap<>());
                 canceled.get(call.topic()).put(call.number, call);
@@ -140,6 +147,20 @@ final class Replay {
             record.dropped.after = position;
             record.dropped.lateMs = lateMs;
             events.add(record.dropped);
+        }
+    }
+
+    /**
+     * Pauses if the function goes on without an outcome that this replay has withheld.
+     *
+     * <p>The wait for a twin has let a timeout win, whose fallback would follow a finished step.
+     * The cancellation alone is no reason to pause: an error of a sibling causes one too.
+     */
+    private void checkWithheld() {
+        for (Recorded record : withheld) {
+            if (record.isRequired && !record.isClaimed) {
+                throw new Mismatch(Code.CANCELED, record, null);
+            }
         }
     }
 
@@ -471,6 +492,7 @@ final class Replay {
         if (!lacksCall(at)) {
             return false;
         }
+        checkWithheld();
         Recorded first = missing();
         List<Pair> blocked = blocked();
         boolean overtakes = blocked.stream().anyMatch(each -> wouldOvertake(each, at, isQueued));
@@ -644,7 +666,7 @@ final class Replay {
 
     /** The function has returned. */
     void complete() {
-
+        checkWithheld();
         Recorded missing = missing() == null ? lostReaction() : missing();
         if (missing != null) {
             warn(new Mismatch(Code.MISSING, missing, null));
