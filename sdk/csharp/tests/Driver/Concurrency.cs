@@ -54,7 +54,7 @@ internal static class Concurrency
     }
 
     /// <summary>The function gets the number of its run. The second run must pause.</summary>
-    private static Task CheckPauseAsync(string reason, Func<int, Task<string>> function)
+    public static Task CheckPauseAsync(string reason, Func<int, Task<string>> function)
     {
         var runs = 0;
         return FailsAsync<ScriptException>(

@@ -36,6 +36,7 @@ internal static class Habits
         await Simulations.RunAllAsync();
         await StoredValues.RunAllAsync();
         await ExplicitForms.RunAllAsync();
+        await LoopRounds.RunAllAsync();
         await using var client = await Mq9Client.ConnectAsync(null, Quiet);
         await Concurrency.RunAllAsync(client).WaitAsync(TimeSpan.FromSeconds(40));
         Func<Mq9Client, string, Task>[] tests =

@@ -46,9 +46,44 @@ internal static class Awaiters
         }
     }
 
-    /// <summary>Whether nobody waits for the branch of this task yet.</summary>
-    public static bool IsLoose(Task task, Task? function) =>
-        Stack(task, function)[^1] is var top && top != function && Of(top) is [];
+    /// <summary>
+    /// The task, and all methods and joins through which the function awaits it. Empty if the
+    /// function does not, if a race is between them, or if one has ever had another awaiter.
+    /// </summary>
+    /// <remarks>
+    /// The runtime turns the field into a list when it adds a second continuation or removes one,
+    /// and never turns it back. So a branch that has outlasted a timeout or a race has no chain.
+    /// </remarks>
+    public static List<Task> ChainTo(Task? function, Task task)
+    {
+        List<Task> chain = [task];
+        while (chain[^1] != function)
+        {
+            var continuation = Continuation?.GetValue(chain[^1]);
+            if (continuation is not Task next || IsRace(next) || chain.Contains(next))
+            {
+                return [];
+            }
+            chain.Add(next);
+        }
+        return chain;
+    }
+
+    /// <summary>Whether nobody waits yet for the branch of this task, or a join around it.</summary>
+    public static bool IsLoose(Task task, Task? function)
+    {
+        HashSet<Task> seen = [];
+        while (task != function && seen.Add(task))
+        {
+            var awaiters = Of(task);
+            if (awaiters is not [Task next])
+            {
+                return awaiters is [];
+            }
+            task = next;
+        }
+        return false;
+    }
 
     /// <summary>The WhenAll or the like that waits for a task.</summary>
     public static Task? Join(Task task) =>
@@ -85,7 +120,7 @@ internal static class Awaiters
     public static bool IsRace(object? task) =>
         task?.GetType().Name is "TwoTaskWhenAnyPromise`1" or "CompleteOnInvokePromise`1";
 
-    private static bool IsAwait(Task task) =>
+    public static bool IsAwait(Task task) =>
         task.GetType().Name is "AsyncStateMachineBox`1" or "UnwrapPromise`1";
 
     private static object[] Of(Task task)

@@ -8,9 +8,6 @@ namespace Mq9.Inspection;
 /// <remarks>A branch is the stack of async methods that await the call.</remarks>
 internal sealed class Branches(Run run, Replay replay)
 {
-    // Equal calls in a certain order are no twins, so they share this as their unseen object.
-    private static readonly object InCertainOrder = new();
-
     // The rest of the time since the last outcome of a branch has probably passed in a queue, and a replay does not need it.
     private static readonly TimeSpan OverlapMax = TimeSpan.FromSeconds(5);
 
@@ -19,6 +16,7 @@ internal sealed class Branches(Run run, Replay replay)
     // The branches that await others which have received an outcome. They have not just started.
     private readonly ConditionalWeakTable<Task, OpenCall> _parents = [];
     private readonly Dictionary<string, OpenCall> _owners = []; // a call of each scope's owner
+    private readonly Rounds _rounds = new(run, replay);
     private OpenCall? _latest; // that was delivered or dropped
 
     /// <summary>The time before the latest stall does not make a call late, or stalls would double in each run.</summary>
@@ -62,7 +60,7 @@ internal sealed class Branches(Run run, Replay replay)
         }
         if (call is { IsBare: true, InSequence: false, Kind: not Kind.Sleep })
         {
-            call.Unseen = opened.HasCertainOrder ? InCertainOrder : new();
+            _rounds.Describe(opened);
         }
     }
 
@@ -89,6 +87,7 @@ internal sealed class Branches(Run run, Replay replay)
         _received.Clear();
         _parents.Clear();
         _owners.Clear();
+        _rounds.Forget();
         _latest = null;
     }
 

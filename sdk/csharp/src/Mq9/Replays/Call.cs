@@ -135,7 +135,7 @@ internal sealed class Call(string kind, string name, string input)
     /// <summary>Whether the call was made out of lockstep.</summary>
     public bool Timed { get; set; }
 
-    /// <summary>An earlier call is equal, but uses other unseen objects.</summary>
+    /// <summary>Another call is equal, but uses other unseen objects.</summary>
     public bool Twin { get; set; }
 
     /// <summary>The highest id that earlier calls with its name have claimed.</summary>

@@ -678,7 +678,7 @@ internal sealed class Matcher
         {
             var key = TwinKey(call);
             _firstEqual.TryAdd(key, call);
-            call.Twin = !Equals(_firstEqual[key].Unseen, call.Unseen);
+            call.Twin |= !Equals(_firstEqual[key].Unseen, call.Unseen);
             if (call.Twin)
             {
                 _twins.Add(key);

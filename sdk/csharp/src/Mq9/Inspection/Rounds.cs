@@ -1,0 +1,56 @@
+using Mq9.Replays;
+using Mq9.Runs;
+
+namespace Mq9.Inspection;
+
+/// <summary>Tells equal calls in the rounds of a loop from twins.</summary>
+/// <remarks>
+/// The client first sees a branch at its call, so the first calls of all branches have the same
+/// cause. But if one method awaits two branches one after the other, and each makes its call while
+/// it is awaited, that method decides their order, and not timing. A race is no round, because its
+/// loser can be a twin that has left no record. The lock of the dispatcher protects this class.
+/// </remarks>
+internal sealed class Rounds(Run run, Replay replay)
+{
+    // Equal calls in a certain order are no twins, so they share this as their unseen object.
+    private static readonly object InCertainOrder = new();
+
+    private readonly Dictionary<(Identity, long Cause), AwaitedCall> _latest = [];
+
+    /// <summary>Sets the unseen object of a call in a branch that has no arguments.</summary>
+    public void Describe(OpenCall opened)
+    {
+        var call = opened.Call;
+        var key = (call.Identity, call.Cause);
+        var chain = Awaiters.ChainTo(run.Owner.Function, opened.Result);
+        if (_latest.TryGetValue(key, out var previous) && IsNextRound(previous.Chain, chain))
+        {
+            call.Unseen = previous.Call.Unseen;
+        }
+        else if (opened.HasCertainOrder)
+        {
+            call.Unseen = InCertainOrder;
+        }
+        else
+        {
+            call.Unseen = new();
+
+            // The journal does not mark rounds as twins. A branch that the function does not await
+            // yet can belong to any of them, and must not take the record of the first.
+            var mayBeEarly = chain is [] && call is { Keyed: false, Optional: false };
+            call.Twin = mayBeEarly && replay.Index.WithInputAndCause(call).Skip(1).Any();
+        }
+        _latest[key] = new(call, chain);
+    }
+
+    public void Forget() => _latest.Clear();
+
+    /// <summary>Whether a method has finished awaiting one call, and now awaits the other.</summary>
+    private static bool IsNextRound(List<Task> previousChain, List<Task> chain)
+    {
+        var awaiter = previousChain.Find(each => !each.IsCompleted);
+        return awaiter is not null && Awaiters.IsAwait(awaiter) && chain.Skip(1).Contains(awaiter);
+    }
+
+    private sealed record AwaitedCall(Call Call, List<Task> Chain);
+}
