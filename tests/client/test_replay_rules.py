@@ -473,3 +473,100 @@ async def test_io_that_ends_in_one_turn_swaps_no_closures():
 
     with pytest.raises(ScriptError, match="paused"):
         await simulate(function)
+
+
+async def first_of_as_completed(branches):
+    winner, *_ = [await each for each in asyncio.as_completed(branches)]
+    return winner
+
+
+async def first_of_wait(branches):
+    done, _ = await asyncio.wait(branches, return_when=asyncio.FIRST_COMPLETED)
+    await asyncio.gather(*branches)
+    return done.pop().result()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first_of", [first_of_as_completed, first_of_wait])
+async def test_other_winner_in_a_branch_is_no_other_item(first_of):
+    """A queued branch elsewhere must not let a second booking pass the gate."""
+    bank, runs = Bank(), count()
+
+    async def function(_, task):
+        fastest = "a" if next(runs) == 0 else "b"
+        has_winner, limit = asyncio.Event(), asyncio.Semaphore(1)
+
+        async def quote(hotel):
+            await task.step("quote", str, hotel)
+            if hotel != fastest:
+                await has_winner.wait()
+                await asyncio.to_thread(str)
+            has_winner.set()
+            return hotel
+
+        async def book():
+            async with limit:
+                winner = await first_of([asyncio.create_task(quote(each)) for each in "ab"])
+                await task.step("book", bank.charge, winner)
+
+        async def queued():
+            async with limit:
+                await task.step("notify", str, "done")
+
+        await asyncio.gather(task.step("book", bank.charge, "flight"), book(), queued())
+        await task.sleep("night", DAY_S)
+
+    with pytest.raises(ScriptError, match="differs in `invoice`"):
+        await simulate(function)
+    assert bank.paid == ["flight", "a"]
+
+
+@pytest.mark.slow
+async def test_new_item_with_a_race_passes_the_gate():
+    """The replay admits an item that the first run has not reached."""
+    bank, runs = Bank(), count()
+
+    async def function(_, task):
+        is_first_run, limit = next(runs) == 0, asyncio.Semaphore(1)
+
+        async def book(city):
+            async with limit:
+                if is_first_run and city == "c":
+                    raise mq9.RetryLater(1)
+                quote = asyncio.ensure_future(task.step("quote", str, city))
+                return await task.step("book", bank.charge, await first_of_wait([quote]))
+
+        return await asyncio.gather(*map(book, "abc" if is_first_run else "acb"))
+
+    assert (await simulate(function)).result == ["a", "c", "b"]
+    assert bank.paid == ["a", "b", "c"]
+
+
+@pytest.mark.slow
+async def test_no_fallback_follows_a_withheld_outcome():
+    """The step has no arguments and follows I/O, so its replay waits for a twin."""
+    bank, runs = Bank(), count()
+
+    async def function(_, task):
+        is_first_run, has_called = next(runs) == 0, asyncio.Event()
+
+        async def pay_by_card():
+            await asyncio.to_thread(str)
+            has_called.set()
+            return await task.step("card", lambda: bank.charge("card"))
+
+        async def timer():
+            await has_called.wait()
+            await asyncio.sleep(DAY_S if is_first_run else 0.05)
+
+        branches = [asyncio.create_task(each()) for each in (pay_by_card, timer)]
+        _, (loser,) = await asyncio.wait(branches, return_when=asyncio.FIRST_COMPLETED)
+        loser.cancel()
+        if is_first_run:
+            raise mq9.RetryLater(1)
+        if loser is branches[0]:
+            await task.step("debit", bank.settle, "debit")
+
+    with pytest.raises(ScriptError, match="does not cancel the same calls"):
+        await simulate(function)
+    assert bank.paid == ["card"]

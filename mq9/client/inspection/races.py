@@ -2,6 +2,8 @@
 
 That is so if it makes a call after one of its branches has ended, while others still run. If I/O
 has chosen the winner, a changed argument may then name another winner, and not merely a new token.
+
+A branch can act on a race of its own branches too. Its changed argument must not count as a new item.
 """
 
 from __future__ import annotations
@@ -10,9 +12,10 @@ import asyncio
 from collections import defaultdict
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Any
 
-from mq9.client.inspection.stacks import current_job
+from mq9.client.inspection.stacks import Waiters, current_job, is_raced
 from mq9.client.replay.calls import Call
 from mq9.client.replay.journal import STEP, Record
 
@@ -44,6 +47,23 @@ class Races:
         self._branches: defaultdict[str, _Branches] = defaultdict(_Branches)
         # For each branch, the sequences around it, and whether it owns a scope.
         self._parents: dict[asyncio.Task[Any], tuple[list[_Branches], bool]] = {}
+        self._waiters = Waiters()
+        # The tasks that can learn the winner of a race which the first run has already begun.
+        self._readers: set[asyncio.Task[Any]] = set()
+
+    def on_recorded_branch_call(self) -> None:
+        """Note that a call of the current task has a record: the first run has come this far."""
+        if (task := asyncio.current_task()) is None:
+            return
+        is_behind_race = False
+        for awaited, waiter in pairwise([task, *self._waiters.of(task)]):
+            is_behind_race |= is_raced(awaited)
+            if is_behind_race:
+                self._readers.add(waiter)
+
+    def may_name_winner(self, call: Call) -> bool:
+        """Whether an argument of this call of the current task can be the winner of such a race."""
+        return bool(call.args) and asyncio.current_task() in self._readers
 
     def on_branch_call(self, call: Call, scope: str) -> None:
         """The current task, or the thread that it stands for, makes this call."""

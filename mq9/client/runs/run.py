@@ -381,6 +381,8 @@ class Run:
             self.dispatcher.add(call)
             if call in self.replay.unplaced:  # A pause would report the line of this call.
                 self.locate(call)
+            elif call.record is not None and not call.main:
+                self._races.on_recorded_branch_call()
         return OpenCall(self, call, is_repeatable=is_repeatable)
 
     def _observe_order(self, call: Call) -> None:
@@ -397,6 +399,8 @@ class Run:
                 self._races.on_branch_call(call, scope)
             if call.in_sequence:
                 call.raced = self._races.follows_race(call, scope, replay.missing())
+            elif self._races.may_name_winner(call):
+                call.forked = False  # Its race has received outcomes, so it has not just started.
 
         is_timer = call.ordered and call.kind == SLEEP
         if call.main:
