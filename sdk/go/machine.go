@@ -530,7 +530,9 @@ func (m *machine) skipExpected(position int64, isQueued bool) bool {
 	if first == nil || first.began.After >= position {
 		return false
 	}
-	m.checkWithheld()
+	if m.checkWithheld(); m.paused != nil {
+		return false
+	}
 	blocked := m.blocked()
 	overtakes := slices.ContainsFunc(blocked, func(each pair) bool {
 		return m.wouldOvertake(each, position, isQueued)
@@ -711,7 +713,9 @@ func (m *machine) saved() {
 
 // complete: the function has returned a result.
 func (m *machine) complete() {
-	m.checkWithheld()
+	if m.checkWithheld(); m.paused != nil {
+		return
+	}
 	if missing := orDefault(
 		m.missing(),
 		firstOf(filter(m.journal.records, isLostReaction)),

@@ -522,19 +522,27 @@ async def test_other_winner_in_a_branch_is_no_other_item(first_of):
 
 
 @pytest.mark.slow
-async def test_new_item_with_a_race_passes_the_gate():
-    """The replay admits an item that the first run has not reached."""
+@pytest.mark.parametrize(
+    ("return_when", "is_quoted"), [(asyncio.FIRST_COMPLETED, False), (asyncio.ALL_COMPLETED, True)]
+)
+async def test_new_item_behind_wait_passes_the_gate(return_when, is_quoted):
+    """The replay admits another item. Either its race is new too, or it has no race."""
     bank, runs = Bank(), count()
 
     async def function(_, task):
         is_first_run, limit = next(runs) == 0, asyncio.Semaphore(1)
 
+        async def quote(city):
+            await task.step("quote", str, city)
+
         async def book(city):
+            stops = is_first_run and city == "c"
             async with limit:
-                if is_first_run and city == "c":
+                if is_quoted or not stops:
+                    await asyncio.wait([asyncio.create_task(quote(city))], return_when=return_when)
+                if stops:
                     raise mq9.RetryLater(1)
-                quote = asyncio.ensure_future(task.step("quote", str, city))
-                return await task.step("book", bank.charge, await first_of_wait([quote]))
+                return await task.step("book", bank.charge, city)
 
         return await asyncio.gather(*map(book, "abc" if is_first_run else "acb"))
 

@@ -289,6 +289,14 @@ def is_raced(task: asyncio.Task[Any]) -> bool:
     )
 
 
+def is_awaited_with_all(task: asyncio.Task[Any]) -> bool:
+    """Return whether a `wait` for all of its tasks waits for this one. That has no winner."""
+    return any(
+        _variables_of(each).get("return_when") == asyncio.ALL_COMPLETED
+        for each, _ in getattr(task, "_callbacks", None) or ()
+    )
+
+
 def awaiters_of(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:
     """Yield the task that waits for this one, the task that waits for that one, and so on."""
     future = _woken_by(task)

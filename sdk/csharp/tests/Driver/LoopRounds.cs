@@ -11,7 +11,6 @@ internal static class LoopRounds
 
     public static async Task RunAllAsync()
     {
-        JoinWithoutAwaiterIsLoose();
         await RuntimeShowsEarlierAwaitersAsync();
         await CheckRoundsAsync(async item =>
             (await Task.WhenAll(WriteAsync("x", item), WriteAsync("y", item)))[0]
@@ -19,14 +18,20 @@ internal static class LoopRounds
         await CheckRoundsAsync(item => WriteAsync("x", item).WaitAsync(TimeSpan.FromDays(1)));
         await SiblingsOneAfterAnotherAsync();
         await LoserInTheNextRaceAsync();
-        await LaterRoundComesFirstAsync();
+        await LaterRoundComesFirstAsync(isCached: false);
+        await LaterRoundComesFirstAsync(isCached: true);
     }
 
-    /// <summary>Fails at once for the outcome of another call, also if a pause follows.</summary>
     private static async Task<string> WriteAsync(string name, string item, Task? io = null)
     {
         await (io ?? Task.CompletedTask).WaitAsync(RunningTask.Current!.Link.Stopping);
         await Task.Yield();
+        return await WriteAtOnceAsync(name, item);
+    }
+
+    /// <summary>Fails at once for the outcome of another call, also if a pause follows.</summary>
+    private static async Task<string> WriteAtOnceAsync(string name, string item)
+    {
         var written = await StepAsync(name, item);
         Equal(written, item);
         return written;
@@ -43,15 +48,6 @@ internal static class LoopRounds
         var join = Task.WhenAll(loser.Task, fresh.Task);
         Equal(Awaiters.ChainTo(join, fresh.Task).Count, 2);
         Equal(Awaiters.ChainTo(join, loser.Task).Count, 0);
-    }
-
-    /// <summary>A branch can make its call before the function has awaited its join.</summary>
-    private static void JoinWithoutAwaiterIsLoose()
-    {
-        var branch = new TaskCompletionSource().Task;
-        var join = Task.WhenAll(branch, new TaskCompletionSource().Task);
-        Equal(Awaiters.IsLoose(branch, function: null), true);
-        Equal(Awaiters.IsLoose(branch, function: join), false);
     }
 
     private static Task CheckRoundsAsync(Func<string, Task<string>> round) =>
@@ -94,12 +90,15 @@ internal static class LoopRounds
         });
 
     /// <summary>Both branches start at once, and the first run looks like two rounds.</summary>
-    private static Task LaterRoundComesFirstAsync() =>
+    private static Task LaterRoundComesFirstAsync(bool isCached) =>
         CheckPauseAsync(Ambiguous, async run =>
         {
             var io = new TaskCompletionSource();
             var first = WriteAsync("x", "a", run == 1 ? null : io.Task);
-            var second = WriteAsync("x", "b", run == 1 ? io.Task : null);
+            var second =
+                run == 1 ? WriteAsync("x", "b", io.Task)
+                : isCached ? WriteAtOnceAsync("x", "b")
+                : WriteAsync("x", "b");
             await StepAsync("merge", await first.WaitAsync(TimeSpan.FromDays(1)));
             io.SetResult();
             return await second.WaitAsync(TimeSpan.FromDays(1));

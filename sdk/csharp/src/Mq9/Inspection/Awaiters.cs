@@ -69,21 +69,9 @@ internal static class Awaiters
         return chain;
     }
 
-    /// <summary>Whether nobody waits yet for the branch of this task, or a join around it.</summary>
-    public static bool IsLoose(Task task, Task? function)
-    {
-        HashSet<Task> seen = [];
-        while (task != function && seen.Add(task))
-        {
-            var awaiters = Of(task);
-            if (awaiters is not [Task next])
-            {
-                return awaiters is [];
-            }
-            task = next;
-        }
-        return false;
-    }
+    /// <summary>Whether nobody waits for the branch of this task yet.</summary>
+    public static bool IsLoose(Task task, Task? function) =>
+        Stack(task, function)[^1] is var top && top != function && Of(top) is [];
 
     /// <summary>The WhenAll or the like that waits for a task.</summary>
     public static Task? Join(Task task) =>

@@ -7,7 +7,7 @@ namespace Mq9.Inspection;
 /// <remarks>
 /// The client first sees a branch at its call, so the first calls of all branches have the same
 /// cause. But if one method awaits two branches one after the other, and each makes its call while
-/// it is awaited, that method decides their order, and not timing. A race is no round, because its
+/// it is awaited, they are like consecutive calls of that method. A race is no round, because its
 /// loser can be a twin that has left no record. The lock of the dispatcher protects this class.
 /// </remarks>
 internal sealed class Rounds(Run run, Replay replay)
@@ -27,18 +27,10 @@ internal sealed class Rounds(Run run, Replay replay)
         {
             call.Unseen = previous.Call.Unseen;
         }
-        else if (opened.HasCertainOrder)
-        {
-            call.Unseen = InCertainOrder;
-        }
         else
         {
-            call.Unseen = new();
-
-            // The journal does not mark rounds as twins. A branch that the function does not await
-            // yet can belong to any of them, and must not take the record of the first.
-            var mayBeEarly = chain is [] && call is { Keyed: false, Optional: false };
-            call.Twin = mayBeEarly && replay.Index.WithInputAndCause(call).Skip(1).Any();
+            call.Unseen = opened.HasCertainOrder ? InCertainOrder : new();
+            call.Twin = chain is [] && MayBeOfLaterRound(opened);
         }
         _latest[key] = new(call, chain);
     }
@@ -50,6 +42,25 @@ internal sealed class Rounds(Run run, Replay replay)
     {
         var awaiter = previousChain.Find(each => !each.IsCompleted);
         return awaiter is not null && Awaiters.IsAwait(awaiter) && chain.Skip(1).Contains(awaiter);
+    }
+
+    /// <summary>Whether a call that the function does not await can own a later record.</summary>
+    /// <remarks>
+    /// The journal does not mark rounds as twins, so such a call would take the first record. That
+    /// includes a call in a certain order: its I/O can have ended at once, as with a cache hit.
+    /// </remarks>
+    private bool MayBeOfLaterRound(OpenCall opened)
+    {
+        var call = opened.Call;
+        var mayBeEarly =
+            !opened.HasCertainOrder || Awaiters.IsLoose(opened.Result, run.Owner.Function);
+        if (!mayBeEarly || call.Keyed || call.Optional)
+        {
+            return false;
+        }
+        var equal = replay.Index.WithInputAndCause(call)
+            .Where(each => each.Identity == call.Identity);
+        return equal.ElementAtOrDefault(1) is { Began: { Timed: true, LateMs: > 0 } };
     }
 
     private sealed record AwaitedCall(Call Call, List<Task> Chain);
