@@ -97,7 +97,7 @@ func (m *machine) pause(reason mismatch) { m.paused = orDefault(m.paused, &reaso
 func (m *machine) warn(difference mismatch) {
 	if m.isStrict {
 		m.pause(difference)
-	} else {
+	} else if m.paused == nil {
 		m.warnings = append(m.warnings, difference)
 	}
 }
@@ -530,9 +530,7 @@ func (m *machine) skipExpected(position int64, isQueued bool) bool {
 	if first == nil || first.began.After >= position {
 		return false
 	}
-	if m.checkWithheld(); m.paused != nil {
-		return false
-	}
+	m.checkWithheld()
 	blocked := m.blocked()
 	overtakes := slices.ContainsFunc(blocked, func(each pair) bool {
 		return m.wouldOvertake(each, position, isQueued)
@@ -713,9 +711,7 @@ func (m *machine) saved() {
 
 // complete: the function has returned a result.
 func (m *machine) complete() {
-	if m.checkWithheld(); m.paused != nil {
-		return
-	}
+	m.checkWithheld()
 	if missing := orDefault(
 		m.missing(),
 		firstOf(filter(m.journal.records, isLostReaction)),

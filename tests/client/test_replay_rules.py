@@ -14,7 +14,7 @@ from itertools import count
 import pytest
 
 import mq9
-from mq9.client.inspection.stacks import Survey, calling_line
+from mq9.client.inspection.stacks import Survey, calling_line, can_win
 from mq9.client.replay.calls import Call, record_of
 from mq9.client.replay.journal import Journal, Row
 from mq9.client.replay.machine import Replay
@@ -473,6 +473,15 @@ async def test_io_that_ends_in_one_turn_swaps_no_closures():
 
     with pytest.raises(ScriptError, match="paused"):
         await simulate(function)
+
+
+@pytest.mark.parametrize(("timeout_s", "has_winners"), [(None, False), (DAY_S, True)])
+async def test_wait_for_all_is_a_race_only_with_a_timeout(timeout_s, has_winners):
+    async def branch():
+        return can_win(asyncio.current_task())
+
+    (done,), _ = await asyncio.wait([asyncio.create_task(branch())], timeout=timeout_s)
+    assert done.result() == has_winners
 
 
 async def first_of_as_completed(branches):

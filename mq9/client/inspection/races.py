@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any
 
-from mq9.client.inspection.stacks import Waiters, current_job, is_awaited_with_all, is_raced
+from mq9.client.inspection.stacks import Waiters, can_win, current_job
 from mq9.client.replay.calls import Call
 from mq9.client.replay.journal import STEP, Record
 
@@ -57,7 +57,7 @@ class Races:
             return
         is_behind_race = False
         for awaited, waiter in pairwise([task, *self._waiters.of(task)]):
-            is_behind_race |= is_raced(awaited) and not is_awaited_with_all(awaited)
+            is_behind_race |= can_win(awaited)
             if is_behind_race:
                 self._readers.add(waiter)
 

@@ -283,18 +283,21 @@ def due_tasks(
 
 def is_raced(task: asyncio.Task[Any]) -> bool:
     """Return whether `wait` or `as_completed` waits for the task."""
-    return any(
-        getattr(each, "__name__", "").endswith("_completion")
-        for each, _ in getattr(task, "_callbacks", None) or ()
-    )
+    return bool(_completion_callbacks(task))
 
 
-def is_awaited_with_all(task: asyncio.Task[Any]) -> bool:
-    """Return whether a `wait` for all of its tasks waits for this one. That has no winner."""
-    return any(
-        _variables_of(each).get("return_when") == asyncio.ALL_COMPLETED
-        for each, _ in getattr(task, "_callbacks", None) or ()
-    )
+def can_win(task: asyncio.Task[Any]) -> bool:
+    """Like `is_raced`, but a `wait` for all tasks has winners only if it has a timeout."""
+    for variables in map(_variables_of, _completion_callbacks(task)):
+        waits_for_all = variables.get("return_when") == asyncio.ALL_COMPLETED
+        if not waits_for_all or variables.get("timeout_handle") is not None:
+            return True
+    return False
+
+
+def _completion_callbacks(task: asyncio.Task[Any]) -> list[Any]:
+    callbacks = getattr(task, "_callbacks", None) or ()
+    return [each for each, _ in callbacks if getattr(each, "__name__", "").endswith("_completion")]
 
 
 def awaiters_of(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:

@@ -94,13 +94,15 @@ internal static class LoopRounds
         CheckPauseAsync(Ambiguous, async run =>
         {
             var io = new TaskCompletionSource();
+            await StepAsync("start", "");
             var first = WriteAsync("x", "a", run == 1 ? null : io.Task);
             var second =
                 run == 1 ? WriteAsync("x", "b", io.Task)
                 : isCached ? WriteAtOnceAsync("x", "b")
                 : WriteAsync("x", "b");
+            var secondInTime = second.WaitAsync(TimeSpan.FromDays(1));
             await StepAsync("merge", await first.WaitAsync(TimeSpan.FromDays(1)));
             io.SetResult();
-            return await second.WaitAsync(TimeSpan.FromDays(1));
+            return await secondInTime;
         });
 }

@@ -23,16 +23,18 @@ internal sealed class Rounds(Run run, Replay replay)
         var call = opened.Call;
         var key = (call.Identity, call.Cause);
         var chain = Awaiters.ChainTo(run.Owner.Function, opened.Result);
-        if (_latest.TryGetValue(key, out var previous) && IsNextRound(previous.Chain, chain))
+        var previous = _latest.GetValueOrDefault(key);
+        var hasRecordedRounds = previous?.HasRecordedRounds ?? HasRecordedRounds(call);
+        if (previous is not null && IsNextRound(previous.Chain, chain))
         {
             call.Unseen = previous.Call.Unseen;
         }
         else
         {
             call.Unseen = opened.HasCertainOrder ? InCertainOrder : new();
-            call.Twin = chain is [] && MayBeOfLaterRound(opened);
+            call.Twin = hasRecordedRounds && chain is [] && MayBeEarly(opened);
         }
-        _latest[key] = new(call, chain);
+        _latest[key] = new(call, chain, hasRecordedRounds);
     }
 
     public void Forget() => _latest.Clear();
@@ -44,24 +46,31 @@ internal sealed class Rounds(Run run, Replay replay)
         return awaiter is not null && Awaiters.IsAwait(awaiter) && chain.Skip(1).Contains(awaiter);
     }
 
-    /// <summary>Whether a call that the function does not await can own a later record.</summary>
-    /// <remarks>
-    /// The journal does not mark rounds as twins, so such a call would take the first record. That
-    /// includes a call in a certain order: its I/O can have ended at once, as with a cache hit.
-    /// </remarks>
-    private bool MayBeOfLaterRound(OpenCall opened)
+    /// <summary>Whether the journal repeats this call after I/O.</summary>
+    private bool HasRecordedRounds(Call call)
     {
-        var call = opened.Call;
-        var mayBeEarly =
-            !opened.HasCertainOrder || Awaiters.IsLoose(opened.Result, run.Owner.Function);
-        if (!mayBeEarly || call.Keyed || call.Optional)
+        if (call.Keyed || call.Optional || replay.Index.UnclaimedCount == 0)
         {
             return false;
         }
         var equal = replay.Index.WithInputAndCause(call)
             .Where(each => each.Identity == call.Identity);
-        return equal.ElementAtOrDefault(1) is { Began: { Timed: true, LateMs: > 0 } };
+        return equal.Skip(1).Any(each => each.Began is { Timed: true, LateMs: > 0 });
     }
 
-    private sealed record AwaitedCall(Call Call, List<Task> Chain);
+    /// <summary>Whether a call without a chain can belong to a later round.</summary>
+    /// <remarks>
+    /// The journal does not mark rounds as twins, so such a call would take the first record. That
+    /// includes a call in a certain order: its I/O can have ended at once, as with a cache hit.
+    /// </remarks>
+    private bool MayBeEarly(OpenCall opened)
+    {
+        if (!opened.HasCertainOrder || run.Owner.Function is not { } function)
+        {
+            return true;
+        }
+        return !Awaiters.Reached([opened.Result], function, armsMin: 1).Contains(function);
+    }
+
+    private sealed record AwaitedCall(Call Call, List<Task> Chain, bool HasRecordedRounds);
 }
