@@ -47,6 +47,9 @@ SEARCHES_PER_GROUP: Final = 16  # searches that share one run of the model
 SMALL_CARDS_MAX: Final = 5000  # a load analyses so many cards in about a second; see cards.py
 # after a restart, searches wait this long for the indexes and then use what is loaded
 LOADING_WAIT_S: Final = 2.0
+# Before a load, numpy and tantivy are imported, which takes seconds on a busy machine. Searches wait
+# longer for this, because without an engine they can only fail.
+IMPORT_WAIT_S: Final = 10.0
 
 Result = TypeVar("Result")
 MakeEmbedder = Callable[[Settings, Clock], "Embedder | None"]
@@ -133,6 +136,7 @@ class RegistryThreads:
         """End the threads. Jobs that are still in the queues fail, so every callback is called."""
         self._closed = True
         self.jobs.close()
+        self._has_engine.set()  # No engine can come any more, so a search must stop waiting.
         self.searches.close()
         self.texts.close()
         if self._embedder is not None:
@@ -216,7 +220,7 @@ class RegistryThreads:
     # --- The ranking thread -----------------------------------------------------------------------
 
     def _search(self, jobs: list[RankJob]) -> None:
-        self._has_engine.wait(LOADING_WAIT_S)
+        self._has_engine.wait(LOADING_WAIT_S if self.loads.is_complete else IMPORT_WAIT_S)
         engine = self.engine
         if engine is None:
             self._search_failed(jobs)
