@@ -573,8 +573,8 @@ async def test_no_fallback_follows_a_withheld_outcome():
             return await task.step("card", lambda: bank.charge("card"))
 
         async def timer():
-            await has_called.wait()
-            await asyncio.sleep(DAY_S if is_first_run else 0.05)
+            """Fires only in the replay, as soon as the step waits."""
+            await (asyncio.Future() if is_first_run else has_called.wait())
 
         branches = [asyncio.create_task(each()) for each in (pay_by_card, timer)]
         _, (loser,) = await asyncio.wait(branches, return_when=asyncio.FIRST_COMPLETED)
