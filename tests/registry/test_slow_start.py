@@ -2,6 +2,9 @@
 
 import threading
 from concurrent.futures import Future, wait
+from importlib import import_module
+
+import pytest
 
 from broker_node.registry import background
 from broker_node.registry.jobs import LoadJob, SearchJob, SearchQuery
@@ -9,9 +12,9 @@ from mq9.settings import Settings
 from mq9.testing.clock import ManualClock
 
 
-def test_search_outlasts_slow_imports(monkeypatch):
-    monkeypatch.setattr(background, "LOADING_WAIT_S", 0)
-    monkeypatch.setattr(background, "IMPORT_WAIT_S", 60)
+@pytest.mark.slow
+def test_search_outlasts_slow_imports():
+    import_module("broker_node.registry.indexer")  # Only the test decides how long the start takes.
     has_imported, reply = threading.Event(), Future()
 
     def make_no_embedder(_settings, _clock):
@@ -24,7 +27,7 @@ def test_search_outlasts_slow_imports(monkeypatch):
         threads.submit(LoadJob({}))
         query = SearchQuery(text="weather", mode="keyword", depth=10)
         threads.searches.submit(SearchJob(query, reply.set_result))
-        assert not wait([reply], timeout=0.05).done
+        assert not wait([reply], timeout=background.LOADING_WAIT_S + 0.2).done
         has_imported.set()
         assert reply.result(timeout=60).docs == []
     finally:
