@@ -22,6 +22,9 @@ from tests.support.server import ServerProcess
 
 ROOT = str(Path(__file__).parents[2])
 DEADLINE_S = 60  # only a failing test reaches it
+# A statement that blocks its thread for ten minutes. One long `sleep` could miss a signal: if it
+# arrives just before the system call, Python runs the handler only after that call has returned.
+BLOCK = "for _ in range(6000): time.sleep(0.1)"
 
 
 # --- fork -------------------------------------------------------------------------------------------------------
@@ -317,9 +320,10 @@ def test_sigterm_ends_a_receive_loop_that_waits(
 
 
 def test_second_sigterm_ends_a_receive_loop(shared_server: ServerProcess, tmp_path: Path) -> None:
-    wait = """
+    wait = f"""
             while not mq9.client.consumers.receive_termination.receive_loops.is_ending: time.sleep(0.01)
-            print("ending", flush=True); time.sleep(600)"""
+            print("ending", flush=True)
+            {BLOCK}"""
     with mq9.connect_sync(shared_server.url) as client:
         mailbox = client.mailbox_create()
         worker = _worker(RECEIVE_LOOP.format(wait=wait, after=""), shared_server, mailbox, tmp_path)
@@ -362,10 +366,7 @@ def test_signal_ends_a_program_that_has_left_its_loop(
 ) -> None:
     with mq9.connect_sync(shared_server.url) as client:
         mailbox = client.mailbox_create()
-        program = (
-            SYNC_LOOP.replace('client.send(sys.argv[2] + ".done", message.text)', "")
-            + "time.sleep(60)"
-        )
+        program = SYNC_LOOP.replace('client.send(sys.argv[2] + ".done", message.text)', "") + BLOCK
         worker = _worker(
             program.format(after="message.ack(); break"), shared_server, mailbox, tmp_path
         )
@@ -404,9 +405,7 @@ def test_signal_lets_a_worker_finish(
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=["sigterm", "ctrl-c"])
-@pytest.mark.parametrize(
-    "wait", ["await asyncio.sleep(600)", "time.sleep(600)"], ids=["async", "blocking"]
-)
+@pytest.mark.parametrize("wait", ["await asyncio.sleep(600)", BLOCK], ids=["async", "blocking"])
 @pytest.mark.slow
 def test_second_signal_returns_the_message_at_once(
     shared_server: ServerProcess, tmp_path: Path, wait: str, number: signal.Signals
