@@ -29,6 +29,7 @@ from broker_node.registry.jobs import (
     TextVectors,
     WeighJob,
 )
+from broker_node.registry.records import checksum_of
 from broker_node.registry.worker import Worker
 from broker_node.storage.interface import Store
 from mq9.clock import Clock
@@ -90,6 +91,8 @@ class RegistryThreads:
         # the indexing thread creates both with its first job
         self.engine: SearchEngine | None = None
         self.indexer: Indexer | None = None
+        # the documents that wait for another attempt to create the engine
+        self._deferred_load: LoadJob | None = None
         self.loading_wait_s = LOADING_WAIT_S
         self.small_cards_max = SMALL_CARDS_MAX
         # False: the first context imports its libraries itself, for a loop that is run by hand
@@ -183,7 +186,11 @@ class RegistryThreads:
     # --- The indexing thread ----------------------------------------------------------------------
 
     def _index(self, jobs: list[Job]) -> None:
-        indexer = self.indexer or self._make_indexer()
+        try:
+            indexer = self.indexer or self._make_indexer()
+        except Exception:
+            self._defer(jobs)
+            raise
         for job in jobs:
             if isinstance(job, LoadJob):
                 indexer.load(job.stored)
@@ -195,7 +202,30 @@ class RegistryThreads:
             # searches wait for the load, so it must continue even if registrations never pause
             indexer.load_step()
 
+    def _defer(self, jobs: list[Job]) -> None:
+        """Merge jobs into one load, which starts when an engine can be created.
+
+        The obstacle can pass, like a lack of file descriptors, and nobody submits these jobs again:
+        a registration succeeds once it is stored. Unlike a list of jobs, the load keeps no cards
+        in memory, and does not grow with each revision.
+        """
+        if self._deferred_load is None:
+            self.loads.start()
+            self._deferred_load = LoadJob({})
+        stored = self._deferred_load.stored
+        for job in jobs:
+            if isinstance(job, IndexJob):
+                stored[job.doc] = job.key, checksum_of(job.body, job.tenant_prefix)
+            elif isinstance(job, LoadJob):
+                stored.update(job.stored)
+                self.loads.finish(1)
+            else:
+                for doc in job.docs:
+                    stored.pop(doc, None)
+
     def _idle(self) -> float | None:
+        if self._deferred_load is not None:
+            self._make_indexer()
         return self.indexer.idle() if self.indexer is not None else None
 
     def _make_indexer(self) -> Indexer:
@@ -210,6 +240,9 @@ class RegistryThreads:
             self._call_soon(partial(self._store_vectors, doc, key, record))
 
         self.indexer = Indexer(engine, self._store, store_vectors, self.loads, self.in_progress)
+        if self._deferred_load is not None:
+            self.indexer.load(self._deferred_load.stored)
+            self._deferred_load = None
         self.engine = engine
         self._has_engine.set()
         return self.indexer
@@ -220,6 +253,8 @@ class RegistryThreads:
     # --- The ranking thread -----------------------------------------------------------------------
 
     def _search(self, jobs: list[RankJob]) -> None:
+        if self._deferred_load is not None:
+            self.jobs.wake()  # The indexing thread tries again to create the engine.
         self._has_engine.wait(LOADING_WAIT_S if self.loads.is_complete else IMPORT_WAIT_S)
         engine = self.engine
         if engine is None:

@@ -1,5 +1,6 @@
-"""A search right after a restart waits for the libraries of the engine."""
+"""Searches find the stored agents although the engine starts slowly, or fails to start at first."""
 
+import errno
 import threading
 from concurrent.futures import Future, wait
 from importlib import import_module
@@ -10,6 +11,7 @@ from broker_node.registry import background
 from broker_node.registry.jobs import LoadJob, SearchJob, SearchQuery
 from mq9.settings import Settings
 from mq9.testing.clock import ManualClock
+from tests.registry.broker import RegistryBroker, memory_opener
 
 
 @pytest.mark.slow
@@ -33,3 +35,39 @@ def test_search_outlasts_slow_imports():
     finally:
         has_imported.set()
         threads.close()
+
+
+class BrokerWithFileLimit(RegistryBroker):
+    is_at_limit = False
+
+    def _make_embedder(self, settings, clock):
+        if self.is_at_limit:
+            raise OSError(errno.EMFILE, "Too many open files")
+        return super()._make_embedder(settings, clock)
+
+
+@pytest.mark.parametrize("first_request", ["discover", "register"])
+def test_load_survives_a_failed_start(first_request, model):
+    broker = BrokerWithFileLimit(memory_opener(), model)
+    try:
+        broker.register("stays", description="weather")
+        broker.register("leaves", description="weather")
+        broker.is_at_limit = True
+        broker.restart()
+        broker.call("unregister", {"name": "leaves"})
+        broker.register("joins", description="maps")
+        broker.register("joins", description="weather")
+
+        broker.is_at_limit = False
+        expected = {"stays", "joins"}
+        if first_request == "register":
+            broker.register("new", description="weather")
+            expected.add("new")
+
+        assert set(broker.names(text="weather")) == expected
+        broker.run_until_indexed()
+        assert set(broker.names(semantic="weather")) == expected
+        assert broker.registry.background.is_ready
+        assert len(broker.registry.background.engine.cards.places) == len(expected)
+    finally:
+        broker.stop()
