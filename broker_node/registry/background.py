@@ -51,6 +51,7 @@ LOADING_WAIT_S: Final = 2.0
 # Before a load, numpy and tantivy are imported, which takes seconds on a busy machine. Searches wait
 # longer for this, because without an engine they can only fail.
 IMPORT_WAIT_S: Final = 10.0
+ENGINE_RETRY_S: Final = 1.0  # between attempts to create the engine
 
 Result = TypeVar("Result")
 MakeEmbedder = Callable[[Settings, Clock], "Embedder | None"]
@@ -88,7 +89,7 @@ class RegistryThreads:
         self._call_soon = call_soon_threadsafe
         self._store_vectors = store_vectors
         self._make_embedder = make_embedder
-        # the indexing thread creates both with its first job
+        # the indexing thread creates both when it first has work
         self.engine: SearchEngine | None = None
         self.indexer: Indexer | None = None
         # the documents that wait for another attempt to create the engine
@@ -208,6 +209,8 @@ class RegistryThreads:
         The obstacle can pass, like a lack of file descriptors, and nobody submits these jobs again:
         a registration succeeds once it is stored. Unlike a list of jobs, the load keeps no cards
         in memory, and does not grow with each revision.
+
+        If the import of numpy itself has failed halfway, only a restart may help.
         """
         if self._deferred_load is None:
             self.loads.start()
@@ -218,14 +221,17 @@ class RegistryThreads:
                 stored[job.doc] = job.key, checksum_of(job.body, job.tenant_prefix)
             elif isinstance(job, LoadJob):
                 stored.update(job.stored)
-                self.loads.finish(1)
-            else:
+                self.loads.finish(1)  # The deferred load replaces this one.
+            elif isinstance(job, RemoveJob):
                 for doc in job.docs:
                     stored.pop(doc, None)
 
     def _idle(self) -> float | None:
         if self._deferred_load is not None:
-            self._make_indexer()
+            try:
+                self._make_indexer()
+            except Exception:  # noqa: BLE001  # the worker has logged the first failure
+                return ENGINE_RETRY_S
         return self.indexer.idle() if self.indexer is not None else None
 
     def _make_indexer(self) -> Indexer:
@@ -253,8 +259,6 @@ class RegistryThreads:
     # --- The ranking thread -----------------------------------------------------------------------
 
     def _search(self, jobs: list[RankJob]) -> None:
-        if self._deferred_load is not None:
-            self.jobs.wake()  # The indexing thread tries again to create the engine.
         self._has_engine.wait(LOADING_WAIT_S if self.loads.is_complete else IMPORT_WAIT_S)
         engine = self.engine
         if engine is None:

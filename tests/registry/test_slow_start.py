@@ -46,6 +46,7 @@ class BrokerWithFileLimit(RegistryBroker):
         return super()._make_embedder(settings, clock)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first_request", ["discover", "register"])
 def test_load_survives_a_failed_start(first_request, model):
     broker = BrokerWithFileLimit(memory_opener(), model)
