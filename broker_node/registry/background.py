@@ -6,6 +6,7 @@ transports messages does not pay for the search. Callbacks run on the event loop
 
 from __future__ import annotations
 
+import logging
 import os
 import threading
 from collections.abc import Callable, Sequence
@@ -40,6 +41,8 @@ if TYPE_CHECKING:
     from broker_node.registry.engine import SearchEngine
     from broker_node.registry.indexer import Indexer
     from broker_node.registry.vector_records import VectorRecord
+
+log = logging.getLogger("mq9.registry")
 
 JOBS_PER_GROUP: Final = 32  # registrations that share one commit of the text index
 # the same if they need no embedding, which would delay the first of them
@@ -94,6 +97,7 @@ class RegistryThreads:
         self.indexer: Indexer | None = None
         # the documents that wait for another attempt to create the engine
         self._deferred_load: LoadJob | None = None
+        self._logged_failures: set[type[Exception]] = set()  # so that retries do not fill the log
         self.loading_wait_s = LOADING_WAIT_S
         self.small_cards_max = SMALL_CARDS_MAX
         # False: the first context imports its libraries itself, for a loop that is run by hand
@@ -189,7 +193,7 @@ class RegistryThreads:
     def _index(self, jobs: list[Job]) -> None:
         try:
             indexer = self.indexer or self._make_indexer()
-        except Exception:
+        except Exception:  # the worker logs it, and calls `_index_failed`
             self._defer(jobs)
             raise
         for job in jobs:
@@ -230,7 +234,10 @@ class RegistryThreads:
         if self._deferred_load is not None:
             try:
                 self._make_indexer()
-            except Exception:  # noqa: BLE001  # the worker has logged the first failure
+            except Exception as failure:  # any obstacle may pass
+                if type(failure) not in self._logged_failures:
+                    self._logged_failures.add(type(failure))
+                    log.exception("cannot start the search engine; retrying")
                 return ENGINE_RETRY_S
         return self.indexer.idle() if self.indexer is not None else None
 

@@ -72,3 +72,23 @@ def test_load_survives_a_failed_start(first_request, model):
         assert len(broker.registry.background.engine.cards.places) == len(expected)
     finally:
         broker.stop()
+
+
+@pytest.mark.slow
+def test_start_is_retried_without_requests(caplog):
+    failures = [OSError(), OSError(), OSError(), ImportError()]
+
+    def make_no_embedder(_settings, _clock):
+        if failures:
+            raise failures.pop(0)
+
+    threads = background.RegistryThreads(
+        None, Settings(), ManualClock(), lambda call: call(), None, make_no_embedder
+    )
+    try:
+        threads.submit(LoadJob({}))
+        assert threads.loads.wait(60)
+    finally:
+        threads.close()
+    retries = [record for record in caplog.records if "search engine" in record.getMessage()]
+    assert [record.exc_info[0] for record in retries] == [OSError, ImportError]
