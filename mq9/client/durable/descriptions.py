@@ -9,7 +9,8 @@ A description is a JSON object. `type` names the member of a union, and `class` 
 
     json        the declared type converts this. `zone` adds the time zone of a datetime
     fields      descriptions of attributes: beside `json` those that differ, otherwise all
-    items       descriptions of all items; of a mapping, keys and values alternate (`is_mapping`)
+    items       descriptions of all items; of a mapping, keys and values alternate (`is_mapping`).
+                `maxlen` adds the limit of a deque, and `factory` the factory of a defaultdict
     plain       the JSON of a field that violates its type; nothing converts it
     convert     the description of an undeclared value, which the declared type then converts
     float, name, scalar, text, refusal      a NaN, a member of an enum, a subclass of `str`, `int`
@@ -22,7 +23,7 @@ What the type does not declare stays as JSON makes it, as does the result of a s
 
 from __future__ import annotations
 
-from collections import abc
+from collections import Counter, abc, defaultdict, deque
 from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass
 from datetime import datetime
@@ -49,6 +50,10 @@ Description = dict[str, Any]
 _ABSENT: Final = object()  # there is no JSON, no copy, or no such attribute
 _SCALARS: Final = (str, int, float)
 _PLAIN: Final = (*_SCALARS, bool, type(None))
+# The factories of a defaultdict that a row can name. A journal must not select other code.
+_FACTORIES: Final = {
+    each.__name__: each for each in (*_SCALARS, bool, bytes, dict, Counter, *declared.SEQUENCES)
+}
 _cached_converter: Final = declared.cached(json_converter)
 
 
@@ -215,7 +220,9 @@ class Describer:
         if copy is not _ABSENT and self._is_same_instance(value, copy, member):
             return description | {"json": json}
         if declared.is_container(declared.class_of(member)):
-            return {"items": self._items(value, member, place), "is_mapping": _is_mapping(value)}
+            self._report_lost_factory(value, member)
+            items = self._items(value, member, place)
+            return {"items": items, "is_mapping": _is_mapping(value)} | _options_of(value, member)
         if not _has_attributes(value):
             return self._simple(value, json, place)
         if isinstance(value, _SCALARS):
@@ -225,6 +232,15 @@ class Describer:
         else:
             copy = _ABSENT
         return description | {"fields": self._fields(value, copy, member, place)}
+
+    def _report_lost_factory(self, value: Any, member: Any) -> None:
+        """Report a factory that a row cannot name.
+
+        It gets no placeholder, which would replace the factory from pydantic or a subclass.
+        """
+        factory = _factory_of(value, member)
+        if factory is not None and factory not in _FACTORIES.values():
+            self.lost["the default_factory of a defaultdict"] = factory
 
     def _simple(self, value: Any, json: Any, place: str) -> Description:
         if isinstance(value, Enum) and value.name in type(value).__members__:
@@ -281,7 +297,12 @@ class Describer:
     def _is_same_instance(self, value: Any, copy: Any, member: Any) -> bool:
         kind = declared.class_of(member)
         if kind is not None and declared.is_container(kind):
-            return isinstance(copy, kind) and self._has_same_items(value, copy, member)
+            if _factory_of(value, member) is not _factory_of(copy, member):
+                self._report_lost_factory(value, member)
+            has_options = _options_of(value, member).items() <= _options_of(copy, member).items()
+            return (
+                isinstance(copy, kind) and has_options and self._has_same_items(value, copy, member)
+            )
         if type(copy) is not type(value):
             return False
         if not _has_attributes(value):
@@ -333,6 +354,22 @@ def _violates(value: Any, kind: Any) -> bool:
     """Whether a field has a value that its type does not permit, as in `count: int = None`."""
     is_instance = declared.member_for(value, kind) is not None
     return not is_instance and _copy_from(_json_of(value), kind) is _ABSENT
+
+
+def _is_declared_as(base: type, value: Any, member: Any) -> bool:
+    return isinstance(value, base) and issubclass(declared.class_of(member) or object, base)
+
+
+def _factory_of(value: Any, member: Any) -> Any:
+    return value.default_factory if _is_declared_as(defaultdict, value, member) else None
+
+
+def _options_of(value: Any, member: Any) -> Description:
+    """Return the field `maxlen` or `factory`, if the container has one that a row can keep."""
+    if _is_declared_as(deque, value, member) and value.maxlen is not None:
+        return {"maxlen": value.maxlen}
+    factory = _factory_of(value, member)
+    return {"factory": factory.__name__} if factory in _FACTORIES.values() else {}
 
 
 def _is_mapping(value: Any) -> bool:
@@ -393,7 +430,7 @@ def restored(description: Description, kind: Any, lost: dict[str, Any]) -> Any:
     if "lost" in description:
         return _substitute(description, member, lost)
     if "items" in description:
-        return _container(description, member, lost)
+        return _with_options(_container(description, member, lost), description)
     if "fields" in description:
         return _record(description, member, lost)
     return _simple_value(description, member)
@@ -487,6 +524,16 @@ def _container(description: Description, member: Any, lost: dict[str, Any]) -> A
     if is_concrete:
         return tuple.__new__(kind, values) if issubclass(kind, tuple) else kind(values)
     return set(values) if kind is not None and issubclass(kind, abc.Set) else values
+
+
+def _with_options(container: Any, description: Description) -> Any:
+    """Apply `maxlen` or `factory`, unless a release has declared another kind of container."""
+    if isinstance(container, deque) and "maxlen" in description:
+        # The attribute is read-only, and the constructor of a subclass may not accept it.
+        deque.__init__(container, list(container), description["maxlen"])
+    if isinstance(container, defaultdict) and "factory" in description:
+        container.default_factory = _FACTORIES.get(description["factory"])
+    return container
 
 
 def _record(description: Description, member: Any, lost: dict[str, Any]) -> Any:
