@@ -67,8 +67,11 @@ function copyWithGaps(value: unknown, path: Path, gaps: Gap[]): unknown {
     const copy = (item: unknown, key: string | number) => copyWithGaps(item, [...path, key], gaps);
     const fields = path.length < DEPTH_MAX ? plainFieldsOf(value) : undefined;
     if (fields && Array.isArray(value))
-      return value.map((item, index) => copy(item, index) ?? null);
-    if (fields) return Object.fromEntries(fields.map(([key, item]) => [key, copy(item, key)]));
+      return Array.from(value, (item, index) => copy(item, index) ?? null);
+    if (fields) {
+      const defined = fields.filter(([, item]) => item !== undefined); // JSON omits the others
+      return Object.fromEntries(defined.map(([key, item]) => [key, copy(item, key)]));
+    }
     gaps.push({ path, original: value });
     return null;
   }
