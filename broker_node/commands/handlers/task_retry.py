@@ -246,6 +246,7 @@ def _stage(
         task.head.use_new_keys()
     if corrected is not None and (log := task.head.log) is not None:
         log.has_corrected_input = may_have_answer(mailbox, task.id, log)
+        log.corrected_at = log.last if log.ranges else 0
     task.head.retire_cleanup()
     tasks.reruns.begin(mailbox, task, place, options.ttl_ms, reason=reason)
     if corrected is not None:

@@ -64,6 +64,8 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskStepsReque
         fields["journal"] = JOURNAL_FORMAT
     if log.has_corrected_input:
         fields["corrected"] = True
+    if log.corrected_at:
+        fields["corrected_at"] = log.corrected_at
     if body.snapshot and request.is_receiver(mailbox):
         fields |= snapshot_fields(request.partition, mailbox, task, reads_objects=True)
     if following:

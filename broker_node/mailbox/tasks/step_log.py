@@ -72,6 +72,7 @@ class StepLog(msgspec.Struct, array_like=True):
     warnings: int = 0  # The number of rows of the kind `warning`, including dropped and freed ones.
     has_sealed_decision: bool = False  # The task is sealed, and has had a row of the kind `repair`.
     has_corrected_input: bool = False  # The steps can contain an answer for another input.
+    corrected_at: int = 0  # `last` at the latest corrected input; 0 if that has kept no step.
 
     @property
     def has_rows(self) -> bool:

@@ -66,6 +66,7 @@ def test_recorded_steps_need_a_choice(desk, choice, kept, new_round):
     assert desk.ready() == []
     good(correct(desk, run, choice=choice))
     assert (names_of_steps(desk, run), desk.steps(run)["round"]) == (kept, new_round)
+    assert desk.steps(run).get("corrected_at") == (2 if kept else None)
     assert desk.take()["payload"] == "right"
 
 
