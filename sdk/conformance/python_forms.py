@@ -15,6 +15,7 @@ class FormPrograms:
 
     def __init__(self, try_step: Callable[[str], Awaitable[Any]]) -> None:
         self._try_step = try_step
+        self._offer_runs = 0
 
     async def __call__(self, payload: dict[str, Any], task: mq9.RunningTask) -> Any:
         result = await getattr(self, payload["program"])(task, payload["items"])
@@ -82,6 +83,12 @@ class FormPrograms:
     async def approvals(self, task: mq9.RunningTask, items: list[str]) -> Any:
         """Ask for one approval after another, each for a day."""
         return [await task.approve(item, name="approval", timeout_s=DAY_S) for item in items]
+
+    async def offer(self, task: mq9.RunningTask, items: list[str]) -> Any:
+        """Ask to approve the first item in the worker's first run, and the second in later ones."""
+        self._offer_runs += 1
+        item = items[0] if self._offer_runs == 1 else items[1]
+        return await task.approve(item, name="approval")
 
     async def values(self, task: mq9.RunningTask, _items: list[str]) -> Any:
         """Show the first run's values to the suite, and return those of the last run."""

@@ -147,6 +147,20 @@ async def test_approvals(clocked: MemoryServer, client: Any) -> None:
     assert await replayed_result(clocked, task) == [True, False, False]
 
 
+async def test_approval_needs_its_words(clocked: MemoryServer, client: Any) -> None:
+    """S52: code outside steps changes the question, and its name does not carry the yes over."""
+    _, task, _ = await begin(client, "offer", "Pay 5?", "Pay 5000?")
+    parts = await task.stream(questions=True)
+    await task.answer(True, question=(await next_question(parts)).id)
+    second = await next_question(parts)
+    assert second.value == "Pay 5000?"
+    await task.answer(False, question=second.id)
+    await until_row(clocked, task, "wait", "end")
+    await until(task, waiting_code="signal")
+    await task.signal("end")
+    assert await task.result() is False
+
+
 async def test_recorded_values(clocked: MemoryServer, client: Any) -> None:
     """S52: the time is that of the broker, also if it is the first call of the task."""
     clocked.advance(DAY_S)

@@ -42,9 +42,15 @@ def with_inferred_type(options: AskOptions, use: AnswerUse) -> AskOptions:
 
 
 async def ask(
-    run: Run, snapshot: Snapshot, question: Any, name: str | None, options: AskOptions
+    run: Run,
+    snapshot: Snapshot,
+    question: Any,
+    name: str | None,
+    options: AskOptions,
+    *,
+    is_exact: bool = False,
 ) -> Any:
-    """See `RunningTask.ask`."""
+    """See `RunningTask.ask`. With `is_exact`, a name gets no answer that was given to other words."""
     if not run.link.current.task:
         raise TaskFailed(
             f"nobody can answer {question!r}, because the message was not sent with `submit`"
@@ -58,7 +64,7 @@ async def ask(
         run.become_durable()
     while True:
         call = run.describe(ANSWER, name or QUESTION, input_json([question]))
-        call.placed, call.exact = name is not None, name is None
+        call.placed, call.exact = name is not None, is_exact or name is None
         run.add_arguments(call, [Argument("question", 0, question)])
         call.unseen = (object(),)  # Equal words can concern different things.
         value = _saved_answer(run, snapshot, call, rules)

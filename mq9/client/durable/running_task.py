@@ -446,12 +446,12 @@ class RunningTask:
     ) -> bool:
         """Ask the caller for a yes or no: `if await task.approve("Refund?", timeout_s=3600): ...`
 
-        Returns False for a no, and if `timeout_s` passes without an answer. For `name`, see `ask`.
+        Returns False for a no, and if `timeout_s` passes without an answer. An answer belongs only
+        to the identical question, also with a `name`.
         """
         self.link.check_running("approve")
         with self.link.own_call():
-            ask = partial(self.ask, question, name=name)
-            return await approval.approve(self.open_run(), ask, timeout_s)
+            return await approval.approve(self.open_run(), self._stored, question, name, timeout_s)
 
     async def now(self) -> datetime:
         """Return the time in UTC at which the task first made this call."""

@@ -57,7 +57,7 @@ class Call:
 
     # How it is matched.
     keyed: bool = False  # `input` is an explicit key.
-    exact: bool = False  # The call has no name of its own, so its position says nothing.
+    exact: bool = False  # Its position says nothing: it has no name of its own, or is an approval.
     optional: bool = False  # A replay may skip the call.
     is_decision: bool = False  # The call is a step of a form or a race, and can wait for others.
     placed: bool = False  # The call gets a `place`.
