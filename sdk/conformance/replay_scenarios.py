@@ -1,9 +1,9 @@
 """Runs a scenario of vectors/replay.json on the state machine of the Python client.
 
 Each client has such a runner. A scenario has `runs`, which share a journal that begins with `rows`.
-A run can have `strict`, `version`, `retried` (the task was retried before it) and `decided` (before
-it, an operator has answered the latest pause with `accept` or `run`). Its rows have its number,
-from 1, as their `attempt`.
+A run can have `strict`, `version`, `retried` (the task was retried before it), `corrected` (that
+retry had a new input) and `decided` (before it, an operator has answered the latest pause with
+`accept` or `run`). Its rows have its number, from 1, as their `attempt`.
 
 The `script` of a run has operations, and `then` of each lists what must follow it, in this order:
 "execute LABEL", "deliver LABEL=VALUE" and the like, then "warn CODE". "pause CODE" ends the run. If
@@ -32,7 +32,7 @@ def replay_scenario(scenario: dict[str, Any]) -> list[list[list[str]]]:
 class _Task:
     def __init__(self, rows: list[Row]) -> None:
         self._rows = rows
-        self._floor = self._retried_at = self._attempt = 0
+        self._floor = self._retried_at = self._corrected_at = self._attempt = 0
         self._token = ""  # of the latest pause
         self._calls: dict[str, Call] = {}
         self._replay = Replay(Journal([]))
@@ -43,8 +43,10 @@ class _Task:
             self._rows.append(Row(REPAIR, run["decided"], self._token, number=len(self._rows) + 1))
         if run.get("retried"):
             self._retried_at = len(self._rows)
+        if run.get("corrected"):
+            self._corrected_at = len(self._rows)
         rows = msgspec.json.decode(msgspec.json.encode(self._rows), type=list[Row])
-        journal = Journal(rows, self._floor, self._retried_at)
+        journal = Journal(rows, self._floor, self._retried_at, self._corrected_at)
         self._replay = Replay(
             journal, is_strict=run.get("strict", False), version=run.get("version", "")
         )

@@ -107,6 +107,23 @@ async def test_corrected_input(clocked: MemoryServer, sdk: Driver, seal: dict[st
     assert await task.result() == [7, "receipt", "to Main Street"]
 
 
+async def test_corrected_input_gives_no_item_another_result(client: Any) -> None:
+    """S74: without an answer in the journal too, the call neither runs nor gets `for cy`."""
+    box = await new_box(client)
+    task, worker = await client.submit(box, ["ann", "cy"]), await client.work(box)
+    run = await worker.event("run")
+    for payee in run.value:
+        await run_step(run, "pay", f"for {payee}", input=payee)
+    await run.fail("wrong payee", state="failed")
+    await until(task, state="failed")
+
+    await task.retry(input=["ann", "di"], keep_steps=True)
+    run = await worker.event("run")
+    assert await run.step("pay", input="ann") == "for ann"
+    assert await run.step("pay", input="di") is None
+    await until(task, waiting_code="paused")
+
+
 async def test_corrected_input_takes_no_old_approval(client: Any) -> None:
     """S74: the question has a name, which alone would keep its answer."""
     box = await new_box(client)

@@ -389,6 +389,67 @@ async def test_accept_finds_the_running_subtask(client):
         assert (await submitted.result(), len(orders)) == (0, 1)
 
 
+@pytest.mark.slow
+async def test_inserted_call_repeats_no_payment_with_a_token(client):
+    bank, invoices = Bank(), ["ann"]
+
+    async def function(_, task):
+        receipts = [await task.step("pay", bank.pay, new_api(), each) for each in invoices]
+        await task.wait_for("go")
+        return receipts
+
+    client.linger_s = 0
+    box = await client.mailbox_create()
+    async with client.work(box, function):
+        submitted = await client.submit(box, "go")
+        await until(submitted, waiting_code="signal")
+        invoices.insert(0, "fee")
+        await submitted.signal("go")
+        for decision, differing in ("run", "`api.token`, `invoice`"), ("accept", "`api.token`"):
+            await until(submitted, waiting_code="paused")
+            status = await client.task(f"{box}/{submitted.id.rpartition('/')[2]}").status()
+            assert "at test_replay_rules.py:" in status.pause.actual
+            assert status.pause.actual.endswith(f"which differs in {differing}")
+            await decide(client, box, submitted, decision)
+        assert await submitted.result() == ["fee", "ann"]
+    assert bank.paid == ["ann", "fee"]
+
+
+# --- Recorded values ------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("value", ["uuid", "now", "random"])
+async def test_branches_do_not_swap_recorded_values_after_io(value):
+    async def function(_, task):
+        async def branch():
+            await asyncio.to_thread(int)
+            return await getattr(task, value)()
+
+        await asyncio.gather(branch(), branch())
+        await task.sleep("night", DAY_S)
+
+    with pytest.raises(ScriptError, match="cannot be told apart"):
+        await simulate(function)
+
+
+async def test_recorded_values_replay_in_lockstep_and_in_a_fan_out():
+    runs = []
+
+    async def function(_, task):
+        async def item(_number):
+            await asyncio.to_thread(int)
+            return await task.uuid()
+
+        in_lockstep = await asyncio.gather(task.uuid(), task.uuid())
+        runs.append([*in_lockstep, *await task.map("ids", item, [1, 2])])
+        await task.sleep("night", DAY_S)
+
+    await simulate(function)
+    first, *replays = runs
+    assert replays[-1] == first
+
+
 # --- Size -----------------------------------------------------------------------------------------
 
 

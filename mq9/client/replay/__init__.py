@@ -6,6 +6,7 @@ journal.py              the rows of earlier runs, and the records that they desc
 matching.py             the four rules that decide which record belongs to a call
 lockstep.py             whether the order of calls says anything about their identity
 peers.py                what the arguments of the records with one name say about a call
+displaced.py            the records that a later call can fit better
 index.py                the lookups of unclaimed records
 repairs.py              the decisions of operators
 retries.py              which errors run again after a failed attempt

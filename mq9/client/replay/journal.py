@@ -198,10 +198,12 @@ class Journal:
     """The records that the rows of a task describe.
 
     The snapshot replaces the rows up to the number `floor`. `retried_at` is the number of the last
-    row before the latest retry.
+    row before the latest retry, and `corrected_at` that before the latest corrected input.
     """
 
-    def __init__(self, rows: list[Row], floor: int = 0, retried_at: int = 0) -> None:
+    def __init__(
+        self, rows: list[Row], floor: int = 0, retried_at: int = 0, corrected_at: int = 0
+    ) -> None:
         self.records: dict[int, Record] = {}  # The records by their id, in the order of the calls.
         self.patches: dict[str, Patched] = {}
         self.last = 0  # The highest id or position.
@@ -210,6 +212,7 @@ class Journal:
         self.repairs = [row for row in rows if row.kind == REPAIR]
         self.unwritten: list[Event] = []  # The events that the next row must repeat.
         self._retried_at = retried_at
+        self._corrected_at = corrected_at
         self._open_by_key: dict[tuple[str, str, str, bool], Record] = {}
         self._last_main: Record | None = None
         # The latest void has covered the records up to this id that follow this position.
@@ -228,6 +231,14 @@ class Journal:
             self.unwritten.clear()
         for record in self.records.values():
             record.cause = record.began.cause if record.began.cause > self.last_saved else 0
+
+    def has_result_for_old_input(self, record: Record) -> bool:
+        """Whether the call has succeeded before the input of its task was corrected."""
+        return (
+            record.has_succeeded
+            and bool(record.rows)
+            and record.rows[-1].number <= self._corrected_at
+        )
 
     def _add_call(self, began: Began, row: Row, *, is_saved: bool) -> None:
         """Create the record of a call, or update it: a snapshot repeats the calls that are open."""

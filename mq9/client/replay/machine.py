@@ -141,6 +141,8 @@ class Replay:
         if (record := self.matcher.equal(call)) is not None:
             self._take_equal(call, record)
             return
+        if self._take_retired(call):
+            return
 
         self._check_not_taken(self.matcher.usurper(call))
         if self.matcher.index.unclaimed_count:
@@ -426,6 +428,21 @@ class Replay:
             self._warn(Mismatch(CHANGED, record, call, token=token_for(call, record)))
         self._claim(call, record)
 
+    def _take_retired(self, call: Call) -> bool:
+        """Pause for a call that can own a retired record. Return whether `accept` has given it one.
+
+        `run` has said that another call does not own the record, and not that nobody does.
+        """
+        record = self.matcher.retired_for_another(call)
+        if record is None:
+            return False
+        decision = self._decisions.find(call, record)
+        if not decision:
+            raise self.matcher.mismatch(call, record)
+        if decision == ACCEPT:
+            self._claim(call, record)
+        return decision == ACCEPT
+
     def _check_not_taken(self, usurper: Call | None) -> None:
         """Pause for a call that has a foreign record, unless an operator has accepted that."""
         if usurper is None:
@@ -548,8 +565,7 @@ class Replay:
 
     def _run_instead(self, call: Call, record: Record) -> None:
         """Let a call run as a new one in place of a record, as an operator has decided."""
-        self.matcher.index.retire(record)
-        self.matcher.lockstep.on_diverged()
+        self.matcher.on_replaced(call, record)
         self._first_replaced_id = min(self._first_replaced_id, record.began.id)
         self._begin(call, replaced=record)
 

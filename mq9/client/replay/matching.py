@@ -16,7 +16,7 @@ call never runs again. docs/design/replay.md#matching has the reasons, and the l
 from __future__ import annotations
 
 import sys
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Mapping
 from enum import Enum, auto
 from itertools import islice
@@ -32,6 +32,7 @@ from mq9.client.replay.calls import (
     Mismatch,
     differing_arguments,
 )
+from mq9.client.replay.displaced import DisplacedRecords
 from mq9.client.replay.index import Key, RecordIndex, identity_of, recorded_identity
 from mq9.client.replay.journal import ANSWER, RESULT, SIGNAL, SLEEP, STEP, SUBTASK, Journal, Record
 from mq9.client.replay.lockstep import Lockstep
@@ -76,10 +77,13 @@ class Matcher:
         self._scope_positions: dict[int, int] = {}
         # The calls that have taken a record that is not equal, by the identity of that record.
         self._borrowers: dict[Key, Call] = {}
+        self._displaced = DisplacedRecords()
         # For each scope, the id of the first call that has succeeded after a void error.
         self._retried_ids: dict[int, int] = {}
         # The causes whose branches have matched by position.
         self._settled_forks: set[int] = set()
+        # How many results each kind, name and scope has from before a corrected input.
+        self._old_input_counts: Counter[Key] = Counter()
         self._last_phase = 0
         for record in journal.records.values():
             self._last_phase = record.phase
@@ -91,6 +95,8 @@ class Matcher:
                 self._twins.add(_recorded_twin_key(record))
             if record.has_succeeded:
                 self.on_succeeded(record)
+            if journal.has_result_for_old_input(record):
+                self._old_input_counts[record.began.kind, record.began.name, record.scope] += 1
 
     # --- Rule 1: equal ----------------------------------------------------------------------------
 
@@ -372,6 +378,8 @@ class Matcher:
             return False
         if not self._has_certain_order(call, record):
             return False
+        if not is_confirmed and self._may_be_corrected_item(call, record, peers):
+            return False
         if call.in_sequence:
             is_passed = record.began.id < call.passed
             return not is_passed and (is_confirmed or not self._may_follow_old_error(record))
@@ -391,6 +399,13 @@ class Matcher:
             is_changed = bool(differing_arguments(call, record))
             return not (is_changed and self.lockstep.may_have_other_winner(call, record))
         return self.lockstep.holds_for(call, record)
+
+    def _may_be_corrected_item(self, call: Call, record: Record, peers: Peers) -> bool:
+        """Whether a corrected input can have put another item at the position of this record."""
+        if not self._journal.has_result_for_old_input(record):
+            return False
+        has_several_items = self._old_input_counts[call.kind, call.name, call.scope] > 1
+        return has_several_items and peers.differs_in_item(call, record)
 
     def _may_follow_old_error(self, record: Record) -> bool:
         """Whether a finished call may belong to the path that an error has taken before a retry."""
@@ -563,11 +578,28 @@ class Matcher:
         twin_key = self._twin_key(call)
         if borrower := self._borrowers.get(identity_of(call)) or self._borrowers.get(twin_key):
             return borrower
+        if borrower := self._worse_borrower(call):
+            return borrower
         first = self._first_equal.get(twin_key)
         if first is None or first.record is None or not call.twin:
             return None
         is_replayed = first.record.began.id <= self._journal.last and not first.record.is_by_name
         return first if is_replayed and not self.lockstep.holds_for(call, first.record) else None
+
+    def _worse_borrower(self, call: Call) -> Call | None:
+        """Return a call whose record fits this one better, and better than its own next record."""
+        found = self._displaced.closer_to(call)
+        if found is None or found.call.record is not found.record:
+            return None
+        own = next(self.index.next_in_order(call), None)
+        distance = len(differing_arguments(call, found.record))
+        has_own_record = own is not None and len(differing_arguments(call, own)) <= distance
+        return None if has_own_record else found.call
+
+    def retired_for_another(self, call: Call) -> Record | None:
+        """Return a record that fits this call better than the one that has run in its place."""
+        found = self._displaced.closer_to(call)
+        return None if found is None or found.record.is_claimed else found.record
 
     def misplaced_twin(self, skipped: Record) -> Call | None:
         """Return a twin that may have the wrong record, because this call does not come.
@@ -628,14 +660,23 @@ class Matcher:
             self._stable_names.add((call.kind, call.name))
 
         # If the call that fits this record better comes later, the task must pause.
+        if (replaced := self._journal.records.get(record.began.replaces)) is not None:
+            self._displaced.add(call, replaced)
         if record.is_by_name or record.is_keyed or record.is_saved:
             return
         lacks_captured = record.input == call.input and not record.captured
         has_other_work = record.began.work != call.work
         if not is_equal and (has_other_work or not lacks_captured):
             self._borrowers[identity] = call
+            self._displaced.add(call, record)
         elif not (call.args or call.in_sequence) and record.cause != self.index.cause_of(call):
             self._borrowers[*identity, record.cause] = call
+
+    def on_replaced(self, call: Call, record: Record) -> None:
+        """Note that an operator has let a call run in place of a record."""
+        self.index.retire(record)
+        self.lockstep.on_diverged()
+        self._displaced.add(call, record)
 
     def on_succeeded(self, record: Record) -> None:
         """Note that a call has succeeded. If it failed before, no run enters its handler again."""

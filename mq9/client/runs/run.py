@@ -182,7 +182,7 @@ class Run:
         self.is_durable = False
         self.has_new_work = False
         self.secret = link.first.sealed_id  # This hides a sealed task's names and inputs.
-        journal = Journal(store.rows, floor, store.retried_at)
+        journal = Journal(store.rows, floor, store.retried_at, store.corrected_at)
         self.replay = Replay(journal, is_strict=link.worker.is_strict, version=link.worker.version)
         if store.has_corrected_input:  # A yes to "Pay 5?" must not approve "Pay 5000?".
             self.replay.matcher.lockstep.on_diverged()
@@ -379,7 +379,9 @@ class Run:
         if not self.has_stopped():
             self._observe_order(call)
             self.dispatcher.add(call)
-            if call in self.replay.unplaced:  # A pause would report the line of this call.
+            mismatch = self.dispatcher.mismatch
+            if call in self.replay.unplaced or (mismatch and mismatch.actual is call):
+                # A pause reports the line of this call.
                 self.locate(call)
             elif call.record is not None and not call.main:
                 self._races.on_recorded_branch_call()

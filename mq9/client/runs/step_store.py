@@ -40,7 +40,8 @@ class StepStore:
         self.rows: list[Row] = []  # The rows that the broker has stored.
         self.format = 0  # The journal format that the broker can store; 0 until it has replied.
         self.round = 0  # How often a retry has dropped rows.
-        self.has_corrected_input = False  # The rows can be those of another input.
+        self.has_corrected_input = False  # The rows can have an answer for another input.
+        self.corrected_at = 0  # The number of the last row before the latest corrected input.
         self.retried_at = 0  # The number of the last row before the latest retry.
         self._link = link
         # The broker's clock minus the monotonic one. The local clock serves until the first reply.
@@ -74,6 +75,7 @@ class StepStore:
         self.round = reply.get("round") or 0
         self.retried_at = reply.get("retried_at") or 0
         self.has_corrected_input = bool(reply.get("corrected"))
+        self.corrected_at = reply.get("corrected_at", 0)
         self.rows, self.format = rows, reply.get("journal", 1)
         self.on_reply(reply)
         if self._link.is_sealed and not self._is_earlier_task:
