@@ -18,6 +18,7 @@ import concurrent.futures
 import contextvars
 import inspect
 import logging
+import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
@@ -52,7 +53,7 @@ from mq9.client.inspection.step_functions import (
 from mq9.client.replay.classes import UnknownClass
 from mq9.client.replay.journal import CALLS, FAILURE, LAST_TRY, STEP, Row
 from mq9.client.replay.matching import Call
-from mq9.client.replay.stored_errors import restored_error, stored_error
+from mq9.client.replay.stored_errors import raise_restored, restored_error, stored_with_contexts
 from mq9.client.runs.history import are_scalars, digest, input_json, is_opaque, shape_of
 from mq9.client.runs.nested_keys import NestedKeys
 from mq9.client.runs.row_writer import Write
@@ -279,6 +280,7 @@ class Step:
         self._in_thread = in_thread
         self._shares_key = run.link.has_shared_keys
         self._outer = outer = run.step
+        self._handled: BaseException | None = None  # What the caller is handling in `except`.
         self._positions: dict[str, int] = {}
         self._nested_key = ""  # The key of this step, if it runs inside another one.
         if outer and outer.nested:
@@ -319,7 +321,7 @@ class Step:
             failure = restored_error(value["exception"])
         except UnknownClass as problem:
             await opened.pause_for_type(problem)
-        raise failure
+        return raise_restored(failure)
 
     async def _read(self, opened: OpenCall, value: dict[str, Any], lost: dict[str, Any]) -> Any:
         """Return the result in its declared type.
@@ -383,6 +385,7 @@ class Step:
         scope = StepScope(
             run.link, key, sends=[], subtasks=set(), model_calls=[], stored_key=key, nested=nested
         )
+        self._handled = sys.exception()
         token = current_step.set(scope)
         try:
             with source.collecting(), run.writer.running(opened.call.name), self._span(number):
@@ -451,7 +454,7 @@ class Step:
             row.ref = LAST_TRY
             row.value |= {"reason": short_reason(final.reason), "state": final.state}
         if final is not None or plan.replays_errors:
-            row.value["exception"] = stored_error(final or failure)
+            row.value["exception"] = stored_with_contexts(final or failure, self._handled)
             opened.end(row, is_final=final is not None, **measured)
         else:
             await opened.note(row, **measured)
@@ -466,7 +469,7 @@ class Step:
         final = TaskFailed(
             f"the step {self._plan.name} has failed in try {number}: {describe(failure)}"
         )
-        final.__cause__ = failure
+        final.__cause__ = final.__context__ = failure
         return final
 
     async def _try_without_rows(self) -> Any:

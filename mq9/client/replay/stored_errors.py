@@ -19,7 +19,7 @@ from enum import Enum
 from math import isfinite
 from pathlib import PurePath
 from types import MemberDescriptorType, SimpleNamespace
-from typing import Any, Final, cast
+from typing import Any, Final, NoReturn, cast
 from urllib.parse import urlsplit
 from uuid import UUID
 
@@ -140,6 +140,18 @@ def stored_error(failure: BaseException) -> dict[str, Any]:
     return _Encoder().error(failure)
 
 
+def stored_with_contexts(failure: BaseException, handled: BaseException | None) -> dict[str, Any]:
+    """Return `stored_error` with the `__context__` of each exception in it.
+
+    `handled` is what the caller of the step is handling. It is left out, because a replay has its
+    own. A context is not among the `fields`, where an unknown class pauses the task.
+    """
+    encoder = _Encoder()
+    stored = encoder.error(failure)
+    encoder.add_contexts([] if handled is None else chain_of(handled, with_context=True))
+    return stored
+
+
 class _Encoder:
     """Makes each value a scalar, a list, or an object whose keys say what it is."""
 
@@ -148,6 +160,8 @@ class _Encoder:
         self._path: list[int] = []  # The ids of the values around the present one.
         # This is true inside an object that is not plain data, and may be a client of a service.
         self._hides_secrets = False
+        # Each encoded exception, with its JSON and its path.
+        self._errors: list[tuple[BaseException, dict[str, Any], list[int]]] = []
 
     def error(self, failure: BaseException) -> dict[str, Any]:
         kind, *bases = (
@@ -176,7 +190,24 @@ class _Encoder:
             stored["validation"] = self._value(
                 [validation.title, validation.errors(include_url=False)]
             )
+        self._errors.append((failure, stored, list(self._path)))
         return stored
+
+    def add_contexts(self, excluded: list[BaseException]) -> None:
+        """Add the contexts in the remaining room, so that they displace no field or cause."""
+        for failure, stored, path in self._errors:  # The list grows during the loop.
+            context = failure.__context__
+            if failure.__suppress_context__:
+                stored["suppress_context"] = True
+            if context is None or any(context is each for each in excluded):
+                continue
+            if context is failure.__cause__:
+                stored["context_is_cause"] = True
+            elif not failure.__suppress_context__:  # `from None` often hides a credential.
+                self._path = path or [id(failure)]
+                if encoded := self._value(context).get("error"):
+                    stored["context"] = encoded
+                    self._room -= len(encoded["message"])
 
     def _field(self, name: str, value: Any) -> Any:
         is_plain = isinstance(value, str | int | None) or _is_without_library(type(value))
@@ -355,9 +386,43 @@ def restored_error(stored: dict[str, Any]) -> Exception:
         was_global=stored.get("global", False),
     )
     try:
-        return _with_message(kind, fields, stored)
+        failure = _with_message(kind, fields, stored)
     except Exception as problem:  # The classes of a program can raise anything.
         raise UnknownClass(f"cannot create a {stored['type']}: {problem}") from problem
+    # The class can be frozen, so this avoids its own `__setattr__`.
+    BaseException.__setattr__(failure, "__context__", _restored_context(failure, stored))
+    if stored.get("suppress_context"):
+        BaseException.__setattr__(failure, "__suppress_context__", True)
+    return failure
+
+
+def raise_restored(failure: Exception) -> NoReturn:
+    """Raise a restored exception, with the one that the caller is handling behind its contexts.
+
+    In a handler, a plain `raise` would replace the context. The handled exception must stay in the
+    chain, because the chain decides which errors are void.
+    """
+    oldest: BaseException = failure
+    while oldest.__context__ is not None:
+        oldest = oldest.__context__
+    BaseException.__setattr__(oldest, "__context__", sys.exception())
+    context = failure.__context__
+    try:
+        raise failure
+    finally:
+        BaseException.__setattr__(failure, "__context__", context)
+
+
+def _restored_context(failure: Exception, stored: dict[str, Any]) -> BaseException | None:
+    """A context selects no handler, so its nearest known base replaces an unknown class."""
+    if stored.get("context_is_cause"):
+        return failure.__cause__
+    if context := stored.get("context"):
+        names = [context["type"], *context["bases"]]
+        for index, name in enumerate(names):
+            with suppress(UnknownClass):
+                return restored_error(context | {"type": name, "bases": names[index + 1 :]})
+    return None
 
 
 def _with_message(
