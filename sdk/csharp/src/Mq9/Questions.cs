@@ -28,6 +28,9 @@ public sealed record AskOptions
         init => (field, _hasDefault) = (value, true);
     }
 
+    /// <summary>The name gets no answer that was given to other words.</summary>
+    internal bool IsExact { get; init; }
+
     /// <summary>Returns the options with the type that the function expects.</summary>
     internal AskOptions Expecting<T>() =>
         Type is not null || Choices is not null

@@ -22,7 +22,7 @@ public sealed record MapOptions<TItem>
 /// <summary>The options of an approval.</summary>
 public sealed record ApproveOptions
 {
-    /// <inheritdoc cref="AskOptions.Name"/>
+    /// <summary>Names the question. Other words still need a new answer.</summary>
     public string? Name { get; init; }
 
     /// <summary>Without an answer in this time, the result is false.</summary>
@@ -141,13 +141,18 @@ public sealed partial class RunningTask
     ) => TimeoutAsync(name, deadline, stop => body(stop).WithoutResultAsync(), cancellationToken);
 
     /// <summary>Asks the caller for an approval. True only after a clear yes.</summary>
+    /// <remarks>
+    /// The yes belongs to the identical question. If a later run has other words, it asks again,
+    /// also with a name. So compute varying parts in a step.
+    /// </remarks>
     public async Task<bool> ApproveAsync(
         object? question,
         ApproveOptions? options = null,
         CancellationToken cancellationToken = default
     )
     {
-        var rules = new AskOptions { Name = options?.Name, Type = "boolean" };
+        // A yes to "Pay 5?" must not approve "Pay 5000?", whatever has changed the words.
+        var rules = new AskOptions { Name = options?.Name, Type = "boolean", IsExact = true };
         if (options?.Timeout is not { } duration)
         {
             return await AskAsync<bool>(question, rules, cancellationToken).ConfigureAwait(false);

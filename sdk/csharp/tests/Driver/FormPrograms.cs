@@ -7,6 +7,8 @@ internal sealed class FormPrograms(Func<string, CancellationToken, Task<object?>
 {
     private static readonly TimeSpan Day = TimeSpan.FromDays(1);
 
+    private int _offerRuns;
+
     public async Task<object?> RunAsync(RunningTask task, CancellationToken stop)
     {
         var payload = task.Message.As<JsonNode>();
@@ -35,6 +37,7 @@ internal sealed class FormPrograms(Func<string, CancellationToken, Task<object?>
             "deferral" => await DeferralAsync(task),
             "deadline" => await DeadlineAsync(task, items),
             "approvals" => await ApprovalsAsync(task, items),
+            "offer" => await OfferAsync(task, items),
             _ => await ValuesAsync(task),
         };
         await task.WaitForAsync<object>("end", stop);
@@ -86,6 +89,12 @@ internal sealed class FormPrograms(Func<string, CancellationToken, Task<object?>
             answers.Add(await task.ApproveAsync(item, new() { Name = "approval", Timeout = Day }));
         }
         return answers;
+    }
+
+    private Task<bool> OfferAsync(RunningTask task, string[] items)
+    {
+        var item = Interlocked.Increment(ref _offerRuns) == 1 ? items[0] : items[1];
+        return task.ApproveAsync(item, new() { Name = "approval" });
     }
 
     private Task<object?> StepAsync(RunningTask task, string name, string label) =>

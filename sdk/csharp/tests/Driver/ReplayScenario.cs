@@ -18,6 +18,7 @@ internal sealed class ReplayScenario(JsonNode scenario)
     private readonly Dictionary<Replays.Call, string> _labels = [];
     private long _floor;
     private long _retriedAt;
+    private long _correctedAt;
     private int _attempt;
     private string? _token; // of the latest pause
     private Replay _replay = null!;
@@ -44,8 +45,9 @@ internal sealed class ReplayScenario(JsonNode scenario)
             );
         }
         _retriedAt = Flag(run, "retried") ? _rows.Count : _retriedAt;
+        _correctedAt = Flag(run, "corrected") ? _rows.Count : _correctedAt;
         _replay = new(
-            new([.. _rows.Select(ToRow)], _floor, _retriedAt),
+            new([.. _rows.Select(ToRow)], _floor, _retriedAt, _correctedAt),
             Flag(run, "strict"),
             (string?)run["version"]
         );

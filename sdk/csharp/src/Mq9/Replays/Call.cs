@@ -85,7 +85,7 @@ internal sealed class Call(string kind, string name, string input)
     /// <summary>The input is an explicit key, and the cause does not count.</summary>
     public bool Keyed { get; set; }
 
-    /// <summary>Whether the call has no name of its own, so its position says nothing.</summary>
+    /// <summary>Its position says nothing: it has no name of its own, or is an approval.</summary>
     public bool Exact { get; set; }
 
     /// <summary>A replay may skip it.</summary>

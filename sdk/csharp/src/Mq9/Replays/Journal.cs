@@ -140,6 +140,7 @@ internal sealed class Journal
     public const int Format = 2;
 
     private readonly long _retriedAt;
+    private readonly long _correctedAt;
     private readonly Dictionary<long, Recorded> _byId = [];
     private readonly Dictionary<
         (string Kind, string Name, string Key, bool IsSaved),
@@ -150,10 +151,14 @@ internal sealed class Journal
     // The latest void has covered the records up to this id that follow this position.
     private (long Id, long Position) _voided;
 
-    /// <summary>The snapshot replaces the rows up to the floor. The last number is that of the row before a retry.</summary>
-    public Journal(List<Row> rows, long floor = 0, long retriedAt = 0)
+    /// <summary>The snapshot replaces the rows up to the floor.</summary>
+    /// <remarks>
+    /// <paramref name="retriedAt"/> is the number of the last row before the latest retry, and
+    /// <paramref name="correctedAt"/> that before the latest corrected input.
+    /// </remarks>
+    public Journal(List<Row> rows, long floor = 0, long retriedAt = 0, long correctedAt = 0)
     {
-        _retriedAt = retriedAt;
+        (_retriedAt, _correctedAt) = (retriedAt, correctedAt);
         Repairs = new(rows.Where(row => row.Kind == Kind.Repair));
         rows = rows.FindAll(row => row.Kind != Kind.Repair);
         foreach (var row in rows)
@@ -189,6 +194,16 @@ internal sealed class Journal
     public string? Version { get; private set; }
 
     public Repairs Repairs { get; }
+
+    /// <summary>Whether the call has succeeded before its task got a corrected input.</summary>
+    public bool HasResultForOldInput(Recorded record) =>
+        record is { HasSucceeded: true, Rows: [.., var last] } && last.Number <= _correctedAt;
+
+    /// <summary>The record in whose place an operator has let the call of this one run.</summary>
+    public Recorded? ReplacedBy(Recorded record) => _byId.GetValueOrDefault(record.Began.Replaces);
+
+    /// <summary>Takes over a record of the journal that a snapshot has closed.</summary>
+    public void Keep(Recorded record) => Records.Add(_byId[record.Id] = record);
 
     /// <summary>
     /// Returns the kind of the call to which a row belongs, or null if it belongs to none.

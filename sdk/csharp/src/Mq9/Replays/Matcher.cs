@@ -48,6 +48,10 @@ internal sealed class Matcher
 
     // The calls that have taken a record that is not equal, by the record's identity.
     private readonly Dictionary<(Identity, long? Cause), Call> _borrowers = [];
+    private readonly DisplacedRecords _displaced = new();
+
+    // How many results each kind, name and scope has from before a corrected input.
+    private readonly Dictionary<(string Kind, string Name, long Scope), int> _oldInputCounts = [];
 
     // The causes whose branches have matched by position.
     private readonly HashSet<long> _settledForks = [];
@@ -76,6 +80,11 @@ internal sealed class Matcher
             if (record.HasSucceeded)
             {
                 OnSucceeded(record);
+            }
+            if (journal.HasResultForOldInput(record))
+            {
+                var topic = (record.Kind, record.Name, record.Scope);
+                _oldInputCounts[topic] = _oldInputCounts.GetValueOrDefault(topic) + 1;
             }
         }
     }
@@ -422,6 +431,10 @@ internal sealed class Matcher
         {
             return false;
         }
+        if (!isConfirmed && MayBeCorrectedItem(call, record, peers))
+        {
+            return false;
+        }
         if (call.InSequence)
         {
             if (MayBeOfBranch(call))
@@ -448,6 +461,19 @@ internal sealed class Matcher
             return !(isChanged && Lockstep.MayHaveOtherWinner(call, record));
         }
         return Lockstep.HoldsFor(call, record);
+    }
+
+    /// <summary>
+    /// Whether a corrected input can have put another item at the position of this record.
+    /// </summary>
+    private bool MayBeCorrectedItem(Call call, Recorded record, Peers peers)
+    {
+        if (!_journal.HasResultForOldInput(record))
+        {
+            return false;
+        }
+        var hasSeveralItems = _oldInputCounts.GetValueOrDefault(call.Topic) > 1;
+        return hasSeveralItems && peers.DiffersInItem(call, record);
     }
 
     /// <summary>
@@ -582,7 +608,8 @@ internal sealed class Matcher
         var repeatsBranch = hasRecordedCause && !call.Forked; // it has made another call here
         var isBehindLimiter = Lockstep.HasLimiter && !call.InSequence && !repeatsBranch;
         var hasPassedAll = peers.Unclaimed.Max!.Id < call.Passed;
-        var hasOtherOrder = isBehindLimiter || hasPassedAll || call.Shuffled;
+        var isReordered = call.Shuffled && !MayCorrectUnclaimed(call, peers);
+        var hasOtherOrder = isBehindLimiter || hasPassedAll || isReordered;
         var isStable = IsStable(call) || (call.NamesItem && !Lockstep.MayNameWinner(call));
         if (hasOtherOrder && isStable && peers.DiffersFromUnclaimed(call))
         {
@@ -594,6 +621,16 @@ internal sealed class Matcher
             isBehindLimiter && !hasRecordedCause && peers.UnclaimedSingledOut(call) is null;
         return isOtherBranch && (peers.FirmCount == 0 || call.Kind == Kind.Sleep);
     }
+
+    /// <summary>
+    /// Whether the call can be one of these finished steps with a corrected value.
+    /// </summary>
+    /// <remarks>
+    /// The client sees no loop over a set, so it cannot tell that from another order of the items.
+    /// </remarks>
+    private bool MayCorrectUnclaimed(Call call, Peers peers) =>
+        _oldInputCounts.ContainsKey(call.Topic)
+        && peers.Unclaimed.Any(_journal.HasResultForOldInput);
 
     /// <summary>The record that a pause shows, and that an operator's decision concerns.</summary>
     private Recorded Nearest(Call call, Peers peers)
@@ -625,7 +662,8 @@ internal sealed class Matcher
         }
         var borrower =
             _borrowers.GetValueOrDefault((call.Identity, null))
-            ?? _borrowers.GetValueOrDefault((call.Identity, Index.CauseOf(call)));
+            ?? _borrowers.GetValueOrDefault((call.Identity, Index.CauseOf(call)))
+            ?? WorseBorrower(call);
         if (borrower is not null || !call.Twin)
         {
             return borrower;
@@ -634,6 +672,27 @@ internal sealed class Matcher
         var isReplayed = first.Record is { IsByName: false } && first.Id <= _journal.Last;
         return isReplayed && !Lockstep.HoldsFor(call, first.Record!) ? first : null;
     }
+
+    /// <summary>
+    /// Returns a call whose record fits this one better, and better than its own next record.
+    /// </summary>
+    private Call? WorseBorrower(Call call)
+    {
+        if (_displaced.CloserTo(call) is not { } found || found.Call.Record != found.Record)
+        {
+            return null;
+        }
+        var own = Index.NextInOrder(call).FirstOrDefault();
+        var distance = call.DifferingArguments(found.Record).Length;
+        var hasOwnRecord = own is not null && call.DifferingArguments(own).Length <= distance;
+        return hasOwnRecord ? null : found.Call;
+    }
+
+    /// <summary>
+    /// Returns a record that fits this call better than the one that has run in its place.
+    /// </summary>
+    public Recorded? RetiredForAnother(Call call) =>
+        _displaced.CloserTo(call)?.Record is { IsClaimed: false } record ? record : null;
 
     /// <summary>
     /// Returns a twin that may have the wrong record, because this call does not come.
@@ -719,6 +778,10 @@ internal sealed class Matcher
         }
 
         // If the call that fits this record better comes later, the task must pause.
+        if (_journal.ReplacedBy(record) is { } replaced)
+        {
+            _displaced.Add(call, replaced);
+        }
         if (record.IsByName || record.IsKeyed || record.IsSaved)
         {
             return;
@@ -727,11 +790,20 @@ internal sealed class Matcher
         if (!isEqual && (record.Work != call.Work || !lacksCaptured))
         {
             _borrowers[(record.Identity, null)] = call;
+            _displaced.Add(call, record);
         }
         else if (call.Args.Count == 0 && !call.InSequence && record.Cause != Index.CauseOf(call))
         {
             _borrowers[(record.Identity, record.Cause)] = call;
         }
+    }
+
+    /// <summary>Notes that an operator has let a call run in place of a record.</summary>
+    public void OnReplaced(Call call, Recorded record)
+    {
+        Index.Retire(record);
+        Lockstep.OnDiverged();
+        _displaced.Add(call, record);
     }
 
     /// <summary>

@@ -88,6 +88,10 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
             TakeEqual(call, record);
             return;
         }
+        if (TakeRetired(call))
+        {
+            return;
+        }
         CheckNotTaken(Matcher.Usurper(call));
         if (Index.UnclaimedCount > 0)
         {
@@ -352,7 +356,7 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
         var ahead = Journal.Records.FindAll(each => !each.IsClaimed && !Index.HasReadSnapshot);
         ahead.ForEach(each => (each.IsSaved, each.IsRequired, each.Cause) = (true, false, 0));
         Journal = new([]) { LastSaved = _last };
-        Journal.Records.AddRange(ahead);
+        ahead.ForEach(Journal.Keep);
         Matcher = new(Journal);
         _patches.Where(each => !each.Value).ToList().ForEach(each => _patches.Remove(each.Key));
         _expected.Clear();
@@ -471,6 +475,29 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
             TakeUnequal(call, record);
         }
         return _held.Count < count;
+    }
+
+    /// <summary>Pauses for a call that can own a retired record.</summary>
+    /// <remarks>
+    /// <c>run</c> has said that another call does not own the record, and not that nobody does.
+    /// </remarks>
+    /// <returns>Whether <c>accept</c> has given the record to the call.</returns>
+    private bool TakeRetired(Call call)
+    {
+        if (Matcher.RetiredForAnother(call) is not { } record)
+        {
+            return false;
+        }
+        var repair = _repairs.Find(call, record);
+        if (repair == Repair.None)
+        {
+            throw Matcher.Mismatch(new(call, record));
+        }
+        if (repair == Repair.Accept)
+        {
+            Claim(call, record);
+        }
+        return repair == Repair.Accept;
     }
 
     /// <summary>Pauses for a call with a foreign record, unless an operator accepts it.</summary>
@@ -642,8 +669,7 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
 
     private void RunInstead(Call call, Recorded record)
     {
-        Index.Retire(record);
-        Matcher.Lockstep.OnDiverged();
+        Matcher.OnReplaced(call, record);
         _firstReplacedId = Math.Min(_firstReplacedId, record.Id);
         Begin(call, replaced: record);
     }

@@ -58,7 +58,8 @@ internal sealed class Asking<T>(Run run, object? value, AskOptions options)
         var input = CallInput.Of(_question);
         var call = run.Describe(Kind.Answer, options.Name ?? CallNames.Question, input);
         call.Args = CallArguments.Of(run.Secret, "question", input);
-        (call.Placed, call.Exact) = (options.Name is not null, options.Name is null);
+        call.Placed = options.Name is not null;
+        call.Exact = options.IsExact || options.Name is null;
         call.IsBare = true; // equal words can concern different things
         return call;
     }

@@ -196,5 +196,6 @@ internal sealed record StepsReply(
     int? Journal,
     JsonElement? Snapshot,
     bool SnapshotObject,
-    bool Corrected
+    bool Corrected,
+    long CorrectedAt
 ) : Reply;

@@ -141,7 +141,7 @@ internal sealed class Run
     public Run(RunningTask task, StepStore store, long floor, IEnding ending)
     {
         (Owner, Store, Floor, IsCollecting) = (task, store, floor, ending is Cleanup);
-        var journal = new Journal([.. store.Rows], floor, store.RetriedAt);
+        var journal = new Journal([.. store.Rows], floor, store.RetriedAt, store.CorrectedAt);
         _shapes = [.. journal.Records.Select(each => (each.Began.Name, each.Began.Shape))];
         Waits = new(ending, this);
         Writer = new(Link, store, Waits);

@@ -90,7 +90,7 @@ internal sealed class Step<T>(Run run, StepPlan plan, CancellationToken cancella
 
         // A text or a number names an item, for example of a set whose order differs between runs.
         call.Shuffled = plan.Input is [not ((byte)'{' or (byte)'['), ..] && run.KnowsShape(call);
-        call.NamesItem = call.Shuffled && !Link.Place.IsStrict && !run.Store.HasCorrectedInput;
+        call.NamesItem = call.Shuffled && !Link.Place.IsStrict && !run.Store.MayHaveRowsOfOldInput;
         var result = await run.PerformAsync(
                 call,
                 opened => opened.IsNew ? TryUntilEndedAsync(opened) : ReplayedAsync(opened),

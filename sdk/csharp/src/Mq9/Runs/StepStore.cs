@@ -41,8 +41,16 @@ internal sealed class StepStore(TaskLink link, string name)
     /// <summary>The number of the last row before the latest retry.</summary>
     public long RetriedAt { get; private set; }
 
-    /// <summary>The rows can be those of another input.</summary>
+    /// <summary>The rows can have an answer for another input.</summary>
     public bool HasCorrectedInput { get; private set; }
+
+    /// <summary>The number of the last row before the latest corrected input.</summary>
+    public long CorrectedAt { get; private set; }
+
+    /// <summary>
+    /// Whether a corrected input has kept rows. An older broker reports only kept answers.
+    /// </summary>
+    public bool MayHaveRowsOfOldInput => CorrectedAt > 0 || HasCorrectedInput;
 
     /// <summary>The time of the broker.</summary>
     public long NowMs => MonotonicMs + Volatile.Read(ref _offsetMs);
@@ -76,7 +84,8 @@ internal sealed class StepStore(TaskLink link, string name)
                 )
                 .ConfigureAwait(false);
             OnReply(reply.NowMs);
-            (Format, HasCorrectedInput) = (reply.Journal ?? 1, reply.Corrected);
+            Format = reply.Journal ?? 1;
+            (HasCorrectedInput, CorrectedAt) = (reply.Corrected, reply.CorrectedAt);
             _rows = _rows.AddRange((reply.Steps ?? []).Select(each => each.ToRow()));
             (Round, RetriedAt, after) = (reply.Round, reply.RetriedAt, reply.Next);
         } while (after > 0);

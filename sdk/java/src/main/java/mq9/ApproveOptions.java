@@ -7,7 +7,7 @@ public final class ApproveOptions {
     String name; // or null
     Duration timeout; // or null
 
-    /** See {@link AskOptions#name}. */
+    /** Names the question. The run then stores steps. Other words still need a new answer. */
     public ApproveOptions name(String text) {
         name = text;
         return this;

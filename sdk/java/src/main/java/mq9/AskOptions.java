@@ -27,6 +27,7 @@ public final class AskOptions extends Options<AskOptions> {
                     List.of(List.class));
 
     String name; // or null. The broker does not get it as a rule
+    boolean isExact; // the name gets no answer that was given to other words
 
     /**
      * Names the question, so that a later run finds its answer also if the wording differs. The run
@@ -71,6 +72,7 @@ public final class AskOptions extends Options<AskOptions> {
                     }
                 });
         copy.fields.putAll(fields);
+        copy.isExact = isExact;
         return copy.name(name);
     }
 

@@ -68,7 +68,7 @@ final class Asking {
                         options.name == null ? CallNames.QUESTION : options.name,
                         CallNames.input(question));
         call.isPlaced = options.name != null;
-        call.isExact = options.name == null;
+        call.isExact = options.isExact || options.name == null;
         call.args = Arguments.of(run.secret, "question", CallNames.input(question));
         call.unseen = new Object(); // equal words can concern different things
         return call;

@@ -40,7 +40,7 @@ final class Call {
 
     // How it is matched.
     boolean isKeyed; // the input is an explicit key
-    boolean isExact; // it has no name of its own, so its position says nothing
+    boolean isExact; // its position says nothing: it has no name of its own, or is an approval
     boolean isOptional; // a replay may skip it
     boolean isDecision; // it is a step of a form or a race, which can wait for other calls
     boolean isPlaced; // it gets a place: its number among the calls with this name

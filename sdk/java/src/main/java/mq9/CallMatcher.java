@@ -62,6 +62,11 @@ final class CallMatcher {
      */
     private final Map<List<Object>, Call> borrowers = new HashMap<>();
 
+    private final DisplacedRecords displaced = new DisplacedRecords();
+
+    /** How many results each kind, name and scope has from before a corrected input. */
+    private final Map<List<Object>, Integer> oldInputCounts = new HashMap<>();
+
     /** By scope: its latest twin. */
     private final Map<Long, Call> scopeTwins = new HashMap<>();
 
@@ -93,6 +98,10 @@ final class CallMatcher {
             }
             if (record.hasSucceeded()) {
                 onSucceeded(record);
+            }
+            if (journal.hasResultForOldInput(record)) {
+                List<Object> topic = List.of(record.began.kind, record.began.name, record.scope());
+                oldInputCounts.merge(topic, 1, Integer::sum);
             }
         }
     }
@@ -403,6 +412,9 @@ final class CallMatcher {
         if (isRefuted || index.hasOlderForm(call, record) || !hasCertainOrder(call, record)) {
             return false;
         }
+        if (!isConfirmed && mayBeCorrectedItem(call, record, peers)) {
+            return false;
+        }
         if (call.isInSequence()) {
             if (mayBeOfBranch(call)) {
                 return false;
@@ -426,6 +438,15 @@ final class CallMatcher {
                     || !lockstep.mayHaveOtherWinner(call, record);
         }
         return lockstep.holdsFor(call, record);
+    }
+
+    /** Whether a corrected input can have put another item at the position of this record. */
+    private boolean mayBeCorrectedItem(Call call, Recorded record, Peers peers) {
+        if (!journal.hasResultForOldInput(record)) {
+            return false;
+        }
+        boolean hasSeveralItems = oldInputCounts.getOrDefault(call.topic(), 0) > 1;
+        return hasSeveralItems && peers.differsInItem(call, record);
     }
 
     /** Whether a finished call may belong to the path that an error has taken before a retry. */
@@ -537,7 +558,8 @@ final class CallMatcher {
         boolean repeatsBranch = hasRecordedCause && !call.isForked; // it has made another call here
         boolean isBehindLimiter = lockstep.hasLimiter && !call.isInSequence() && !repeatsBranch;
         boolean hasPassedAll = peers.unclaimed.lastKey() < call.passed;
-        boolean hasOtherOrder = isBehindLimiter || hasPassedAll || call.isShuffled;
+        boolean isReordered = call.isShuffled && !mayCorrectUnclaimed(call, peers);
+        boolean hasOtherOrder = isBehindLimiter || hasPassedAll || isReordered;
         boolean isStable = isStable(call) || (call.namesItem && !lockstep.mayNameWinner(call));
         if (hasOtherOrder && isStable && peers.differsFromUnclaimed(call)) {
             return true;
@@ -546,6 +568,15 @@ final class CallMatcher {
         boolean isOtherBranch =
                 isBehindLimiter && !hasRecordedCause && peers.unclaimedSingledOut(call) == null;
         return isOtherBranch && (peers.firmCount == 0 || call.kind.equals(Row.SLEEP));
+    }
+
+    /**
+     * Whether the call can be one of these finished steps with a corrected value. The client sees
+     * no loop over a set, so it cannot tell that from another order of the items.
+     */
+    private boolean mayCorrectUnclaimed(Call call, Peers peers) {
+        return oldInputCounts.containsKey(call.topic())
+                && peers.unclaimed.values().stream().anyMatch(journal::hasResultForOldInput);
     }
 
     /** The record that a pause shows, and that the decision of an operator concerns. */
@@ -593,6 +624,9 @@ final class CallMatcher {
             return null;
         }
         Call borrower = borrowers.getOrDefault(call.identity(), borrowers.get(twinKey(call)));
+        if (borrower == null) {
+            borrower = worseBorrower(call);
+        }
         if (borrower != null) {
             return borrower;
         }
@@ -602,6 +636,24 @@ final class CallMatcher {
         }
         boolean isReplayed = first.record.began.id <= journal.last && !first.record.isByName;
         return isReplayed && !lockstep.holdsFor(call, first.record) ? first : null;
+    }
+
+    /** A call whose record fits this one better, and better than its own next record. Or null. */
+    private Call worseBorrower(Call call) {
+        DisplacedRecords.Displacement found = displaced.closerTo(call);
+        if (found == null || found.call().record != found.record()) {
+            return null;
+        }
+        Recorded own = index.nextInOrder(call).findFirst().orElse(null);
+        int distance = call.differingArguments(found.record()).size();
+        boolean hasOwnRecord = own != null && call.differingArguments(own).size() <= distance;
+        return hasOwnRecord ? null : found.call();
+    }
+
+    /** A record that fits this call better than the one that has run in its place, or null. */
+    Recorded retiredForAnother(Call call) {
+        DisplacedRecords.Displacement found = displaced.closerTo(call);
+        return found == null || found.record().isClaimed ? null : found.record();
     }
 
     /**
@@ -673,6 +725,10 @@ final class CallMatcher {
             settledForks.add(record.cause);
         }
         // If the call that fits this record better comes later, the task must pause.
+        Recorded replaced = journal.replacedBy(record);
+        if (replaced != null) {
+            displaced.add(call, replaced);
+        }
         if (record.isByName || record.isKeyed() || record.isSaved) {
             return;
         }
@@ -681,11 +737,19 @@ final class CallMatcher {
         boolean hasOtherWork = !record.began.work.equals(call.work);
         if (!isEqual && (hasOtherWork || !lacksCaptured)) {
             borrowers.put(record.identity(), call);
+            displaced.add(call, record);
         } else if (call.args.isEmpty()
                 && !call.isInSequence()
                 && record.cause != index.causeOf(call)) {
             borrowers.put(twinKey(record), call);
         }
+    }
+
+    /** Notes that an operator has let a call run in place of a record. */
+    void onReplaced(Call call, Recorded record) {
+        index.retire(record);
+        lockstep.onDiverged();
+        displaced.add(call, record);
     }
 
     /** A call has succeeded. If it had failed before, no run enters its handler again. */

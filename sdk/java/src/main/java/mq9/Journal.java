@@ -18,6 +18,7 @@ final class Journal {
     String version = "";
     final List<Row> repairs;
     private final long retriedAt;
+    private final long correctedAt;
     private final Map<Long, Recorded> byId = new HashMap<>();
     private final Map<List<Object>, Recorded> openByKey = new HashMap<>();
     private Recorded lastMain; // or null
@@ -29,9 +30,11 @@ final class Journal {
     /**
      * @param floor the snapshot replaces the rows up to this number
      * @param retriedAt the last row before the latest retry
+     * @param correctedAt the last row before the latest corrected input
      */
-    Journal(List<Row> rows, long floor, long retriedAt) {
+    Journal(List<Row> rows, long floor, long retriedAt, long correctedAt) {
         this.retriedAt = retriedAt;
+        this.correctedAt = correctedAt;
         this.repairs = rows.stream().filter(row -> row.kind.equals(Row.REPAIR)).toList();
         for (Row row : rows) {
             boolean isSaved = row.number <= floor;
@@ -51,6 +54,23 @@ final class Journal {
         }
         records.forEach(
                 record -> record.cause = record.began.cause > lastSaved ? record.began.cause : 0);
+    }
+
+    /** Whether the call has succeeded before the input of its task was corrected. */
+    boolean hasResultForOldInput(Recorded record) {
+        Row row = record.lastRow();
+        return record.hasSucceeded() && row != null && row.number <= correctedAt;
+    }
+
+    /** The record in whose place an operator has let the call of this one run, or null. */
+    Recorded replacedBy(Recorded record) {
+        return byId.get(record.began.replaces);
+    }
+
+    /** Takes over a record of the journal that a snapshot has closed. */
+    void keep(Recorded record) {
+        records.add(record);
+        byId.put(record.began.id, record);
     }
 
     /** Returns the kind of the call to which a row belongs, or null if it belongs to none. */

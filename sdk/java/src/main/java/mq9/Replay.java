@@ -114,6 +114,9 @@ final class Replay {
             takeEqual(call, record);
             return;
         }
+        if (takeRetired(call)) {
+            return;
+        }
         checkNotTaken(matcher.usurper(call));
         if (matcher.index.unclaimedCount > 0) {
             unplaced.add(call);
@@ -407,6 +410,25 @@ final class Replay {
         return held.size() < count;
     }
 
+    /**
+     * Pauses for a call that can own a retired record: {@code run} has said that another call does
+     * not own it, and not that nobody does. Returns whether {@code accept} has given it the record.
+     */
+    private boolean takeRetired(Call call) {
+        Recorded record = matcher.retiredForAnother(call);
+        if (record == null) {
+            return false;
+        }
+        Decision decision = repairs.find(call, record);
+        if (decision == Decision.NONE) {
+            throw matcher.mismatch(call, record);
+        }
+        if (decision == Decision.ACCEPT) {
+            claim(call, record);
+        }
+        return decision == Decision.ACCEPT;
+    }
+
     /** Pauses for a call that has a foreign record, unless an operator has accepted that. */
     private void checkNotTaken(Call usurper) {
         if (usurper != null && repairs.find(usurper, usurper.record) != Decision.ACCEPT) {
@@ -569,8 +591,7 @@ final class Replay {
     }
 
     private void runInstead(Call call, Recorded replaced) {
-        matcher.index.retire(replaced);
-        matcher.lockstep.onDiverged();
+        matcher.onReplaced(call, replaced);
         firstReplacedId = Math.min(firstReplacedId, replaced.began.id);
         begin(call);
         call.record.began.replaces = replaced.began.id;
@@ -642,12 +663,12 @@ final class Replay {
                 journal.records.stream()
                         .filter(each -> !each.isClaimed && !matcher.index.hasReadSnapshot)
                         .toList();
-        journal = new Journal(List.of(), 0, 0);
+        journal = new Journal(List.of(), 0, 0, 0);
         for (Recorded record : ahead) {
             record.isSaved = true;
             record.cause = 0;
             record.isRequired = false;
-            journal.records.add(record);
+            journal.keep(record);
         }
         journal.lastSaved = last;
         matcher = new CallMatcher(journal);

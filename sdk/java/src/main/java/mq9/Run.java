@@ -70,7 +70,12 @@ final class Run {
         this.waits = new Waits(receiver, this);
         this.writer = new RowWriter(link, store, waits);
         this.sends = new Sends(this);
-        Journal journal = new Journal(List.copyOf(store.rows.values()), floor, store.retriedAt);
+        Journal journal =
+                new Journal(
+                        List.copyOf(store.rows.values()),
+                        floor,
+                        store.retriedAt,
+                        store.correctedAt);
 
         journal.records.forEach(
                 record -> shapes.add(List.of(record.began.name, record.began.shape)));

@@ -209,7 +209,11 @@ public final class RunningTask {
         return get("timeout", () -> new Timeout(runOfCaller(), name));
     }
 
-    /** Asks the caller, and returns true only for a yes. See {@link #ask(Object, Class)}. */
+    /**
+     * Asks the caller, and returns true only for a yes to the identical question. If a later run
+     * has other words, it asks again, also with a name. So compute varying parts in a step. See
+     * {@link #ask(Object, Class)}.
+     */
     public boolean approve(Object question) {
         return approve(question, new ApproveOptions());
     }
@@ -217,6 +221,7 @@ public final class RunningTask {
     /** Asks for an approval with a name, or with a time after which it returns false. */
     public boolean approve(Object question, ApproveOptions options) {
         AskOptions rules = new AskOptions().name(options.name);
+        rules.isExact = true; // a yes to "Pay 5?" must not approve "Pay 5000?"
         StepFunction<Boolean, RuntimeException> asking =
                 () -> Boolean.TRUE.equals(ask(question, Boolean.class, rules));
         if (options.timeout == null) {

@@ -111,7 +111,7 @@ final class Step {
         call.namesItem =
                 call.isShuffled
                         && !run.link.place.release().isStrict()
-                        && !run.store.hasCorrectedInput;
+                        && !run.store.mayHaveRowsOfOldInput();
         List<Object> parts = new ArrayList<>();
         T result =
                 run.perform(

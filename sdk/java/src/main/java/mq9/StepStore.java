@@ -24,13 +24,19 @@ final class StepStore {
     volatile long format; // of the journals that the broker can store; 0 until it has replied
     long round; // how often a retry has dropped rows
     long retriedAt; // the number of the last row before the latest retry
-    boolean hasCorrectedInput; // the rows can be those of another input
+    boolean hasCorrectedInput; // the rows can have an answer for another input
+    long correctedAt; // the number of the last row before the latest corrected input
     private final TaskLink link;
     private volatile long offsetMs = System.currentTimeMillis() - monotonicMs();
 
     StepStore(TaskLink link, String name) {
         this.link = link;
         this.name = name;
+    }
+
+    /** Whether a corrected input has kept rows. An older broker reports only kept answers. */
+    boolean mayHaveRowsOfOldInput() {
+        return correctedAt > 0 || hasCorrectedInput;
     }
 
     private static long monotonicMs() {
@@ -73,6 +79,7 @@ final class StepStore {
             format = Math.max(reply.number("journal"), 1);
             round = reply.number("round");
             hasCorrectedInput = reply.flag("corrected");
+            correctedAt = reply.number("corrected_at");
             retriedAt = reply.number("retried_at");
             after = reply.number("next");
         } while (after != 0);

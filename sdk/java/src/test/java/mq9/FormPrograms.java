@@ -4,13 +4,18 @@ import java.time.Duration;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.List;
+import java.util.concurrent.atomic.AtomicInteger;
 
 /** The programs of sdk/conformance/python_forms.py. */
-record FormPrograms(Runs runs) implements WorkFunction {
+record FormPrograms(Runs runs, AtomicInteger offerRuns) implements WorkFunction {
     private static final Duration DAY = Duration.ofDays(1);
     private static final MapOptions<String> TWO_AT_A_TIME = new MapOptions<String>().limit(2);
 
     private record Payload(String program, List<String> items) {}
+
+    FormPrograms(Runs runs) {
+        this(runs, new AtomicInteger());
+    }
 
     @Override
     public Object run(RunningTask task) throws Exception {
@@ -31,6 +36,7 @@ record FormPrograms(Runs runs) implements WorkFunction {
                     case "deadline" -> deadline(task, items);
                     case "approvals" ->
                             items.stream().map(item -> task.approve(item, forADay)).toList();
+                    case "offer" -> offer(task, items);
                     case "values" -> values(task);
                     default -> throw new IllegalArgumentException(payload.program);
                 };
@@ -100,6 +106,11 @@ record FormPrograms(Runs runs) implements WorkFunction {
             arrived.add("expired");
         }
         return arrived;
+    }
+
+    private boolean offer(RunningTask task, List<String> items) {
+        String item = items.get(offerRuns.incrementAndGet() == 1 ? 0 : 1);
+        return task.approve(item, new ApproveOptions().name("approval"));
     }
 
     private Object values(RunningTask task) throws Exception {

@@ -17,6 +17,7 @@ final class ReplayScenario {
     private final Map<Call, String> labels = new HashMap<>();
     private long floor;
     private long retriedAt;
+    private long correctedAt;
     private long attempt;
     private String token = ""; // of the latest pause
     private Replay replay;
@@ -49,11 +50,12 @@ final class ReplayScenario {
                             rows.size() + 1));
         }
         retriedAt = run.flag("retried") ? rows.size() : retriedAt;
+        correctedAt = run.flag("corrected") ? rows.size() : correctedAt;
         List<Row> stored =
                 rows.stream().map(row -> Row.from(Fields.of(Json.normalized(row, "row")))).toList();
         replay =
                 new Replay(
-                        new Journal(stored, floor, retriedAt),
+                        new Journal(stored, floor, retriedAt, correctedAt),
                         run.flag("strict"),
                         run.text("version"));
         return run.list("script").stream().map(this::follow).toList();
