@@ -141,10 +141,10 @@ class Replay:
         if (record := self.matcher.equal(call)) is not None:
             self._take_equal(call, record)
             return
-        if self._take_retired(call):
-            return
 
         self._check_not_taken(self.matcher.usurper(call))
+        if self._take_displaced(call):
+            return
         if self.matcher.index.unclaimed_count:
             self.unplaced[call] = None
         # Neither order nor arguments tell such twins apart, so a replay of this run would pause.
@@ -428,11 +428,13 @@ class Replay:
             self._warn(Mismatch(CHANGED, record, call, token=token_for(call, record)))
         self._claim(call, record)
 
-    def _take_retired(self, call: Call) -> bool:
-        """Pause for a call that can own a retired record. Return whether `accept` has given it one.
+    def _take_displaced(self, call: Call) -> bool:
+        """Pause for a call that can own a displaced record. Return whether it has got that record.
 
-        `run` has said that another call does not own the record, and not that nobody does.
+        `run` has said that another call does not own the record, and not that nobody does. A call
+        is checked again before it begins, because a sibling can displace its record meanwhile.
         """
+        self._check_not_taken(self.matcher.worse_borrower(call))
         record = self.matcher.retired_for_another(call)
         if record is None:
             return False
@@ -565,12 +567,16 @@ class Replay:
 
     def _run_instead(self, call: Call, record: Record) -> None:
         """Let a call run as a new one in place of a record, as an operator has decided."""
+        if self._take_displaced(call):
+            return
         self.matcher.on_replaced(call, record)
         self._first_replaced_id = min(self._first_replaced_id, record.began.id)
         self._begin(call, replaced=record)
 
     def _begin(self, call: Call, *, replaced: Record | None = None) -> None:
         """Give a new call a record of its own, so that its work can begin."""
+        if replaced is None and self._take_displaced(call):
+            return
         self._record_canceled_before(call)
         began = self._announce(call)
         if replaced is not None:

@@ -378,7 +378,7 @@ class Matcher:
             return False
         if not self._has_certain_order(call, record):
             return False
-        if not is_confirmed and self._may_be_corrected_item(call, record, peers):
+        if self._may_be_corrected_item(call, record, peers):
             return False
         if call.in_sequence:
             is_passed = record.began.id < call.passed
@@ -500,7 +500,9 @@ class Matcher:
         """
         if call.kind == ANSWER and call.exact:
             # A release can reword a question. If that happens again, its text varies in each run.
-            return len(peers.unclaimed) == 1
+            # A named approval that the task may have acted on needs a decision instead.
+            is_used_approval = call.placed and next(iter(peers.unclaimed)).ended is not None
+            return len(peers.unclaimed) == 1 and not is_used_approval
         return self._is_other_item(call, peers) or self._is_other_branch(call, peers)
 
     def _is_other_item(self, call: Call, peers: Peers) -> bool:
@@ -578,18 +580,16 @@ class Matcher:
         twin_key = self._twin_key(call)
         if borrower := self._borrowers.get(identity_of(call)) or self._borrowers.get(twin_key):
             return borrower
-        if borrower := self._worse_borrower(call):
-            return borrower
         first = self._first_equal.get(twin_key)
         if first is None or first.record is None or not call.twin:
             return None
         is_replayed = first.record.began.id <= self._journal.last and not first.record.is_by_name
         return first if is_replayed and not self.lockstep.holds_for(call, first.record) else None
 
-    def _worse_borrower(self, call: Call) -> Call | None:
+    def worse_borrower(self, call: Call) -> Call | None:
         """Return a call whose record fits this one better, and better than its own next record."""
         found = self._displaced.closer_to(call)
-        if found is None or found.call.record is not found.record:
+        if found is None or not found.record.is_claimed:
             return None
         own = next(self.index.next_in_order(call), None)
         distance = len(differing_arguments(call, found.record))
