@@ -166,7 +166,7 @@ def _saved_answer(
     saved = [each for each in snapshot.answered if each.is_saved]
     key = f"{call.input}.0"
     asked = next((each for each in saved if not each.is_used and each.row.key == key), None)
-    if asked is None or not call.exact:
+    if asked is None or call.placed:
         return None
     newer = [each for each in snapshot.answered if not each.is_saved]
     newer_inputs = {
