@@ -512,8 +512,15 @@ class Matcher:
         new token would look like a new item.
         """
         has_passed_all = next(reversed(peers.unclaimed)).began.id < call.passed
-        has_other_order = call.shuffled or has_passed_all or self._is_behind_limiter(call, peers)
+        is_reordered = call.shuffled and not self._may_correct_unclaimed(call, peers)
+        has_other_order = is_reordered or has_passed_all or self._is_behind_limiter(call, peers)
         return has_other_order and self._is_stable(call) and peers.differs_from_unclaimed(call)
+
+    def _may_correct_unclaimed(self, call: Call, peers: Peers) -> bool:
+        """Whether the call can be one of these finished steps with a corrected value."""
+        if (call.kind, call.name, call.scope) not in self._old_input_counts:
+            return False
+        return any(map(self._journal.has_result_for_old_input, peers.unclaimed))
 
     def _is_other_branch(self, call: Call, peers: Peers) -> bool:
         """Whether the call holds the semaphore for which the owners of these records wait.
