@@ -8,6 +8,7 @@ const DAY_MS = 86_400_000;
 export function formPrograms(tryStep) {
   // The label is no input of the step: only the form tells equal calls apart.
   const step = (task, name, label) => task.step(name, ({ key }) => tryStep(label, key));
+  let offerRuns = 0;
   const programs = {
     async orders(task, items) {
       const order = async (item) => {
@@ -59,6 +60,10 @@ export function formPrograms(tryStep) {
       for (const item of items)
         results.push(await task.approve(item, { name: "approval", timeoutMs: DAY_MS }));
       return results;
+    },
+    offer(task, items) {
+      offerRuns++;
+      return task.approve(offerRuns === 1 ? items[0] : items[1], { name: "approval" });
     },
     async values(task) {
       const text = `${(await task.now()).getTime()} ${await task.uuid()} ${(await task.random())()}`;

@@ -274,5 +274,6 @@ const { status, stderr } = spawnSync(process.execPath, ["--input-type=module", "
 assert.equal(status, 1);
 assert.match(stderr, /MAILBOX_NOT_FOUND/);
 await import("./frames.js");
+await import("./step-results.js");
 await import("./simulation.js");
 console.log("done");

@@ -76,6 +76,25 @@ describe("replay", { concurrency: true }, () => {
     assert.deepEqual(bookings, [["ann", "ann"]]);
   });
 
+  test("after `run` for an inserted call, the owner pauses only if it has a token", async () => {
+    for (const hasToken of [false, true]) {
+      const paid = [];
+      const { task } = await start(async (task, run) => {
+        const token = hasToken ? run : 0;
+        for (const payee of run === 1 ? ["ann"] : ["fee", "ann"])
+          await task.step("pay", () => paid.push(payee), { input: { payee, token } });
+        if (run === 1) throw new RetryLater(0);
+      });
+      for (const decision of hasToken ? ["run", "accept"] : ["run"]) {
+        const status = await until(task, "paused");
+        assert.match(JSON.stringify(status), /replays\.js:\d+/);
+        await task.decide(decision, { generation: status.generation });
+      }
+      await task.result(DEADLINE);
+      assert.deepEqual(paid, ["ann", "fee"]);
+    }
+  });
+
   test("errors, refusals and timeouts of the program replay", async () => {
     const missing = `missing.${Date.now()}`;
     const seen = await twice(async (task, run) => {

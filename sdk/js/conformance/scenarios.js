@@ -14,8 +14,9 @@ export function replayScenario({ rows = [], runs }) {
       task.rows.push(newRow("repair", decision, { number: task.rows.length + 1 }));
     }
     if (run.retried) task.retriedAt = task.rows.length;
+    if (run.corrected) task.correctedAt = task.rows.length;
     const replay = new Replay(
-      new Journal(structuredClone(task.rows), task.floor, task.retriedAt),
+      new Journal(structuredClone(task.rows), task.floor, task.retriedAt, task.correctedAt),
       run,
     );
     const actions = operations(task, replay);

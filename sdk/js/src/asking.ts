@@ -29,8 +29,13 @@ interface Asking {
   trace?: WaitTrace;
 }
 
-/** See `RunningTask.ask`. */
-export async function ask(run: Run, given: unknown, options: AskOptions): Promise<unknown> {
+/** See `RunningTask.ask`. With `isExact`, a name gets no answer that was given to other words. */
+export async function ask(
+  run: Run,
+  given: unknown,
+  options: AskOptions,
+  { isExact = false } = {},
+): Promise<unknown> {
   if (!run.link.current.task)
     throw new TaskFailed("nobody can answer, because the message was not sent with `submit`");
   const question = jsonCopy(given, "question"); // as the next run finds it
@@ -40,6 +45,7 @@ export async function ask(run: Run, given: unknown, options: AskOptions): Promis
   const signal = run.signalFor(options.signal);
   const trace = WaitTrace.begin(run, "answer", options.name);
   let described = callFields(run, question, options.name);
+  described.exact ||= isExact;
   for (;;) {
     const { call, value } = await run.perform(described, {
       signal,

@@ -61,6 +61,7 @@ export class CallOrder {
       const isAlone = this.#open.has(call) && openCount === 1 && !isBusy && !siblings.has(topic);
       const raced = isRaced || origin.activity.hasWinner;
       if (isAlone) this.replay.onAlone(call, { raced });
+      this.replay.onOrderKnown(call);
       if (!call.inSequence) this.#originsOf(origin).set(origin.number, siblings.add(topic));
     }
   }

@@ -96,8 +96,9 @@ export class Dispatcher {
       operation.signal?.addEventListener("abort", pending.onAbort);
       this.#tell(() => {
         this.order.onCall(call, origin);
-        replay.call(call);
-        if (replay.unplaced.has(call) && this.owner.showsSites) call.site = callingLine();
+        replay.call(call, { mayJoinSequence: true });
+        const mayPause = replay.unplaced.has(call) || replay.matcher.retiredForAnother(call);
+        if (mayPause && this.owner.showsSites) call.site = callingLine();
         operation.onCalled?.(call);
       });
       this.schedule();

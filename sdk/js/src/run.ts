@@ -113,7 +113,8 @@ export class Run {
     this.floor = parts.snapshot.floor;
     this.waits = parts.waits;
     this.branches = parts.branches;
-    this.replay = new Replay(new Journal(store.rows, parts.snapshot.floor, store.retriedAt), parts);
+    const journal = new Journal(store.rows, this.floor, store.retriedAt, store.correctedAt);
+    this.replay = new Replay(journal, parts);
     this.replay.matcher.index.hasReadSnapshot = this.snapshot.isRead;
     // A yes to "Pay 5?" must not approve "Pay 5000?".
     if (store.hasCorrectedInput) this.replay.matcher.lockstep.onDiverged();

@@ -281,9 +281,17 @@ export class RunningTask {
     );
   }
 
-  /** Ask the caller for a yes or a no. True only after a yes, and false after `timeoutMs`. */
+  /**
+   * Ask the caller for a yes or a no. True only after a yes, and false after `timeoutMs`.
+   *
+   * An answer counts only for the identical question, also with a `name`. Other words are asked
+   * again, and words that differ in each run pause the task.
+   */
   approve(question: unknown, options: ApproveOptions = {}): Promise<boolean> {
-    return this.#form("approve", (run, scope) => approve(run, scope, question, options));
+    // A yes to "Pay 5?" must not approve "Pay 5000?", whatever has changed the words.
+    const askExactly = (rules: AskOptions) =>
+      this.#call("ask", (run) => ask(run, question, rules, { isExact: true }));
+    return this.#form("approve", (run, scope) => approve(run, scope, askExactly, options));
   }
 
   /** The time of the broker at the first run of this call. */

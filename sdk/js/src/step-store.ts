@@ -30,8 +30,10 @@ export interface NewRow {
 export class StepStore {
   /** How often a retry has dropped rows. */
   round = 0;
-  /** The rows can be those of another input. */
+  /** The rows can have an answer for another input. */
   hasCorrectedInput = false;
+  /** The number of the last row before the latest corrected input. */
+  correctedAt = 0;
   /** The number of the last row before the latest retry. */
   retriedAt = 0;
   /** The rows that the broker has, in their order. */
@@ -69,6 +71,7 @@ export class StepStore {
     this.round = reply.round ?? 0;
     this.retriedAt = reply.retried_at ?? 0;
     this.hasCorrectedInput = Boolean(reply.corrected);
+    this.correctedAt = reply.corrected_at ?? 0;
     this.hasJournal = reply.journal >= FORMAT;
     this.rows = rows;
     this.onReply(reply);

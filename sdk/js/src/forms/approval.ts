@@ -8,21 +8,21 @@ import { Timeout } from "./timeout.js";
 
 /** The options of `RunningTask.approve`. */
 export interface ApproveOptions {
-  /** With a name, a later run finds the answer although the wording has changed. */
+  /** The name in the journal. Also with a name, an answer counts only for the same words. */
   name?: string;
   /** Without an answer in this time, the result is false. */
   timeoutMs?: number;
 }
 
-/** See `RunningTask.approve`. */
+/** See `RunningTask.approve`. `ask` has its question, and takes the options. */
 export async function approve(
   run: Run,
   scope: Scope,
-  question: unknown,
+  ask: (options: AskOptions) => Promise<unknown>,
   { name, timeoutMs }: ApproveOptions,
 ): Promise<boolean> {
   const isApproved = async (options?: AskOptions) =>
-    (await scope.task.ask(question, { name, type: "boolean", ...options })) === true;
+    (await ask({ name, type: "boolean", ...options })) === true;
   if (timeoutMs === undefined) return isApproved();
   if (!run.link.seal) return isApproved({ timeoutMs, default: false });
 

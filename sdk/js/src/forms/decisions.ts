@@ -18,6 +18,12 @@ const ID_DIGITS = 12;
 
 type Choose<T> = (id: string) => T | Promise<T>;
 
+interface DecisionOptions {
+  key?: string;
+  /** Equal calls of different branches are twins, so they cannot swap their results. */
+  isUnique?: boolean;
+}
+
 /** The recorded error of a fan-out. `item` is null if the loop over its results has failed. */
 export class FanOutFailed extends Error {
   constructor(readonly item: number | null) {
@@ -51,15 +57,16 @@ export async function decide<T>(
   run: Run,
   name: string,
   choose: Choose<T>,
-  key?: string,
+  { key, isUnique }: DecisionOptions = {},
 ): Promise<T> {
   if (!canRecord(run)) return choose(name);
   run.becomeDurable();
   const keyed = key !== undefined;
   // Only the coordinator of a fan-out has keys, and it reacts to no error.
   const reactions = keyed && { reactsTo: [], joins: false };
+  const unseen = isUnique ? {} : undefined;
   const decision = run.perform(
-    { ...run.describe("step", name, key), keyed, isDecision: true, ...reactions },
+    { ...run.describe("step", name, key), keyed, unseen, isDecision: true, ...reactions },
     {
       async execute(call) {
         await run.beginNewWork();

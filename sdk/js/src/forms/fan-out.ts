@@ -143,7 +143,8 @@ export class FanOut<Item, Result> {
       while (hasUnstarted() && this.#open.size < this.#limit) this.#startItem(this.#startedCount++);
       try {
         const name = `${this.plan.name}:done`;
-        const positions = await decide(this.run, name, () => this.#choose(), String(number));
+        const key = String(number);
+        const positions = await decide(this.run, name, () => this.#choose(), { key });
         if (!positions.length && (await this.#isConfirmed(null))) return;
         this.#onCompleted(positions);
       } catch (recorded) {

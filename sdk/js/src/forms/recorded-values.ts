@@ -8,17 +8,18 @@ const SEED_BYTES = 16;
 
 /** See `RunningTask.now`. */
 export async function recordedTime(run: Run): Promise<Date> {
-  return new Date(await decide(run, "mq9:now", () => synchronizedClockMs(run)));
+  return new Date(await decide(run, "mq9:now", () => synchronizedClockMs(run), { isUnique: true }));
 }
 
 /** See `RunningTask.uuid`. */
 export function recordedUuid(run: Run): Promise<string> {
-  return decide(run, "mq9:uuid", newUuid);
+  return decide(run, "mq9:uuid", newUuid, { isUnique: true });
 }
 
 /** See `RunningTask.random`. */
 export async function recordedGenerator(run: Run): Promise<() => number> {
-  return generatorFrom(await decide(run, "mq9:random", () => randomHex(SEED_BYTES)));
+  const seed = await decide(run, "mq9:random", () => randomHex(SEED_BYTES), { isUnique: true });
+  return generatorFrom(seed);
 }
 
 /** A UUID of version 4. A page without HTTPS has no `crypto.randomUUID`. */

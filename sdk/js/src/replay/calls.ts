@@ -84,7 +84,7 @@ export class Call implements Topic {
 
   /** `input` is an explicit key. */
   keyed = false;
-  /** Whether the call has no name of its own, so its position says nothing. */
+  /** Whether the call's position says nothing: it has no name of its own, or is an approval. */
   exact = false;
   /** A replay may skip it. */
   optional = false;

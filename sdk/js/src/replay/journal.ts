@@ -234,11 +234,15 @@ export class Journal {
   /** The latest void has covered the records up to this id that follow this position. */
   #voided = { id: 0, position: 0 };
 
-  /** The snapshot replaces the rows up to the number `floor`. `retriedAt` is the last row before the latest retry. */
+  /**
+   * The snapshot replaces the rows up to the number `floor`. `retriedAt` is the last row before the
+   * latest retry, and `correctedAt` that before the latest corrected input.
+   */
   constructor(
     allRows: Row[],
     floor = 0,
     private readonly retriedAt = 0,
+    private readonly correctedAt = 0,
   ) {
     this.repairs = allRows.filter((row) => row.kind === "repair");
     const rows = allRows.filter((row) => row.kind !== "repair");
@@ -251,6 +255,17 @@ export class Journal {
     if (rows.at(-1)?.number !== retriedAt) this.unwritten = []; // a run after the retry has written them
     for (const record of this.records)
       record.cause = record.began.cause > this.lastSaved ? record.began.cause : 0;
+  }
+
+  /** Whether the call has succeeded before the input of its task was corrected. */
+  hasResultForOldInput(record: Recorded): boolean {
+    const row = record.rows.at(-1);
+    return record.hasSucceeded && row !== undefined && row.number <= this.correctedAt;
+  }
+
+  /** The record in whose place an operator has let this call run. */
+  replacedBy(record: Recorded): Recorded | undefined {
+    return this.#byId.get(record.began.replaces);
   }
 
   #add(event: JournalEvent, row: Row, isSaved: boolean): void {
@@ -275,7 +290,7 @@ export class Journal {
       record.attempt = row.attempt ?? 0;
       this.#assignPhase(record);
       this.#byId.get(began.handles)?.handlers.push(record);
-      const replaced = this.#byId.get(began.replaces);
+      const replaced = this.replacedBy(record);
       if (replaced) retireReplaced(replaced, record);
     }
     record.began = began;

@@ -97,8 +97,8 @@ export class Replay {
 
   // --- From the function ----------------------------------------------------------------------------------------
 
-  /** The function makes a call. */
-  call(call: Call): void {
+  /** The function makes a call. With `mayJoinSequence`, `onOrderKnown` must follow. */
+  call(call: Call, { mayJoinSequence = false } = {}): void {
     const { matcher } = this;
     call.number = ++this.#callCount;
     matcher.onCall(call);
@@ -106,6 +106,8 @@ export class Replay {
     this.#held.add(call);
     this.#received.calls.push(call);
     if (this.#takeEqual(call)) return;
+    if (!mayJoinSequence) this.onOrderKnown(call);
+    if (call.record) return;
 
     this.#checkNotTaken(matcher.usurper(call));
     if (matcher.index.unclaimedCount) this.unplaced.add(call);
@@ -130,6 +132,15 @@ export class Replay {
     Object.assign(call, { main: !call.scope, ordered: Boolean(call.scope), raced });
     this.matcher.onSequence(call);
     if (!call.record) this.#takeEqual(call);
+  }
+
+  /**
+   * The call has joined its sequence, or will not. Only this shows whether it has a record of its
+   * own, so no earlier event compares it with the displaced records.
+   */
+  onOrderKnown(call: Call): void {
+    if (!this.#held.has(call) || this.#takeRetired(call)) return;
+    this.#checkNotTaken(this.matcher.worseBorrower(call));
   }
 
   /** I/O or a timer has woken a branch while others exist: lockstep ends. */
@@ -415,6 +426,20 @@ export class Replay {
     this.#claim(call, record);
   }
 
+  /**
+   * Pause for a call that can own a retired record. Returns whether `accept` has given it one.
+   *
+   * `run` has said that another call does not own the record, and not that nobody does.
+   */
+  #takeRetired(call: Call): boolean {
+    const record = this.matcher.retiredForAnother(call);
+    if (!record) return false;
+    const decision = this.#decisions.find(call, record);
+    if (!decision) throw this.matcher.mismatch(call, record);
+    if (decision === "accept") this.#claim(call, record);
+    return decision === "accept";
+  }
+
   /** Pause for a call that has a foreign record, unless an operator has accepted that. */
   #checkNotTaken(usurper?: Call): void {
     if (!usurper) return;
@@ -517,8 +542,7 @@ export class Replay {
   }
 
   #runInstead(call: Call, record: Recorded): void {
-    this.matcher.index.retire(record);
-    this.matcher.lockstep.onDiverged();
+    this.matcher.onReplaced(call, record);
     this.#firstReplacedId = Math.min(this.#firstReplacedId, record.began.id);
     this.#begin(call, record);
   }

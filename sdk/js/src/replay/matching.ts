@@ -19,7 +19,8 @@ import {
   Mismatch,
   type MismatchCode,
 } from "./calls.js";
-import { entryOf, firstOf, itemAt } from "./collections.js";
+import { Counter, entryOf, firstOf, itemAt } from "./collections.js";
+import { DisplacedRecords } from "./displaced.js";
 import type { CallKind, Journal, Recorded } from "./journal.js";
 import { Lockstep } from "./lockstep.js";
 import type { Peers } from "./peers.js";
@@ -50,8 +51,11 @@ export class Matcher {
   readonly #scopeTwins = new Map<number, Call>(); // by scope: its latest twin
   readonly #scopePositions = new Map<number, number>(); // by scope: the highest one received
   readonly #borrowers = new Map<string, Call>(); // by the identity of the record that each has
+  readonly #displaced = new DisplacedRecords();
   readonly #retriedIds = new Map<number, number>(); // by scope: the first late success
   readonly #settledForks = new Set<number>(); // causes whose branches have matched by position
+  /** How many results each kind, name and scope has from before a corrected input. */
+  readonly #oldInputCounts = new Counter<string>();
   readonly #lastPhase: number;
 
   constructor(private readonly journal: Journal) {
@@ -63,6 +67,8 @@ export class Matcher {
       if (record.began.twin) this.#twins.add(recordedTwinKey(record));
       if (record.began.timed) this.#timedEquals.add(recordedTwinKey(record));
       if (record.hasSucceeded) this.onSucceeded(record);
+      if (journal.hasResultForOldInput(record))
+        this.#oldInputCounts.add(keyOf(record.began.kind, record.began.name, record.scope));
     }
   }
 
@@ -306,6 +312,7 @@ export class Matcher {
     const isRefuted = !isConfirmed && peers.unclaimedSingledOut(call);
     if (isRefuted || this.index.hasOlderForm(call, record)) return false;
     if (!this.#hasCertainOrder(call, record) || this.#mayBeOfBranch(call)) return false;
+    if (!isConfirmed && this.#mayBeCorrectedItem(call, record, peers)) return false;
     if (call.inSequence) {
       const isPassed = record.began.id < call.passed;
       return !isPassed && (isConfirmed || !this.#mayFollowOldError(record));
@@ -322,6 +329,13 @@ export class Matcher {
     if (!call.inSequence) return this.lockstep.holdsFor(call, record);
     const isChanged = differingArguments(call, record).length > 0;
     return !(isChanged && this.lockstep.mayHaveOtherWinner(call, record));
+  }
+
+  /** Whether a corrected input can have put another item at the position of this record. */
+  #mayBeCorrectedItem(call: Call, record: Recorded, peers: Peers): boolean {
+    if (!this.journal.hasResultForOldInput(record)) return false;
+    const hasSeveralItems = this.#oldInputCounts.get(keyOf(call.kind, call.name, call.scope)) > 1;
+    return hasSeveralItems && peers.differsInItem(call, record);
   }
 
   /** Whether a finished call may belong to the path that an error has taken before a retry. */
@@ -458,6 +472,23 @@ export class Matcher {
     return isReplayed && !this.lockstep.holdsFor(call, first.record) ? first : undefined;
   }
 
+  /** An earlier call whose record fits this one better, and better than its own next record. */
+  worseBorrower(call: Call): Call | undefined {
+    if (call.kind === "sleep") return undefined;
+    const found = this.#displaced.closerTo(call);
+    if (!found || found.call.record !== found.record) return undefined;
+    const own = firstOf(this.index.nextInOrder(call));
+    const distance = differingArguments(call, found.record).length;
+    const hasOwnRecord = own && differingArguments(call, own).length <= distance;
+    return hasOwnRecord ? undefined : found.call;
+  }
+
+  /** A record that fits this call better than the one that has run in its place. */
+  retiredForAnother(call: Call): Recorded | undefined {
+    const record = this.#displaced.closerTo(call)?.record;
+    return record?.isClaimed ? undefined : record;
+  }
+
   /**
    * A twin that may have the wrong record, because this call does not come.
    *
@@ -519,13 +550,25 @@ export class Matcher {
       this.#stableNames.add(keyOf(call.kind, call.name));
 
     // If the call that fits this record better comes later, the task must pause.
+    const replaced = this.journal.replacedBy(record);
+    if (replaced) this.#displaced.add(call, replaced);
     if (record.isByName || record.isKeyed || record.isSaved) return;
     const lacksCaptured = record.input === call.input && !record.captured;
     const hasOtherWork = record.began.work !== call.work;
     const isBareInBranch = !(hasArguments(call) || call.inSequence);
-    if (!isEqual && (hasOtherWork || !lacksCaptured)) this.#borrowers.set(identity, call);
-    else if (isBareInBranch && record.cause !== this.index.causeOf(call))
+    if (!isEqual && (hasOtherWork || !lacksCaptured)) {
+      this.#borrowers.set(identity, call);
+      this.#displaced.add(call, record);
+    } else if (isBareInBranch && record.cause !== this.index.causeOf(call)) {
       this.#borrowers.set(keyOf(identity, record.cause), call);
+    }
+  }
+
+  /** An operator has let a call run in place of a record. */
+  onReplaced(call: Call, record: Recorded): void {
+    this.index.retire(record);
+    this.lockstep.onDiverged();
+    this.#displaced.add(call, record);
   }
 
   /** A call has succeeded. If it had failed before, no run enters its handler again. */
