@@ -133,7 +133,8 @@ func (c *durableCall) describeItem() {
 	// One digest for several values does not show whether one of them is equal. A large object has
 	// such a digest, and so does each record of release 0.7.
 	isComparable := c.valueCount == len(c.args()) && (c.valueCount == 1 || !peers.hasOldRecords)
-	c.isOtherItem = isUnrelated && isComparable && !m.isStrict && !c.run.store.isCorrected
+	hasCorrectedInput := c.run.store.isCorrected || c.run.store.correctedAt > 0
+	c.isOtherItem = isUnrelated && isComparable && !m.isStrict && !hasCorrectedInput
 }
 
 // scopeNumber returns what the journal stores of a scope. It is never 0.

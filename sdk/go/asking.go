@@ -52,6 +52,7 @@ type asking struct {
 	name             string
 	question, answer any
 	options          AskOptions
+	isExact          bool // its name gets no answer that was given to other words
 }
 
 func (t *RunningTask) ask(ctx context.Context, a asking) error {
@@ -73,7 +74,7 @@ func (t *RunningTask) ask(ctx context.Context, a asking) error {
 		call := run.newCall(ctx, kindAnswer, orDefault(a.name, "question"), sortedJSON(text))
 		call.givenName = a.name
 		call.addArgument("question", text)
-		if call.Placed, call.Exact = a.name != "", a.name == ""; call.Placed {
+		if call.Placed, call.Exact = a.name != "", a.isExact || a.name == ""; call.Placed {
 			run.waits.becomeDurable()
 		}
 		value, err := call.perform(func() error { return call.ask(text, a) })
@@ -162,7 +163,7 @@ func (c *durableCall) takeAnswer(text json.RawMessage) (found *askedQuestion) {
 	take := func(belongs func(*askedQuestion) bool) {
 		c.run.locked(func() { found = c.run.task.stored.take(belongs) })
 	}
-	if take(func(q *askedQuestion) bool { return c.hasAsked(q, text) }); found != nil || !c.Placed {
+	if take(func(q *askedQuestion) bool { return c.hasAsked(q, text) }); found != nil || c.Exact {
 		return found
 	}
 	if !c.Main {

@@ -7,10 +7,14 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+	"sync"
 )
 
 // formPrograms is the id of their worker.
 type formPrograms string
+
+// offeringWorkers has the workers that have run the program `offer`.
+var offeringWorkers sync.Map
 
 func (p formPrograms) work(ctx context.Context, task *RunningTask) (any, error) {
 	var payload struct {
@@ -27,6 +31,7 @@ func (p formPrograms) work(ctx context.Context, task *RunningTask) (any, error) 
 		"deferral":  p.deferral,
 		"deadline":  p.deadline,
 		"approvals": p.approvals,
+		"offer":     p.offer,
 		"values":    p.values,
 	}
 	result, err := programs[payload.Program](ctx, task, payload.Items)
@@ -129,6 +134,14 @@ func (p formPrograms) approvals(
 		answers = append(answers, answer)
 	}
 	return answers, nil
+}
+
+func (p formPrograms) offer(ctx context.Context, task *RunningTask, items []string) (any, error) {
+	item := items[0]
+	if _, hasRun := offeringWorkers.LoadOrStore(p, true); hasRun {
+		item = items[1]
+	}
+	return task.Approve(ctx, item, ApproveOptions{Name: "approval"})
 }
 
 func (p formPrograms) values(ctx context.Context, task *RunningTask, _ []string) (any, error) {

@@ -11,16 +11,17 @@ import (
 type scenario struct {
 	Rows []*row
 	Runs []struct {
-		Strict, Retried  bool
-		Version, Decided string
-		Script           []operation
+		Strict, Retried, Corrected bool
+		Version, Decided           string
+		Script                     []operation
 	}
 
-	floor, retriedAt, attempt int64
-	token                     string // of the latest pause
-	machine                   *machine
-	calls                     map[string]*runCall
-	labels                    map[*runCall]string
+	floor, attempt         int64
+	retriedAt, correctedAt int64
+	token                  string // of the latest pause
+	machine                *machine
+	calls                  map[string]*runCall
+	labels                 map[*runCall]string
 }
 
 type operation struct {
@@ -59,8 +60,11 @@ func (s *scenario) play() (runs [][][]string) {
 		if run.Retried {
 			s.retriedAt = int64(len(s.Rows))
 		}
+		if run.Corrected {
+			s.correctedAt = int64(len(s.Rows))
+		}
 		s.machine = newMachine(
-			newJournal(throughJSON[[]*row](s.Rows), s.floor, s.retriedAt),
+			newJournal(throughJSON[[]*row](s.Rows), s.floor, s.retriedAt, s.correctedAt),
 			run.Strict,
 			run.Version,
 		)

@@ -185,13 +185,16 @@ func (t *RunningTask) Random(ctx context.Context) (*rand.Rand, error) {
 
 // ApproveOptions are the options of RunningTask.Approve.
 type ApproveOptions struct {
-	// Name names the question, as in AskNamed.
+	// Name names the question in the journal.
 	Name string
 	// Timeout is the time after which no answer means no. By default, there is no limit.
 	Timeout time.Duration
 }
 
 // Approve asks the caller as Ask does, and returns true only after a clear yes.
+//
+// An answer counts only for the identical question, also with a Name. Other words are asked again,
+// and words that differ in each run pause the task.
 func (t *RunningTask) Approve(
 	ctx context.Context,
 	question any,
@@ -205,10 +208,13 @@ func (t *RunningTask) Approve(
 	rules := AskOptions{Type: "boolean"}
 	ask := func(ctx context.Context) (bool, error) {
 		var answer json.RawMessage
-		err := t.ask(
-			ctx,
-			asking{name: options.Name, question: question, answer: &answer, options: rules},
-		)
+		err := t.ask(ctx, asking{
+			name:     options.Name,
+			question: question,
+			answer:   &answer,
+			options:  rules,
+			isExact:  true, // a yes to "Pay 5?" must not approve "Pay 5000?"
+		})
 		return err == nil && string(answer) == "true", err
 	}
 	if options.Timeout == 0 {

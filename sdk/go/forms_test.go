@@ -336,3 +336,22 @@ func TestMovedErrorTypePauses(t *testing.T) {
 		}
 	}
 }
+
+func TestSequentialValuesAreNoTwins(t *testing.T) {
+	work := func(ctx context.Context, task *RunningTask) (any, error) {
+		ids := func(ctx context.Context) (string, error) {
+			first, firstErr := task.UUID(ctx)
+			second, secondErr := task.UUID(ctx)
+			return first + second, errors.Join(firstErr, secondErr)
+		}
+		item := func(ctx context.Context, _ string) (string, error) { return ids(ctx) }
+		_, mainErr := ids(ctx)
+		_, mapErr := Map(ctx, "all", threeItems, item, MapOptions[string]{Limit: 2})
+		_, timeoutErr := Timeout(ctx, "day", day, ids)
+		return nil, errors.Join(mainErr, mapErr, timeoutErr, task.Sleep(ctx, "replay", day))
+	}
+	outcome := simulated(t, Script{}, work)
+	if outcome.State != "completed" || len(outcome.Warnings) > 0 {
+		t.Fatal(outcome)
+	}
+}

@@ -149,8 +149,9 @@ type journal struct {
 	repairs   []*row
 	unwritten []*orderEvent // for the next row
 
-	retriedAt int64
-	lastMain  *callRecord
+	retriedAt   int64
+	correctedAt int64
+	lastMain    *callRecord
 	// The latest void has covered the records up to this id that follow this position.
 	voidedID, voidedPosition int64
 
@@ -175,13 +176,15 @@ var callOfRow = map[string]string{
 	kindCleanup: kindCleanup,
 }
 
-// newJournal: the snapshot replaces the rows up to the number floor. retriedAt is the last row before the latest retry.
-func newJournal(rows []*row, floor, retriedAt int64) *journal {
+// newJournal: the snapshot replaces the rows up to the number floor. retriedAt is the last row
+// before the latest retry, and correctedAt that before the latest corrected input.
+func newJournal(rows []*row, floor, retriedAt, correctedAt int64) *journal {
 	j := &journal{
-		patches:   map[string]int64{},
-		retriedAt: retriedAt,
-		byID:      map[int64]*callRecord{},
-		openByKey: map[unorderedCall]*callRecord{},
+		patches:     map[string]int64{},
+		retriedAt:   retriedAt,
+		correctedAt: correctedAt,
+		byID:        map[int64]*callRecord{},
+		openByKey:   map[unorderedCall]*callRecord{},
 	}
 	j.repairs = filter(rows, isRepair)
 	rows = filter(rows, func(each *row) bool { return !isRepair(each) })
@@ -208,6 +211,13 @@ func newJournal(rows []*row, floor, retriedAt int64) *journal {
 }
 
 func isRepair(stored *row) bool { return stored.Kind == kindRepair }
+
+// hasResultForOldInput reports whether the call has succeeded before the input of its task was
+// corrected.
+func (j *journal) hasResultForOldInput(record *callRecord) bool {
+	last := record.lastRow()
+	return record.hasSucceeded() && last != nil && last.Number <= j.correctedAt
+}
 
 // causeAfterSnapshot returns 0 for an outcome that a run from the snapshot does not receive.
 func (j *journal) causeAfterSnapshot(cause int64) int64 {

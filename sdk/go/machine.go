@@ -118,6 +118,9 @@ func (m *machine) call(call *runCall) {
 		m.takeEqual(call, record)
 		return
 	}
+	if m.takeRetired(call) {
+		return
+	}
 	m.checkNotTaken(m.matcher.usurper(call))
 	if m.matcher.index.unclaimedCount > 0 {
 		m.unplaced = append(m.unplaced, call)
@@ -473,6 +476,25 @@ func (m *machine) take(call *runCall, record *callRecord) {
 	m.claim(call, record)
 }
 
+// takeRetired pauses for a call that can own a retired record. It reports whether `accept` has
+// given it one.
+//
+// `run` has said that another call does not own the record, and not that nobody does.
+func (m *machine) takeRetired(call *runCall) bool {
+	record := m.matcher.retiredForAnother(call)
+	if record == nil {
+		return false
+	}
+	decision := m.decisions.find(call, record, true)
+	switch decision {
+	case "":
+		m.pause(pair{call, record}.mismatch())
+	case decisionAccept:
+		m.claim(call, record)
+	}
+	return decision == decisionAccept
+}
+
 // checkNotTaken pauses for a call with a foreign record, unless an operator has accepted that.
 func (m *machine) checkNotTaken(usurper *runCall) {
 	if usurper != nil && m.decisions.find(usurper, usurper.record, true) != decisionAccept {
@@ -611,8 +633,7 @@ func (m *machine) claim(call *runCall, record *callRecord) {
 }
 
 func (m *machine) runInstead(call *runCall, record *callRecord) {
-	m.matcher.index.retire(record)
-	m.matcher.lockstep.onDiverged()
+	m.matcher.onReplaced(call, record)
 	m.firstReplacedID = min(m.firstReplacedID, record.began.ID)
 	m.begin(call, record)
 }

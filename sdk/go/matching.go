@@ -51,6 +51,8 @@ type matcher struct {
 	doubtful       map[recordKey]*runCall // by identity: a twin may have waited behind a semaphore
 	retriedIDs     map[int64]int64        // by scope: the first call that has succeeded late
 	settledForks   map[int64]bool         // the causes whose branches have matched by position
+	oldInputCounts map[recordKey]int      // by topic: the results from before a corrected input
+	displaced      displacedRecords
 	lastPhase      int64
 }
 
@@ -71,6 +73,8 @@ func newMatcher(journal *journal) *matcher {
 		doubtful:       map[recordKey]*runCall{},
 		retriedIDs:     map[int64]int64{},
 		settledForks:   map[int64]bool{},
+		oldInputCounts: map[recordKey]int{},
+		displaced:      displacedRecords{},
 	}
 	for _, record := range journal.records {
 		if m.lastPhase = record.phase; !record.isSaved {
@@ -84,6 +88,9 @@ func newMatcher(journal *journal) *matcher {
 		}
 		if record.hasSucceeded() {
 			m.onSucceeded(record)
+		}
+		if journal.hasResultForOldInput(record) {
+			m.oldInputCounts[recordedTopic(record)]++
 		}
 	}
 	return m
@@ -457,6 +464,9 @@ func (m *matcher) fits(call *runCall, record *callRecord, stall stallKind, isCro
 	if isRefuted || m.index.hasOlderForm(call, record) || !m.hasCertainOrder(call, record) {
 		return false
 	}
+	if !isConfirmed && m.mayBeCorrectedItem(call, record, peers) {
+		return false
+	}
 	if call.inSequence() {
 		if m.mayBeOfBranch(call) {
 			return false
@@ -479,6 +489,16 @@ func (m *matcher) hasCertainOrder(call *runCall, record *callRecord) bool {
 		return !isChanged || !call.mayNameWinner && !m.lockstep.mayHaveOtherWinner(call, record)
 	}
 	return m.lockstep.holdsFor(call, record)
+}
+
+// mayBeCorrectedItem reports whether a corrected input can have put another item at the position of
+// this record.
+func (m *matcher) mayBeCorrectedItem(call *runCall, record *callRecord, peers *peers) bool {
+	if !m.journal.hasResultForOldInput(record) {
+		return false
+	}
+	hasSeveralItems := m.oldInputCounts[topicOf(call)] > 1
+	return hasSeveralItems && peers.differsInItem(call, record)
 }
 
 // mayFollowOldError reports whether a finished call may belong to the path that an error has taken
@@ -589,7 +609,8 @@ func (m *matcher) isOtherCall(call *runCall, peers *peers) bool {
 	repeatsBranch := hasRecordedCause && !call.Forked // it has made another call here
 	isBehindLimiter := m.lockstep.hasLimiter && !call.inSequence() && !repeatsBranch
 	hasPassedAll := lastOf(peers.remaining).began.ID < call.passed
-	hasOtherOrder := isBehindLimiter || hasPassedAll || call.Shuffled
+	isReordered := call.Shuffled && !m.mayCorrectUnclaimed(call, peers)
+	hasOtherOrder := isBehindLimiter || hasPassedAll || isReordered
 	isStable := m.isStable[call.by("name")] || call.isOtherItem
 	if hasOtherOrder && isStable && peers.differsFromUnclaimed(call) {
 		return true
@@ -598,6 +619,17 @@ func (m *matcher) isOtherCall(call *runCall, peers *peers) bool {
 	// Another branch, which continues after its retry, or sleeps while it holds the semaphore.
 	isOtherBranch := isBehindLimiter && !hasRecordedCause && peers.unclaimedSingledOut(call) == nil
 	return isOtherBranch && (peers.firmCount == 0 || call.Kind == kindSleep)
+}
+
+// mayCorrectUnclaimed reports whether the call can be a finished one with a corrected input. The
+// client only assumes the order of a map, and a correction explains the same call.
+func (m *matcher) mayCorrectUnclaimed(call *runCall, peers *peers) bool {
+	if m.oldInputCounts[topicOf(call)] == 0 {
+		return false
+	}
+	return slices.ContainsFunc(peers.remaining, func(record *callRecord) bool {
+		return peers.unclaimed[record] && m.journal.hasResultForOldInput(record)
+	})
 }
 
 // nearest returns the record that a pause shows, and that an operator's decision concerns.
@@ -647,6 +679,9 @@ func (m *matcher) usurper(call *runCall) *runCall {
 	if borrower := orDefault(m.borrowers[call.identity()], m.borrowers[key]); borrower != nil {
 		return borrower
 	}
+	if borrower := m.worseBorrower(call); borrower != nil {
+		return borrower
+	}
 	if doubtful := m.doubtful[call.identity()]; doubtful != nil && call.mayBeLateTwin {
 		return doubtful
 	}
@@ -659,6 +694,31 @@ func (m *matcher) usurper(call *runCall) *runCall {
 		return first
 	}
 	return nil
+}
+
+// worseBorrower returns a call whose record fits this one better, and better than its own next
+// record.
+func (m *matcher) worseBorrower(call *runCall) *runCall {
+	found := m.displaced.closerTo(call)
+	if found == nil || found.call.record != found.record {
+		return nil
+	}
+	own := firstOf(m.index.nextInOrder(call, 1))
+	distance := len(differingArguments(call, found.record))
+	if own != nil && len(differingArguments(call, own)) <= distance {
+		return nil
+	}
+	return found.call
+}
+
+// retiredForAnother returns a record that fits this call better than the one that has run in its
+// place.
+func (m *matcher) retiredForAnother(call *runCall) *callRecord {
+	found := m.displaced.closerTo(call)
+	if found == nil || found.record.isClaimed {
+		return nil
+	}
+	return found.record
 }
 
 // misplacedTwin returns a twin that may have the wrong record, because this call does not come.
@@ -721,6 +781,10 @@ func topicOf(call *runCall) recordKey {
 	return call.by("name").withForm(callForm{scope: call.Scope})
 }
 
+func recordedTopic(record *callRecord) recordKey {
+	return record.began.by("name").withForm(callForm{scope: record.scope()})
+}
+
 func (m *matcher) twinKey(call *runCall) recordKey {
 	return call.identity().withNumber(m.index.causeOf(call))
 }
@@ -744,6 +808,9 @@ func (m *matcher) onClaimed(call *runCall, record *callRecord) {
 	}
 
 	// If the call that fits this record better comes later, the task must pause.
+	if replaced := m.journal.byID[record.began.Replaces]; replaced != nil {
+		m.displaced.add(call, replaced)
+	}
 	if record.isByName || record.isKeyed() || record.isSaved {
 		return
 	}
@@ -751,9 +818,17 @@ func (m *matcher) onClaimed(call *runCall, record *callRecord) {
 	hasOnlyCause := len(call.args()) == 0 && !call.inSequence()
 	if !isEqual && (record.began.Work != call.Work || !lacksCaptured) {
 		m.borrowers[identity] = call
+		m.displaced.add(call, record)
 	} else if hasOnlyCause && record.cause != m.index.causeOf(call) {
 		m.borrowers[identity.withNumber(record.cause)] = call
 	}
+}
+
+// onReplaced notes that an operator has let a call run in place of a record.
+func (m *matcher) onReplaced(call *runCall, record *callRecord) {
+	m.index.retire(record)
+	m.lockstep.onDiverged()
+	m.displaced.add(call, record)
 }
 
 // onSucceeded notes a result. If the call had failed before, no run enters its handler again.

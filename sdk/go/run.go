@@ -69,7 +69,8 @@ func newTaskRun(task *RunningTask, store *stepStore, rows []*row, floor int64) *
 		onSuspended: func() { task.endFunction(ErrSuspended) },
 		waits:       map[*branchWait]struct{}{},
 	}
-	r.machine = newMachine(newJournal(rows, floor, store.retriedAt), task.isStrict, task.version)
+	journal := newJournal(rows, floor, store.retriedAt, store.correctedAt)
+	r.machine = newMachine(journal, task.isStrict, task.version)
 	// The snapshot is a field, so nothing shows whether the function reads it.
 	r.machine.matcher.index.hasReadSnapshot = true
 	if store.isCorrected { // a yes to "Pay 5?" must not approve "Pay 5000?"

@@ -38,7 +38,7 @@ type runCall struct {
 	Plain  string // Input without the scope, if the call has one
 	Unseen any    // stands for the work that no argument describes. It is never stored
 	Keyed  bool   // Input is an explicit key, and the cause does not count
-	Exact  bool   // it has no name of its own, so its position says nothing
+	Exact  bool   // it has no name of its own, or is an approval, so its position says nothing
 	Placed bool   // it gets a Place: its number among the calls with this name
 
 	OuterScopes []int64 `json:"outer_scopes"` // those around its Scope, from the inside

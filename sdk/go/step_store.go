@@ -37,7 +37,8 @@ type stepStore struct {
 	round       int64        // how often a retry has dropped rows
 	retriedAt   int64        // the number of the last row before the latest retry
 	format      atomic.Int64 // of the journals of the broker; 0 before its first reply
-	isCorrected bool         // the rows can be those of another input
+	isCorrected bool         // the rows can have an answer for another input
+	correctedAt int64        // the number of the last row before the latest corrected input
 	start       time.Time
 	startMs     atomic.Int64 // the same moment by the clock of the broker
 }
@@ -66,6 +67,7 @@ func (s *stepStore) load(ctx context.Context) (rows []*row, err error) {
 			Next, Round, Journal int64
 			Corrected            bool
 			RetriedAt            int64 `json:"retried_at"`
+			CorrectedAt          int64 `json:"corrected_at"`
 			NowMs                int64 `json:"now_ms"`
 		}
 		if err := s.task.read(
@@ -83,7 +85,8 @@ func (s *stepStore) load(ctx context.Context) (rows []*row, err error) {
 		}
 		rows = append(rows, reply.Steps...)
 		if after = reply.Next; after == 0 {
-			s.round, s.retriedAt, s.isCorrected = reply.Round, reply.RetriedAt, reply.Corrected
+			s.round, s.retriedAt = reply.Round, reply.RetriedAt
+			s.isCorrected, s.correctedAt = reply.Corrected, reply.CorrectedAt
 			s.onReply(reply.NowMs)
 			s.format.Store(max(1, reply.Journal))
 			return s.prepared(ctx, rows)
