@@ -18,7 +18,7 @@ use crate::arguments::argument_digests;
 use crate::calls::{Execution, Outcome};
 use crate::errors::Error;
 use crate::message::Json;
-use crate::questions::Rules;
+use crate::questions::{Naming, Rules};
 use crate::replay::calls::{Call, Difference};
 use crate::rows::{ANSWER, Row, check_name, input_json};
 use crate::run::State;
@@ -49,8 +49,12 @@ impl RunningTask {
         question: &(impl Serialize + ?Sized),
     ) -> Result<T, Error> {
         self.decode_answer(
-            self.answer_to::<T>(Json::named(question, "question"), None, &Rules::default())
-                .await?,
+            self.answer_to::<T>(
+                Json::named(question, "question"),
+                &Naming::default(),
+                &Rules::default(),
+            )
+            .await?,
         )
         .await
     }
@@ -69,7 +73,7 @@ impl RunningTask {
     pub(crate) async fn answer_to<T: DeserializeOwned>(
         &self,
         question: Result<Json, Error>,
-        name: Option<&str>,
+        naming: &Naming,
         rules: &Rules,
     ) -> Result<Outcome, Error> {
         if self.id.is_empty() {
@@ -81,7 +85,7 @@ impl RunningTask {
         let question = serde_json::from_str(&question.to_string()).unwrap_or(question); // as the next run finds it
         let has_type: HasType = |answer| answer.decode::<T>().is_ok();
         loop {
-            let answer = ask(self.scope(), question.clone(), name, rules, has_type).await;
+            let answer = ask(self.scope(), question.clone(), naming, rules, has_type).await;
             let answer = self.link().own_call(answer)?;
             if answer.value[FITS] != false {
                 return Ok(Outcome {
@@ -96,20 +100,21 @@ impl RunningTask {
 async fn ask(
     scope: Scope,
     question: Value,
-    name: Option<&str>,
+    naming: &Naming,
     rules: &Rules,
     has_type: HasType,
 ) -> Result<Outcome, Error> {
     let run = &scope.run;
     let fields = rules.for_broker(run.link.head().is_some())?;
     scope.check_wait("ask")?;
+    let name = naming.name.as_deref();
     if let Some(name) = name {
         check_name(name, "ask")?;
         run.waits.become_durable();
     }
     let call = Call {
         placed: name.is_some(),
-        exact: name.is_none(),
+        exact: naming.is_exact || name.is_none(),
         unseen: true,
         args: argument_digests(run.secret(), "question", &question),
         ..scope.call(ANSWER, name.unwrap_or("question"), &input_json(&question))

@@ -67,6 +67,14 @@ impl Task {
     }
 }
 
+/// How a later run recognizes a question.
+#[derive(Default)]
+pub(crate) struct Naming {
+    pub name: Option<String>,
+    /// Even with a name, the question gets no answer that was given to other words.
+    pub is_exact: bool,
+}
+
 /// The rules for an answer: `ask` of a TASK.UPDATE, or null.
 #[derive(Default)]
 pub(crate) struct Rules(pub Value);
@@ -125,7 +133,7 @@ impl Rules {
 pub struct Ask<T> {
     task: RunningTask,
     question: Result<Json, Error>, // or the error of an option
-    name: Option<String>,
+    naming: Naming,
     rules: Rules,
     answer: PhantomData<fn() -> T>,
 }
@@ -138,7 +146,7 @@ impl RunningTask {
         let ask = Ask {
             task: self.clone(),
             question,
-            name: None,
+            naming: Naming::default(),
             rules: Rules::default(),
             answer: PhantomData,
         };
@@ -154,11 +162,15 @@ impl RunningTask {
 
 impl<T> Ask<T> {
     /// Names the question in each run, so that its text can differ between runs, for example because a model has written it.
-    pub fn name(self, name: impl Into<String>) -> Self {
-        Self {
-            name: Some(name.into()),
-            ..self
-        }
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.naming.name = Some(name.into());
+        self
+    }
+
+    /// Binds the answer to the identical text, also if the question has a name.
+    pub(crate) fn exact(mut self) -> Self {
+        self.naming.is_exact = true;
+        self
     }
 
     /// The possible answers: 1 to 100 values.
@@ -199,7 +211,7 @@ impl<T: DeserializeOwned + 'static> IntoFuture for Ask<T> {
             self.task
                 .decode_answer(
                     self.task
-                        .answer_to::<T>(self.question, self.name.as_deref(), &self.rules)
+                        .answer_to::<T>(self.question, &self.naming, &self.rules)
                         .await?,
                 )
                 .await

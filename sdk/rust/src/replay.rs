@@ -3,6 +3,7 @@
 //! docs/reference/replay.md has the four rules, and docs/design/replay.md their reasons.
 
 pub(crate) mod calls;
+mod displaced;
 pub(crate) mod index;
 pub(crate) mod journal;
 mod lockstep;

@@ -136,7 +136,7 @@ impl Run {
         }
         // The snapshot can have answers that are rows too: the previous run has stored them, and has not written it again.
         rows.iter().for_each(|row| snapshot.on_stored(row));
-        let journal = Journal::new(&rows, snapshot.floor, store.retried_at);
+        let journal = Journal::new(&rows, snapshot.floor, store.retried_at, store.corrected_at);
         let mut machine = Machine::new(
             journal,
             options.strict == Some(true),
@@ -152,8 +152,8 @@ impl Run {
         if store.has_corrected_input {
             // A yes to "Pay 5?" must not approve "Pay 5000?".
             machine.matcher.lockstep.on_diverged();
-            machine.has_corrected_input = true;
         }
+        machine.has_corrected_input = store.has_corrected_input || store.corrected_at > 0;
         let state = State {
             ordering: Ordering::new(machine.journal()),
             signals: Signals::new(&rows, machine.journal()),

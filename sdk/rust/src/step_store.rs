@@ -40,7 +40,9 @@ pub(crate) struct StepStore {
     pub round: i64,
     /// The number of the last row before the latest retry.
     pub retried_at: i64,
-    /// The rows can be those of another input.
+    /// The number of the last row before the latest corrected input.
+    pub corrected_at: i64,
+    /// The rows can have an answer for another input.
     pub has_corrected_input: bool,
     link: Arc<Link>,
     has_journal: OnceLock<bool>, // the broker, from its first reply on
@@ -53,6 +55,7 @@ impl StepStore {
             name: name.into(),
             round: 0,
             retried_at: 0,
+            corrected_at: 0,
             has_corrected_input: false,
             link: link.clone(),
             has_journal: OnceLock::new(),
@@ -103,6 +106,7 @@ impl StepStore {
                 (self.round, self.retried_at) =
                     (integer(&reply["round"]), integer(&reply["retried_at"]));
                 self.has_corrected_input = reply["corrected"] == true;
+                self.corrected_at = integer(&reply["corrected_at"]);
                 self.on_reply(&reply);
                 self.has_journal
                     .get_or_init(|| integer(&reply["journal"]) >= FORMAT);

@@ -441,3 +441,32 @@ async fn handled_deferral_replays_after_the_deadline() {
     let outcome = Simulation::new(function, "at once").run().await;
     assert_eq!((outcome.result(), outcome.runs), (Ok(true), 2));
 }
+
+#[tokio::test]
+async fn recorded_values_of_one_sequence_are_no_twins() {
+    async fn draw(task: RunningTask) -> Result<(), Error> {
+        for round in 0..3 {
+            let drawn = (task.now().await?, task.uuid().await?, task.random().await?);
+            if round > 0 {
+                let drawn = format!("{drawn:?}");
+                let keep = || async { Ok::<_, Error>(drawn.clone()) };
+                assert_eq!(task.step("keep", keep).await?, drawn);
+            }
+            // The timer stands for IO outside steps, which ends lockstep.
+            tokio::time::sleep(Duration::from_millis(rand::random_range(1..8))).await;
+        }
+        Ok(())
+    }
+    async fn function(task: RunningTask) -> Result<(), Error> {
+        draw(task.clone()).await?;
+        task.map("all", NAMES, |task, _| draw(task))
+            .limit(3)
+            .await?;
+        task.timeout("day", DAY, draw).await?;
+        task.timeout("outer handle", DAY, |_| draw(task.clone()))
+            .await?;
+        task.sleep("replay", DAY).await
+    }
+    let outcome = Simulation::new(function, "go").run().await;
+    assert_eq!((outcome.result(), count(&outcome, "warning")), (Ok(()), 0));
+}

@@ -2,6 +2,7 @@
 
 use std::future::ready;
 use std::ops::ControlFlow;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -26,6 +27,7 @@ impl Runs {
             "deferral" => self.deferral(&task).await?,
             "deadline" => deadline(&task, items).await?,
             "approvals" => approvals(&task, items).await?,
+            "offer" => self.offer(&task, items).await?.into(),
             "values" => self.values(&task).await?,
             other => panic!("unknown program {other}"),
         };
@@ -83,6 +85,12 @@ impl Runs {
             })
             .await?;
         Ok(completed.into())
+    }
+
+    async fn offer(&self, task: &RunningTask, items: Vec<String>) -> Result<bool, Error> {
+        let has_offered = self.has_offered.swap(true, Ordering::Relaxed);
+        let item = if has_offered { &items[1] } else { &items[0] };
+        task.approve(item).name("approval").await
     }
 
     async fn values(&self, task: &RunningTask) -> Result<Value, Error> {

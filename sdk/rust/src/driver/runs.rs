@@ -2,7 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, SystemTime};
 
@@ -17,7 +17,7 @@ use super::{
     message_value, shown,
 };
 use crate::errors::Failure;
-use crate::questions::Rules;
+use crate::questions::{Naming, Rules};
 use crate::step_store::result_in;
 use crate::steps::Pending;
 use crate::wire::{list, text};
@@ -31,6 +31,7 @@ pub(super) fn start_worker(
     let mut request = request.clone();
     let reads_snapshot = request.options.remove("reads_snapshot") != Some(Value::Bool(false));
     let runs = Runs {
+        has_offered: Arc::default(),
         worker: request.id.clone(),
         reads_snapshot,
         count: Arc::new(AtomicUsize::new(1)),
@@ -58,6 +59,7 @@ pub(super) fn start_check(
     address: &str,
 ) -> Result<Value, Error> {
     let runs = Runs {
+        has_offered: Arc::default(),
         worker: request.id.clone(),
         reads_snapshot: true,
         count: Arc::new(AtomicUsize::new(1)),
@@ -80,6 +82,8 @@ pub(super) fn start_check(
 #[derive(Clone)]
 pub(super) struct Runs {
     pub worker: String,
+    /// Whether the program `offer` has had its first run.
+    pub has_offered: Arc<AtomicBool>,
     reads_snapshot: bool,
     count: Arc<AtomicUsize>,
 }
@@ -346,7 +350,7 @@ fn with_step_options<T>(
 async fn ask(request: &Request, task: &RunningTask, question: &Value) -> Result<Value, Error> {
     if request.options.is_empty() {
         return task
-            .answer_to::<Value>(Json::new(question), None, &Rules::default())
+            .answer_to::<Value>(Json::new(question), &Naming::default(), &Rules::default())
             .await
             .map(|answer| decoded(result_in(answer.value))); // the answer can be bytes
     }

@@ -17,6 +17,7 @@ struct Scenario {
     rows: Vec<Arc<Row>>,
     floor: i64,
     retried_at: i64,
+    corrected_at: i64,
     attempt: i64,
     token: String, // of the latest pause
     machine: Machine,
@@ -53,8 +54,11 @@ impl Scenario {
         if run["retried"] == true {
             self.retried_at = self.rows.len() as i64;
         }
+        if run["corrected"] == true {
+            self.corrected_at = self.rows.len() as i64;
+        }
         self.machine = Machine::new(
-            Journal::new(&self.rows, self.floor, self.retried_at),
+            Journal::new(&self.rows, self.floor, self.retried_at, self.corrected_at),
             run["strict"] == true,
             &text(&run["version"]),
         );

@@ -19,17 +19,20 @@ pub struct Approve {
 
 impl RunningTask {
     /// Ask the caller for a yes or a no: `if task.approve("Refund?").timeout(day).await? { ... }`
+    ///
+    /// An answer belongs only to the identical question: a yes to "Pay 5?" does not approve
+    /// "Pay 5000?". So a text that can vary between runs must come from a step.
     pub fn approve(&self, question: &(impl Serialize + ?Sized)) -> Approve {
         Approve {
             task: self.clone(),
-            ask: self.ask_for(question),
+            ask: self.ask_for(question).exact(),
             timeout: None,
         }
     }
 }
 
 impl Approve {
-    /// Names the question in each run. Without it, an answer belongs only to the identical text.
+    /// Names the question in the steps. Even with a name, an answer belongs only to the identical text.
     pub fn name(self, name: impl Into<String>) -> Self {
         Self {
             ask: self.ask.name(name),

@@ -38,12 +38,24 @@ pub(super) struct Decision {
 
 impl Decision {
     pub fn open(scope: &Scope, name: &str, key: Option<&str>) -> Self {
-        scope.run.waits.become_durable();
         let call = Call {
             keyed: key.is_some(),
-            is_decision: true,
             ..scope.call(STEP, name, key.unwrap_or_default().as_bytes())
         };
+        Self::of(scope, call)
+    }
+
+    fn open_unique(scope: &Scope, name: &str) -> Self {
+        let call = Call {
+            unseen: true,
+            ..scope.call(STEP, name, &[])
+        };
+        Self::of(scope, call)
+    }
+
+    fn of(scope: &Scope, mut call: Call) -> Self {
+        scope.run.waits.become_durable();
+        call.is_decision = true;
         let (wake, start) = oneshot::channel();
         Self {
             call: scope.run.open(call, Start::Wake(wake), None),
@@ -88,10 +100,31 @@ impl Scope {
         name: &str,
         choose: impl FnOnce(String) -> F,
     ) -> Result<Value, Error> {
+        self.decide_call(name, || Decision::open(self, name, None), choose)
+            .await
+    }
+
+    /// Like `decide`, but equal calls of different branches are twins, so they cannot swap their
+    /// results.
+    pub(super) async fn decide_unique<F: Future<Output = Result<Value, Error>>>(
+        &self,
+        name: &str,
+        choose: impl FnOnce(String) -> F,
+    ) -> Result<Value, Error> {
+        self.decide_call(name, || Decision::open_unique(self, name), choose)
+            .await
+    }
+
+    async fn decide_call<F: Future<Output = Result<Value, Error>>>(
+        &self,
+        name: &str,
+        open: impl FnOnce() -> Decision,
+        choose: impl FnOnce(String) -> F,
+    ) -> Result<Value, Error> {
         if !self.can_record() {
             return choose(name.into()).await;
         }
-        let mut decision = Decision::open(self, name, None);
+        let mut decision = open();
         if let Some(execution) = decision.execution().await? {
             let _work = self.run.waits.enter().await?;
             let id = self.run.stable_key(&execution.record.began)[..ID_DIGITS].to_owned();

@@ -13,19 +13,19 @@ impl RunningTask {
     pub async fn now(&self) -> Result<SystemTime, Error> {
         let scope = self.scope();
         let choose = |_| async { Ok(scope.run.synchronized_clock_ms().await?.into()) };
-        Ok(time_ms(&scope.decide("mq9:now", choose).await?))
+        Ok(time_ms(&scope.decide_unique("mq9:now", choose).await?))
     }
 
     /// A random UUID (version 4) as text, which is the same in each replay.
     pub async fn uuid(&self) -> Result<String, Error> {
         let choose = |_| async { Ok(new_uuid().into()) };
-        Ok(text(&self.scope().decide("mq9:uuid", choose).await?))
+        Ok(text(&self.scope().decide_unique("mq9:uuid", choose).await?))
     }
 
     /// A generator of random numbers, which are the same in each replay.
     pub async fn random(&self) -> Result<Random, Error> {
         let choose = |_| async { Ok(format!("{:032x}", rand::random::<u128>()).into()) };
-        let seed = text(&self.scope().decide("mq9:random", choose).await?);
+        let seed = text(&self.scope().decide_unique("mq9:random", choose).await?);
         let seed = u128::from_str_radix(&seed, 16).map_err(|_| damaged("a seed is no number"))?;
         Ok(Random {
             state: (seed >> 64) as u64 ^ seed as u64,

@@ -42,6 +42,12 @@ pub(crate) enum By {
         content: Vec<String>,
         work: Option<String>,
     },
+    /// The value of one argument.
+    Value {
+        scope: i64,
+        name: String,
+        digest: String,
+    },
     Order {
         scope: i64,
         cause: Option<i64>,

@@ -245,6 +245,7 @@ pub(crate) struct Journal {
     /// The events for the next row.
     pub unwritten: Vec<Event>,
     retried_at: i64,
+    corrected_at: i64,
     /// The id of the latest call of the function itself.
     last_main: i64,
     /// The latest void has covered the records up to this id that follow this position.
@@ -253,10 +254,12 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
-    /// The snapshot replaces the rows up to the number `floor`. `retried_at` is the last row before the latest retry.
-    pub fn new(rows: &[Arc<Row>], floor: i64, retried_at: i64) -> Self {
+    /// The snapshot replaces the rows up to the number `floor`. `retried_at` is the last row
+    /// before the latest retry, and `corrected_at` that before the latest corrected input.
+    pub fn new(rows: &[Arc<Row>], floor: i64, retried_at: i64, corrected_at: i64) -> Self {
         let mut journal = Self {
             retried_at,
+            corrected_at,
             ..Self::default()
         };
         for row in rows {
@@ -294,6 +297,12 @@ impl Journal {
     /// of earlier ones.
     pub fn unclaimed(&self) -> impl Iterator<Item = &Record> {
         self.records.values().filter(|record| !record.is_claimed)
+    }
+
+    /// Whether the call has succeeded before the input of its task was corrected.
+    pub fn has_result_for_old_input(&self, record: &Record) -> bool {
+        let is_old = |row: &Arc<Row>| (1..=self.corrected_at).contains(&row.number);
+        record.has_succeeded() && record.rows.last().is_some_and(is_old)
     }
 
     /// A run that starts from the snapshot has not received the outcomes before it.

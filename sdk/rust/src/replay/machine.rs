@@ -129,6 +129,10 @@ impl Machine {
             }
             return Ok(());
         }
+        if self.take_retired(id)? {
+            return Ok(());
+        }
+        let call = &self.calls[&id];
         self.check_not_taken(self.matcher.usurper(call, &self.calls))?;
         if self.matcher.index.unclaimed_count > 0 {
             self.unplaced.insert(id);
@@ -506,6 +510,24 @@ impl Machine {
         Ok(())
     }
 
+    /// Pause for a call that can own a retired record. Returns whether `accept` has given it one.
+    ///
+    /// `run` has said that another call does not own the record, and not that nobody does.
+    fn take_retired(&mut self, id: CallId) -> OrPause<bool> {
+        let call = &self.calls[&id];
+        let Some(record) = self.matcher.retired_for_another(call) else {
+            return Ok(false);
+        };
+        match self.repairs.find(call, record, true) {
+            Some(Repair::Accept) => {
+                self.claim(id, record.began.id);
+                Ok(true)
+            }
+            Some(Repair::Run) => Ok(false),
+            None => Err(Matcher::mismatch(call, record)),
+        }
+    }
+
     /// Pause for a call that has a foreign record, unless an operator has accepted that.
     fn check_not_taken(&self, usurper: Option<&Call>) -> OrPause {
         let Some((call, id)) = usurper.and_then(|call| Some((call, call.record?))) else {
@@ -665,9 +687,8 @@ impl Machine {
     }
 
     fn run_instead(&mut self, call: CallId, id: i64) {
-        self.matcher.index.retire(id);
+        self.matcher.on_replaced(call, &self.calls[&call], id);
         self.forget_retired();
-        self.matcher.lockstep.on_diverged();
         self.first_replaced_id = self.first_replaced_id.min(id);
         self.begin(call, Some(id));
     }

@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::calls::{Call, CallId, CallKeys, Difference, Mismatch};
+use super::displaced::DisplacedRecords;
 use super::index::{By, Key, RecordIndex};
 use super::journal::{Journal, Record};
 use super::lockstep::Lockstep;
@@ -55,10 +56,13 @@ pub(crate) struct Matcher {
     /// The calls that have taken another call's record, by the identity of the record that each has
     /// taken.
     borrowers: HashMap<Key, CallId>,
+    displaced: DisplacedRecords,
     /// By scope: the first call that has succeeded after a void error.
     retried_ids: HashMap<i64, i64>,
     /// The causes whose branches have matched by position.
     settled_forks: HashSet<i64>,
+    /// How many results each kind, name and scope has from before a corrected input.
+    old_input_counts: HashMap<Key, usize>,
     last_phase: i64,
 }
 
@@ -79,6 +83,10 @@ impl Matcher {
             }
             if record.began.twin {
                 matcher.twins.insert(recorded_twin_key(record));
+            }
+            if journal.has_result_for_old_input(record) {
+                let topic = record.began.by(By::Scope(record.scope()));
+                *matcher.old_input_counts.entry(topic).or_default() += 1;
             }
             succeeded.extend(record.has_succeeded().then_some(record.began.id));
         }
@@ -426,6 +434,9 @@ impl Matcher {
         {
             return false;
         }
+        if !is_confirmed && self.may_be_corrected_item(call, record, &peers) {
+            return false;
+        }
         if call.in_sequence() {
             let is_passed = record.began.id < call.passed;
             return !is_passed && (is_confirmed || !self.may_follow_old_error(record));
@@ -450,6 +461,16 @@ impl Matcher {
             return !(is_changed && self.lockstep.may_have_other_winner(call, record));
         }
         self.lockstep.holds_for(call, record)
+    }
+
+    /// Whether a corrected input can have put another item at the position of this record.
+    fn may_be_corrected_item(&self, call: &Call, record: &Record, peers: &Peers) -> bool {
+        if !self.index.journal.has_result_for_old_input(record) {
+            return false;
+        }
+        let count = self.old_input_counts.get(&call.topic());
+        let has_several_items = count.is_some_and(|count| *count > 1);
+        has_several_items && peers.differs_in_item(call, record)
     }
 
     /// Whether a finished call may belong to the path that an error has taken before a retry.
@@ -619,7 +640,9 @@ impl Matcher {
         let repeats_branch = has_recorded_cause && !call.forked; // it has made another call here
         let is_behind_limiter = self.lockstep.has_limiter && !call.in_sequence() && !repeats_branch;
         let has_passed_all = peers.last_unclaimed() < Some(call.passed);
-        let has_other_order = is_behind_limiter || has_passed_all || call.shuffled;
+        // This client only assumes a shuffle, and a corrected input explains the same call.
+        let is_shuffled = call.shuffled && !self.has_unclaimed_old_result(call);
+        let has_other_order = is_behind_limiter || has_passed_all || is_shuffled;
         let is_stable = self.is_stable(call) || call.other_item;
         if has_other_order && is_stable && peers.differs_from_unclaimed(call) {
             return true;
@@ -628,6 +651,13 @@ impl Matcher {
         let is_other_branch =
             is_behind_limiter && !has_recorded_cause && peers.unclaimed_singled_out(call).is_none();
         is_other_branch && (!peers.has_firm_record() || kind == SLEEP)
+    }
+
+    /// Whether a result from before a corrected input still waits for a call like this one.
+    fn has_unclaimed_old_result(&self, call: &Call) -> bool {
+        let is_old = |record| self.index.journal.has_result_for_old_input(record);
+        self.old_input_counts.contains_key(&call.topic())
+            && self.index.next_in_order(call).any(is_old)
     }
 
     /// The record that a pause shows, and that an operator's decision concerns.
@@ -685,10 +715,37 @@ impl Matcher {
         {
             return calls.get(borrower);
         }
+        if let Some(borrower) = self.worse_borrower(call, calls) {
+            return Some(borrower);
+        }
         let first = calls.get(&self.first_equal.get(&twin_key)?.0)?;
         let record = self.index.record(first.record?);
         let is_replayed = record.began.id <= self.index.journal.last && !record.is_by_name;
         (call.began.twin && is_replayed && !self.lockstep.holds_for(call, record)).then_some(first)
+    }
+
+    /// A call whose record fits this one better, and better than its own next record.
+    fn worse_borrower<'a>(
+        &self,
+        call: &Call,
+        calls: &'a BTreeMap<CallId, Call>,
+    ) -> Option<&'a Call> {
+        let found = self.displaced.closer_to(call, &self.index)?;
+        let borrower = calls
+            .get(&found.call)
+            .filter(|each| each.record == Some(found.record))?;
+        let distance = |record| call.differing_arguments(record).len();
+        let borrowed = self.index.record(found.record);
+        let own = self.index.next_in_order(call).next();
+        let has_own_record = own.is_some_and(|own| distance(own) <= distance(borrowed));
+        (!has_own_record).then_some(borrower)
+    }
+
+    /// A record that fits this call better than the one that has run in its place.
+    pub fn retired_for_another(&self, call: &Call) -> Option<&Record> {
+        let found = self.displaced.closer_to(call, &self.index)?;
+        let record = self.index.record(found.record);
+        (!record.is_claimed).then_some(record)
     }
 
     /// A twin that may have the wrong record, because this call does not come.
@@ -780,6 +837,9 @@ impl Matcher {
         }
 
         // If the call that fits this record better comes later, the task must pause.
+        if let Some(replaced) = self.index.journal.records.get(&record.began.replaces) {
+            self.displaced.add(id, call, replaced);
+        }
         if record.is_by_name || record.is_keyed() || record.is_saved {
             return;
         }
@@ -788,9 +848,17 @@ impl Matcher {
         let is_found_by_cause = call.args.is_empty() && !call.in_sequence();
         if !is_equal && (has_other_work || !lacks_captured) {
             self.borrowers.insert(identity, id);
+            self.displaced.add(id, call, record);
         } else if is_found_by_cause && record.cause != self.index.cause_of(call) {
             self.borrowers.insert(recorded_twin_key(record), id);
         }
+    }
+
+    /// An operator has let a call run in place of a record.
+    pub fn on_replaced(&mut self, id: CallId, call: &Call, record_id: i64) {
+        self.index.retire(record_id);
+        self.lockstep.on_diverged();
+        self.displaced.add(id, call, self.index.record(record_id));
     }
 
     /// A call has succeeded. If it had failed before, no run enters its handler again.
