@@ -97,8 +97,7 @@ export class Dispatcher {
       this.#tell(() => {
         this.order.onCall(call, origin);
         replay.call(call, { mayJoinSequence: true });
-        const mayPause = replay.unplaced.has(call) || replay.matcher.retiredForAnother(call);
-        if (mayPause && this.owner.showsSites) call.site = callingLine();
+        if (replay.mayPauseFor(call) && this.owner.showsSites) call.site = callingLine();
         operation.onCalled?.(call);
       });
       this.schedule();

@@ -285,7 +285,8 @@ export class RunningTask {
    * Ask the caller for a yes or a no. True only after a yes, and false after `timeoutMs`.
    *
    * An answer counts only for the identical question, also with a `name`. Other words are asked
-   * again, and words that differ in each run pause the task.
+   * again, but a named approval pauses the task once an earlier run has received its answer. Words
+   * that differ in each run pause it too.
    */
   approve(question: unknown, options: ApproveOptions = {}): Promise<boolean> {
     // A yes to "Pay 5?" must not approve "Pay 5000?", whatever has changed the words.

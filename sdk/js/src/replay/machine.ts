@@ -106,10 +106,10 @@ export class Replay {
     this.#held.add(call);
     this.#received.calls.push(call);
     if (this.#takeEqual(call)) return;
-    if (!mayJoinSequence) this.onOrderKnown(call);
-    if (call.record) return;
 
     this.#checkNotTaken(matcher.usurper(call));
+    if (!mayJoinSequence) this.onOrderKnown(call);
+    if (call.record) return;
     if (matcher.index.unclaimedCount) this.unplaced.add(call);
     const wouldPauseReplay = call.twin && call.timed && !hasArguments(call);
     if (wouldPauseReplay && !this.journal.records.length)
@@ -139,8 +139,13 @@ export class Replay {
    * own, so no earlier event compares it with the displaced records.
    */
   onOrderKnown(call: Call): void {
-    if (!this.#held.has(call) || this.#takeRetired(call)) return;
-    this.#checkNotTaken(this.matcher.worseBorrower(call));
+    if (this.#held.has(call)) this.#takeDisplaced(call);
+  }
+
+  /** Whether a later pause can name this call, which the function has just made. */
+  mayPauseFor(call: Call): boolean {
+    const hasRetiredRecords = this.#firstReplacedId <= this.journal.last;
+    return this.unplaced.has(call) || (hasRetiredRecords && this.#held.has(call));
   }
 
   /** I/O or a timer has woken a branch while others exist: lockstep ends. */
@@ -427,11 +432,13 @@ export class Replay {
   }
 
   /**
-   * Pause for a call that can own a retired record. Returns whether `accept` has given it one.
+   * Pause for a call that can own a displaced record. Returns whether it has got that record.
    *
-   * `run` has said that another call does not own the record, and not that nobody does.
+   * `run` has said that another call does not own the record, and not that nobody does. A call is
+   * checked again before it begins, because a sibling can displace its record meanwhile.
    */
-  #takeRetired(call: Call): boolean {
+  #takeDisplaced(call: Call): boolean {
+    this.#checkNotTaken(this.matcher.worseBorrower(call));
     const record = this.matcher.retiredForAnother(call);
     if (!record) return false;
     const decision = this.#decisions.find(call, record);
@@ -542,6 +549,7 @@ export class Replay {
   }
 
   #runInstead(call: Call, record: Recorded): void {
+    if (this.#takeDisplaced(call)) return;
     this.matcher.onReplaced(call, record);
     this.#firstReplacedId = Math.min(this.#firstReplacedId, record.began.id);
     this.#begin(call, record);
@@ -549,6 +557,7 @@ export class Replay {
 
   /** The call is new, and gets a record. */
   #begin(call: Call, replaced?: Recorded): void {
+    if (!replaced && this.#takeDisplaced(call)) return;
     this.#recordCanceledBefore(call);
     const record = this.#announce(call, replaced);
     record.isClaimed = true;

@@ -312,7 +312,7 @@ export class Matcher {
     const isRefuted = !isConfirmed && peers.unclaimedSingledOut(call);
     if (isRefuted || this.index.hasOlderForm(call, record)) return false;
     if (!this.#hasCertainOrder(call, record) || this.#mayBeOfBranch(call)) return false;
-    if (!isConfirmed && this.#mayBeCorrectedItem(call, record, peers)) return false;
+    if (this.#mayBeCorrectedItem(call, record, peers)) return false;
     if (call.inSequence) {
       const isPassed = record.began.id < call.passed;
       return !isPassed && (isConfirmed || !this.#mayFollowOldError(record));
@@ -415,20 +415,31 @@ export class Matcher {
 
   /** The exceptions of the gate. Each needs a reason why these records are still unclaimed. */
   #isOtherCall(call: Call, peers: Peers): boolean {
-    // A release can reword a question. If that happens again, its text varies in each run.
-    if (call.kind === "answer" && call.exact) return peers.unclaimed.size === 1;
+    if (call.kind === "answer" && call.exact) {
+      // A release can reword a question. If that happens again, its text varies in each run.
+      // A named approval that the task may have acted on needs a decision instead.
+      const isUsedApproval = call.placed && peers.firstUnclaimed?.ended;
+      return peers.unclaimed.size === 1 && !isUsedApproval;
+    }
 
     // Another item. Its arguments prove this only if they are known to be the same in each run.
     const hasRecordedCause = peers.hasUnclaimedCause(this.index.causeOf(call));
     const repeatsBranch = hasRecordedCause && !call.forked; // it has made another call here
     const isBehindLimiter = this.lockstep.hasLimiter && !(call.inSequence || repeatsBranch);
     const hasPassedAll = (peers.lastUnclaimed as Recorded).began.id < call.passed;
-    const hasOtherOrder = isBehindLimiter || hasPassedAll || call.shuffled;
+    const isReordered = call.shuffled && !this.#mayCorrectUnclaimed(call, peers);
+    const hasOtherOrder = isBehindLimiter || hasPassedAll || isReordered;
     if (hasOtherOrder && this.#isStable(call) && peers.differsFromUnclaimed(call)) return true;
 
     // Another branch, which continues after its retry, or sleeps while it holds the limiter.
     const isOtherBranch = isBehindLimiter && !hasRecordedCause && !peers.unclaimedSingledOut(call);
     return isOtherBranch && (!peers.firmCount || call.kind === "sleep");
+  }
+
+  /** Whether the call can be one of these finished steps with a corrected value. */
+  #mayCorrectUnclaimed(call: Call, peers: Peers): boolean {
+    if (!this.#oldInputCounts.get(keyOf(call.kind, call.name, call.scope))) return false;
+    return [...peers.unclaimed].some((record) => this.journal.hasResultForOldInput(record));
   }
 
   /** The record that a pause shows, and that the decision of an operator concerns. */
@@ -474,9 +485,8 @@ export class Matcher {
 
   /** An earlier call whose record fits this one better, and better than its own next record. */
   worseBorrower(call: Call): Call | undefined {
-    if (call.kind === "sleep") return undefined;
     const found = this.#displaced.closerTo(call);
-    if (!found || found.call.record !== found.record) return undefined;
+    if (!found?.record.isClaimed) return undefined;
     const own = firstOf(this.index.nextInOrder(call));
     const distance = differingArguments(call, found.record).length;
     const hasOwnRecord = own && differingArguments(call, own).length <= distance;
