@@ -9,8 +9,8 @@ package mq9
 import "slices"
 
 // displacedRecords has each displaced record with its call, by each recorded value that the call
-// lacks. Only the latest pair for a value is kept, so a lookup takes constant time.
-type displacedRecords map[displacedValue]*pair
+// lacks. A lookup tries only the oldest pair for a value, so it takes constant time.
+type displacedRecords map[displacedValue][]*pair
 
 type displacedValue struct {
 	topic        recordKey
@@ -20,23 +20,36 @@ type displacedValue struct {
 func (d displacedRecords) add(call *runCall, record *callRecord) {
 	for _, name := range differingArguments(call, record) {
 		if digest, isRecorded := record.began.args()[name]; isRecorded {
-			d[displacedValue{topicOf(call), name, digest}] = &pair{call, record}
+			value := displacedValue{topicOf(call), name, digest}
+			d[value] = append(d[value], &pair{call, record})
 		}
 	}
 }
 
 // closerTo returns a pair whose call differs in the same arguments as this one and more, or nil.
 func (d displacedRecords) closerTo(call *runCall) *pair {
-	if len(d) == 0 {
+	if len(d) == 0 || call.Kind == kindSleep {
 		return nil
 	}
 	for _, name := range call.args().names() {
-		found := d[displacedValue{topicOf(call), name, call.args()[name]}]
+		found := d.oldestOpen(displacedValue{topicOf(call), name, call.args()[name]})
 		if found != nil && isCloser(call, found) {
 			return found
 		}
 	}
 	return nil
+}
+
+func (d displacedRecords) oldestOpen(value displacedValue) *pair {
+	for len(d[value]) > 0 && hasFoundOwner(d[value][0]) {
+		d[value] = d[value][1:]
+	}
+	return firstOf(d[value])
+}
+
+// hasFoundOwner reports whether another call has claimed the record since.
+func hasFoundOwner(displaced *pair) bool {
+	return displaced.record.isClaimed && displaced.call.record != displaced.record
 }
 
 func isCloser(call *runCall, earlier *pair) bool {

@@ -194,7 +194,8 @@ type ApproveOptions struct {
 // Approve asks the caller as Ask does, and returns true only after a clear yes.
 //
 // An answer counts only for the identical question, also with a Name. Other words are asked again,
-// and words that differ in each run pause the task.
+// but a named approval pauses the task once an earlier run has received its answer. Words that
+// differ in each run pause it too.
 func (t *RunningTask) Approve(
 	ctx context.Context,
 	question any,

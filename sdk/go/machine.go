@@ -118,10 +118,10 @@ func (m *machine) call(call *runCall) {
 		m.takeEqual(call, record)
 		return
 	}
-	if m.takeRetired(call) {
+	m.checkNotTaken(m.matcher.usurper(call))
+	if m.takeDisplaced(call) {
 		return
 	}
-	m.checkNotTaken(m.matcher.usurper(call))
 	if m.matcher.index.unclaimedCount > 0 {
 		m.unplaced = append(m.unplaced, call)
 	}
@@ -260,6 +260,9 @@ func (m *machine) toExecute() (calls []*runCall) {
 		if !awaitsPosition && m.matcher.isNew(call) {
 			m.begin(call, nil)
 		}
+	}
+	if m.paused != nil { // one of these calls can own a displaced record
+		return nil
 	}
 	calls, m.unstarted = m.unstarted, nil
 	return calls
@@ -476,11 +479,13 @@ func (m *machine) take(call *runCall, record *callRecord) {
 	m.claim(call, record)
 }
 
-// takeRetired pauses for a call that can own a retired record. It reports whether `accept` has
-// given it one.
+// takeDisplaced pauses for a call that can own a displaced record. It reports whether the call has
+// got that record.
 //
-// `run` has said that another call does not own the record, and not that nobody does.
-func (m *machine) takeRetired(call *runCall) bool {
+// `run` has said that another call does not own the record, and not that nobody does. A call is
+// checked again before it begins, because a sibling can displace its record meanwhile.
+func (m *machine) takeDisplaced(call *runCall) bool {
+	m.checkNotTaken(m.matcher.worseBorrower(call))
 	record := m.matcher.retiredForAnother(call)
 	if record == nil {
 		return false
@@ -633,6 +638,9 @@ func (m *machine) claim(call *runCall, record *callRecord) {
 }
 
 func (m *machine) runInstead(call *runCall, record *callRecord) {
+	if m.takeDisplaced(call) {
+		return
+	}
 	m.matcher.onReplaced(call, record)
 	m.firstReplacedID = min(m.firstReplacedID, record.began.ID)
 	m.begin(call, record)
@@ -640,6 +648,9 @@ func (m *machine) runInstead(call *runCall, record *callRecord) {
 
 // begin gives a new call its record. replaced is nil unless an operator has decided this.
 func (m *machine) begin(call *runCall, replaced *callRecord) {
+	if replaced == nil && m.takeDisplaced(call) {
+		return
+	}
 	if m.paused != nil { // the row of a step that still runs must not store this call
 		return
 	}

@@ -464,7 +464,7 @@ func (m *matcher) fits(call *runCall, record *callRecord, stall stallKind, isCro
 	if isRefuted || m.index.hasOlderForm(call, record) || !m.hasCertainOrder(call, record) {
 		return false
 	}
-	if !isConfirmed && m.mayBeCorrectedItem(call, record, peers) {
+	if m.mayBeCorrectedItem(call, record, peers) {
 		return false
 	}
 	if call.inSequence() {
@@ -601,7 +601,9 @@ func (m *matcher) abandonedInOtherScope(call *runCall) *callRecord {
 func (m *matcher) isOtherCall(call *runCall, peers *peers) bool {
 	if call.Kind == kindAnswer && call.Exact {
 		// A release can reword a question. If that happens again, its text varies in each run.
-		return len(peers.unclaimed) == 1
+		// A named approval that the task may have acted on needs a decision instead.
+		isUsedApproval := call.Placed && firstOf(peers.remaining).ended != nil
+		return len(peers.unclaimed) == 1 && !isUsedApproval
 	}
 
 	// Another item. Its arguments prove this only if they are known to be the same in each run.
@@ -679,9 +681,6 @@ func (m *matcher) usurper(call *runCall) *runCall {
 	if borrower := orDefault(m.borrowers[call.identity()], m.borrowers[key]); borrower != nil {
 		return borrower
 	}
-	if borrower := m.worseBorrower(call); borrower != nil {
-		return borrower
-	}
 	if doubtful := m.doubtful[call.identity()]; doubtful != nil && call.mayBeLateTwin {
 		return doubtful
 	}
@@ -700,7 +699,7 @@ func (m *matcher) usurper(call *runCall) *runCall {
 // record.
 func (m *matcher) worseBorrower(call *runCall) *runCall {
 	found := m.displaced.closerTo(call)
-	if found == nil || found.call.record != found.record {
+	if found == nil || !found.record.isClaimed {
 		return nil
 	}
 	own := firstOf(m.index.nextInOrder(call, 1))
