@@ -22,7 +22,10 @@ public sealed record MapOptions<TItem>
 /// <summary>The options of an approval.</summary>
 public sealed record ApproveOptions
 {
-    /// <summary>Names the question. Other words still need a new answer.</summary>
+    /// <summary>
+    /// Names the question. Changed words are asked again, but pause the task once an earlier run
+    /// has received the answer.
+    /// </summary>
     public string? Name { get; init; }
 
     /// <summary>Without an answer in this time, the result is false.</summary>
@@ -142,8 +145,9 @@ public sealed partial class RunningTask
 
     /// <summary>Asks the caller for an approval. True only after a clear yes.</summary>
     /// <remarks>
-    /// The yes belongs to the identical question. If a later run has other words, it asks again,
-    /// also with a name. So compute varying parts in a step.
+    /// The yes belongs to the identical question. If a later run has other words, it asks again.
+    /// A named approval pauses the task instead, once an earlier run has received its answer. So
+    /// compute varying parts in a step.
     /// </remarks>
     public async Task<bool> ApproveAsync(
         object? question,

@@ -1,3 +1,5 @@
+using Mq9.Runs;
+
 namespace Mq9.Replays;
 
 /// <summary>Finds the record that a call fits better than an earlier call has. No IO.</summary>
@@ -9,10 +11,10 @@ namespace Mq9.Replays;
 internal sealed class DisplacedRecords
 {
     // Each call with the record that it has displaced, by each recorded value that the call lacks.
-    // Only the latest pair for a value is kept, so a lookup takes constant time.
+    // A lookup tries only the oldest pair for a value, so it takes constant time.
     private readonly Dictionary<
         ((string Kind, string Name, long Scope) Topic, string Argument, string Digest),
-        Pair
+        Queue<Pair>
     > _byValue = [];
 
     public void Add(Call call, Recorded record)
@@ -21,7 +23,9 @@ internal sealed class DisplacedRecords
         {
             if (record.Began.Args?.GetValueOrDefault(name) is { } digest)
             {
-                _byValue[(call.Topic, name, digest)] = new(call, record);
+                var key = (call.Topic, name, digest);
+                _byValue.TryAdd(key, new());
+                _byValue[key].Enqueue(new(call, record));
             }
         }
     }
@@ -29,20 +33,33 @@ internal sealed class DisplacedRecords
     /// <summary>A pair whose call differs in the same arguments as this one, and more.</summary>
     public Pair? CloserTo(Call call)
     {
-        if (_byValue.Count == 0)
+        if (_byValue.Count == 0 || call.Kind == Kind.Sleep)
         {
             return null;
         }
         foreach (var name in call.Args.Keys.Order(StringComparer.Ordinal))
         {
-            var key = (call.Topic, name, call.Args[name]);
-            if (_byValue.TryGetValue(key, out var found) && FitsBetter(call, found))
+            var queue = _byValue.GetValueOrDefault((call.Topic, name, call.Args[name]));
+            if (queue is not null && OldestOpen(queue) is { } found && FitsBetter(call, found))
             {
                 return found;
             }
         }
         return null;
     }
+
+    private static Pair? OldestOpen(Queue<Pair> queue)
+    {
+        while (queue.Count > 0 && HasFoundOwner(queue.Peek()))
+        {
+            queue.Dequeue();
+        }
+        return queue.Count > 0 ? queue.Peek() : null;
+    }
+
+    /// <summary>Whether another call has claimed the record since.</summary>
+    private static bool HasFoundOwner(Pair displaced) =>
+        displaced.Record.IsClaimed && displaced.Call.Record != displaced.Record;
 
     private static bool FitsBetter(Call call, Pair displaced) =>
         call.DifferingArguments(displaced.Record)

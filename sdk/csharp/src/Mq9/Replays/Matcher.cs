@@ -431,7 +431,7 @@ internal sealed class Matcher
         {
             return false;
         }
-        if (!isConfirmed && MayBeCorrectedItem(call, record, peers))
+        if (MayBeCorrectedItem(call, record, peers))
         {
             return false;
         }
@@ -600,7 +600,9 @@ internal sealed class Matcher
         if (call is { Kind: Kind.Answer, Exact: true })
         {
             // A release can reword a question. If that happens again, its text varies in each run.
-            return peers.Unclaimed.Count == 1;
+            // A named approval that the task may have acted on needs a decision instead.
+            var isUsedApproval = call.Placed && peers.Unclaimed.Min!.Ended is not null;
+            return peers.Unclaimed.Count == 1 && !isUsedApproval;
         }
 
         // Another item. Its arguments prove this only if they are known to be the same in each run.
@@ -662,8 +664,7 @@ internal sealed class Matcher
         }
         var borrower =
             _borrowers.GetValueOrDefault((call.Identity, null))
-            ?? _borrowers.GetValueOrDefault((call.Identity, Index.CauseOf(call)))
-            ?? WorseBorrower(call);
+            ?? _borrowers.GetValueOrDefault((call.Identity, Index.CauseOf(call)));
         if (borrower is not null || !call.Twin)
         {
             return borrower;
@@ -676,9 +677,9 @@ internal sealed class Matcher
     /// <summary>
     /// Returns a call whose record fits this one better, and better than its own next record.
     /// </summary>
-    private Call? WorseBorrower(Call call)
+    public Call? WorseBorrower(Call call)
     {
-        if (_displaced.CloserTo(call) is not { } found || found.Call.Record != found.Record)
+        if (_displaced.CloserTo(call) is not { Record.IsClaimed: true } found)
         {
             return null;
         }

@@ -88,11 +88,11 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
             TakeEqual(call, record);
             return;
         }
-        if (TakeRetired(call))
+        CheckNotTaken(Matcher.Usurper(call));
+        if (TakeDisplaced(call))
         {
             return;
         }
-        CheckNotTaken(Matcher.Usurper(call));
         if (Index.UnclaimedCount > 0)
         {
             _unplaced.Add(call);
@@ -477,13 +477,15 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
         return _held.Count < count;
     }
 
-    /// <summary>Pauses for a call that can own a retired record.</summary>
+    /// <summary>Pauses for a call that can own a displaced record.</summary>
     /// <remarks>
-    /// <c>run</c> has said that another call does not own the record, and not that nobody does.
+    /// <c>run</c> has said that another call does not own the record, and not that nobody does. A
+    /// call is checked again before it begins, because a sibling can displace its record meanwhile.
     /// </remarks>
     /// <returns>Whether <c>accept</c> has given the record to the call.</returns>
-    private bool TakeRetired(Call call)
+    private bool TakeDisplaced(Call call)
     {
+        CheckNotTaken(Matcher.WorseBorrower(call));
         if (Matcher.RetiredForAnother(call) is not { } record)
         {
             return false;
@@ -669,6 +671,10 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
 
     private void RunInstead(Call call, Recorded record)
     {
+        if (TakeDisplaced(call))
+        {
+            return;
+        }
         Matcher.OnReplaced(call, record);
         _firstReplacedId = Math.Min(_firstReplacedId, record.Id);
         Begin(call, replaced: record);
@@ -677,6 +683,10 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
     /// <summary>The call is new, and gets a record.</summary>
     private void Begin(Call call, Recorded? replaced = null)
     {
+        if (replaced is null && TakeDisplaced(call))
+        {
+            return;
+        }
         RecordCanceledBefore(call);
         var began = NewRecord(call) with
         {

@@ -331,7 +331,13 @@ internal sealed class Dispatcher(Run run, Replay replay)
         }
         else
         {
+            var nextOutcome = replay.NextOutcome();
             Release();
+            if (replay.NextOutcome() != nextOutcome) // a call has got a displaced record
+            {
+                Decide();
+                return;
+            }
             StallIfDue();
         }
     }

@@ -7,7 +7,10 @@ public final class ApproveOptions {
     String name; // or null
     Duration timeout; // or null
 
-    /** Names the question. The run then stores steps. Other words still need a new answer. */
+    /**
+     * Names the question. The run then stores steps. Changed words are asked again, but pause the
+     * task once an earlier run has received the answer.
+     */
     public ApproveOptions name(String text) {
         name = text;
         return this;

@@ -412,7 +412,7 @@ final class CallMatcher {
         if (isRefuted || index.hasOlderForm(call, record) || !hasCertainOrder(call, record)) {
             return false;
         }
-        if (!isConfirmed && mayBeCorrectedItem(call, record, peers)) {
+        if (mayBeCorrectedItem(call, record, peers)) {
             return false;
         }
         if (call.isInSequence()) {
@@ -551,7 +551,10 @@ final class CallMatcher {
     private boolean isOtherCall(Call call, Peers peers) {
         if (call.kind.equals(Row.ANSWER) && call.isExact) {
             // A release can reword a question. If that happens again, its text varies in each run.
-            return peers.unclaimed.size() == 1;
+            // A named approval that the task may have acted on needs a decision instead.
+            boolean isUsedApproval =
+                    call.isPlaced && peers.unclaimed.firstEntry().getValue().ended != null;
+            return peers.unclaimed.size() == 1 && !isUsedApproval;
         }
         // Another item. Its arguments prove this only if they are known to be the same in each run.
         boolean hasRecordedCause = peers.hasUnclaimedCause(index.causeOf(call));
@@ -624,9 +627,6 @@ final class CallMatcher {
             return null;
         }
         Call borrower = borrowers.getOrDefault(call.identity(), borrowers.get(twinKey(call)));
-        if (borrower == null) {
-            borrower = worseBorrower(call);
-        }
         if (borrower != null) {
             return borrower;
         }
@@ -639,9 +639,9 @@ final class CallMatcher {
     }
 
     /** A call whose record fits this one better, and better than its own next record. Or null. */
-    private Call worseBorrower(Call call) {
+    Call worseBorrower(Call call) {
         DisplacedRecords.Displacement found = displaced.closerTo(call);
-        if (found == null || found.call().record != found.record()) {
+        if (found == null || !found.record().isClaimed) {
             return null;
         }
         Recorded own = index.nextInOrder(call).findFirst().orElse(null);

@@ -389,8 +389,11 @@ final class Dispatcher {
             }
             return;
         }
+        long nextOutcome = replay.nextOutcome();
         release();
-        if (replay.patienceMs() != 0) {
+        if (replay.nextOutcome() != nextOutcome) { // a call has got a displaced record
+            decide();
+        } else if (replay.patienceMs() != 0) {
             stallIfDue();
         }
     }

@@ -1,8 +1,10 @@
 package mq9;
 
+import java.util.ArrayDeque;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Queue;
 import java.util.TreeSet;
 
 /**
@@ -15,13 +17,18 @@ import java.util.TreeSet;
  */
 final class DisplacedRecords {
     /** A call, and the record that it has displaced. */
-    record Displacement(Call call, Recorded record) {}
+    record Displacement(Call call, Recorded record) {
+        /** Whether another call has claimed the record since. */
+        boolean hasFoundOwner() {
+            return record.isClaimed && call.record != record;
+        }
+    }
 
     /**
-     * By each recorded value that the call lacks. Only the latest one for a value is kept, so a
-     * lookup takes constant time.
+     * By each recorded value that the call lacks. A lookup tries only the oldest one for a value,
+     * so it takes constant time.
      */
-    private final Map<List<Object>, Displacement> byValue = new HashMap<>();
+    private final Map<List<Object>, Queue<Displacement>> byValue = new HashMap<>();
 
     void add(Call call, Recorded record) {
         Map<String, String> recorded = record.began.args;
@@ -30,23 +37,36 @@ final class DisplacedRecords {
         }
         for (String name : call.differingArguments(record)) {
             if (recorded.containsKey(name)) {
-                byValue.put(key(call, name, recorded.get(name)), new Displacement(call, record));
+                byValue.computeIfAbsent(
+                                key(call, name, recorded.get(name)), any -> new ArrayDeque<>())
+                        .add(new Displacement(call, record));
             }
         }
     }
 
     /** A displacement whose call differs in the same arguments as this one, and more. Or null. */
     Displacement closerTo(Call call) {
-        if (byValue.isEmpty()) {
+        if (byValue.isEmpty() || call.kind.equals(Row.SLEEP)) {
             return null;
         }
         for (String name : new TreeSet<>(call.args.keySet())) {
-            Displacement found = byValue.get(key(call, name, call.args.get(name)));
+            Displacement found = oldestOpen(key(call, name, call.args.get(name)));
             if (found != null && fitsBetter(call, found)) {
                 return found;
             }
         }
         return null;
+    }
+
+    private Displacement oldestOpen(List<Object> key) {
+        Queue<Displacement> queue = byValue.get(key);
+        if (queue == null) {
+            return null;
+        }
+        while (!queue.isEmpty() && queue.peek().hasFoundOwner()) {
+            queue.remove();
+        }
+        return queue.peek();
     }
 
     private static boolean fitsBetter(Call call, Displacement displacement) {

@@ -114,10 +114,10 @@ final class Replay {
             takeEqual(call, record);
             return;
         }
-        if (takeRetired(call)) {
+        checkNotTaken(matcher.usurper(call));
+        if (takeDisplaced(call)) {
             return;
         }
-        checkNotTaken(matcher.usurper(call));
         if (matcher.index.unclaimedCount > 0) {
             unplaced.add(call);
         }
@@ -411,10 +411,13 @@ final class Replay {
     }
 
     /**
-     * Pauses for a call that can own a retired record: {@code run} has said that another call does
-     * not own it, and not that nobody does. Returns whether {@code accept} has given it the record.
+     * Pauses for a call that can own a displaced record: {@code run} has said that another call
+     * does not own it, and not that nobody does. Returns whether {@code accept} has given it the
+     * record. A call is checked again before it begins, because a sibling can displace its record
+     * meanwhile.
      */
-    private boolean takeRetired(Call call) {
+    private boolean takeDisplaced(Call call) {
+        checkNotTaken(matcher.worseBorrower(call));
         Recorded record = matcher.retiredForAnother(call);
         if (record == null) {
             return false;
@@ -591,15 +594,24 @@ final class Replay {
     }
 
     private void runInstead(Call call, Recorded replaced) {
+        if (takeDisplaced(call)) {
+            return;
+        }
         matcher.onReplaced(call, replaced);
         firstReplacedId = Math.min(firstReplacedId, replaced.began.id);
-        begin(call);
+        recordAsNew(call);
         call.record.began.replaces = replaced.began.id;
         call.record.began.repair = Repairs.tokenFor(call, replaced);
     }
 
-    /** The call is new, and gets a record. */
+    /** Begins a call as a new one, unless it can own a displaced record. */
     private void begin(Call call) {
+        if (!takeDisplaced(call)) {
+            recordAsNew(call);
+        }
+    }
+
+    private void recordAsNew(Call call) {
         recordCanceledBefore(call);
         Recorded record = new Recorded(announce(call));
         record.isClaimed = true;

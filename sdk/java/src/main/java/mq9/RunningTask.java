@@ -211,8 +211,8 @@ public final class RunningTask {
 
     /**
      * Asks the caller, and returns true only for a yes to the identical question. If a later run
-     * has other words, it asks again, also with a name. So compute varying parts in a step. See
-     * {@link #ask(Object, Class)}.
+     * has other words, it asks again. A named approval pauses the task instead, once an earlier run
+     * has received its answer. So compute varying parts in a step. See {@link #ask(Object, Class)}.
      */
     public boolean approve(Object question) {
         return approve(question, new ApproveOptions());
