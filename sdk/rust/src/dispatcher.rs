@@ -395,7 +395,7 @@ impl Run {
             state.machine.take_positions()?;
             state
                 .machine
-                .next_executions()
+                .next_executions()?
                 .into_iter()
                 .for_each(|call| self.start(state, call));
             if let Some(call) = state.machine.next_delivery()? {

@@ -220,7 +220,7 @@ impl Scenario {
                 text(&row.value)
             )]);
         }
-        let calls = self.machine.next_executions();
+        let calls = self.machine.next_executions()?;
         Ok(match self.machine.patience_ms() {
             Some(patience_ms) if calls.is_empty() => vec![format!("wait {patience_ms}")],
             _ => self.labeled("execute", &calls),

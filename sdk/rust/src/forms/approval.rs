@@ -21,7 +21,9 @@ impl RunningTask {
     /// Ask the caller for a yes or a no: `if task.approve("Refund?").timeout(day).await? { ... }`
     ///
     /// An answer belongs only to the identical question: a yes to "Pay 5?" does not approve
-    /// "Pay 5000?". So a text that can vary between runs must come from a step.
+    /// "Pay 5000?". So a text that can vary between runs must come from a step. An approval with
+    /// changed words is asked again, but a named one pauses the task once an earlier run has
+    /// received its answer.
     pub fn approve(&self, question: &(impl Serialize + ?Sized)) -> Approve {
         Approve {
             task: self.clone(),

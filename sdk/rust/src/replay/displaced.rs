@@ -4,13 +4,15 @@
 //! of the record can still come, for example after a release has inserted a call before it. If one
 //! of its arguments is a token, it is not equal to its record either, and would run again.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use super::calls::{Call, CallId};
 use super::index::{By, Key, RecordIndex};
 use super::journal::Record;
+use crate::rows::SLEEP;
 
 /// A call, and the record that it has displaced.
+#[derive(Clone)]
 pub(super) struct Displacement {
     pub call: CallId,
     pub record: i64,
@@ -18,12 +20,20 @@ pub(super) struct Displacement {
     differing: Vec<String>,
 }
 
+impl Displacement {
+    /// Whether another call has claimed the record since.
+    fn has_found_owner(&self, index: &RecordIndex, calls: &BTreeMap<CallId, Call>) -> bool {
+        let taken = calls.get(&self.call).and_then(|call| call.record);
+        index.record(self.record).is_claimed && taken != Some(self.record)
+    }
+}
+
 /// The displaced records of one run.
 #[derive(Default)]
 pub(super) struct DisplacedRecords {
-    /// By each recorded value that the call lacks. Only the latest one for a value is kept, so a
-    /// lookup takes constant time.
-    by_value: HashMap<Key, Displacement>,
+    /// By each recorded value that the call lacks. A lookup tries only the oldest one for a value,
+    /// so it takes constant time.
+    by_value: HashMap<Key, VecDeque<Displacement>>,
 }
 
 impl DisplacedRecords {
@@ -36,23 +46,41 @@ impl DisplacedRecords {
                 record: record.began.id,
                 differing: differing.clone(),
             };
-            self.by_value.insert(key(call, name, digest), displacement);
+            let queue = self.by_value.entry(key(call, name, digest)).or_default();
+            queue.push_back(displacement);
         }
     }
 
     /// A displacement whose call differs in the same arguments as this one, and more.
-    pub fn closer_to(&self, call: &Call, index: &RecordIndex) -> Option<&Displacement> {
-        if self.by_value.is_empty() {
+    pub fn closer_to(
+        &mut self,
+        call: &Call,
+        index: &RecordIndex,
+        calls: &BTreeMap<CallId, Call>,
+    ) -> Option<Displacement> {
+        if self.by_value.is_empty() || call.began.kind == SLEEP {
             return None;
         }
-        call.args
-            .iter()
-            .filter_map(|(name, digest)| self.by_value.get(&key(call, name, digest)))
-            .find(|found| {
-                let differing = call.differing_arguments(index.record(found.record));
-                differing.len() < found.differing.len()
-                    && differing.iter().all(|name| found.differing.contains(name))
-            })
+        call.args.iter().find_map(|(name, digest)| {
+            let found = self.oldest_open(&key(call, name, digest), index, calls)?;
+            let differing = call.differing_arguments(index.record(found.record));
+            let is_closer = differing.len() < found.differing.len()
+                && differing.iter().all(|name| found.differing.contains(name));
+            is_closer.then(|| found.clone())
+        })
+    }
+
+    fn oldest_open(
+        &mut self,
+        key: &Key,
+        index: &RecordIndex,
+        calls: &BTreeMap<CallId, Call>,
+    ) -> Option<&Displacement> {
+        let queue = self.by_value.get_mut(key)?;
+        while queue.front()?.has_found_owner(index, calls) {
+            queue.pop_front();
+        }
+        queue.front()
     }
 }
 

@@ -124,16 +124,16 @@ impl Machine {
                 && !call.keyed
                 && self.repairs.find(call, record, true) == Some(Repair::Run);
             match is_twin_to_run {
-                true => self.run_instead(id, record.began.id),
+                true => self.run_instead(id, record.began.id)?,
                 false => self.claim(id, record.began.id),
             }
             return Ok(());
         }
-        if self.take_retired(id)? {
+        self.check_not_taken(self.matcher.usurper(call, &self.calls))?;
+        if self.take_displaced(id)? {
             return Ok(());
         }
         let call = &self.calls[&id];
-        self.check_not_taken(self.matcher.usurper(call, &self.calls))?;
         if self.matcher.index.unclaimed_count > 0 {
             self.unplaced.insert(id);
         }
@@ -285,21 +285,21 @@ impl Machine {
     // --- Decisions --------------------------------------------------------------------------------------------------
 
     /// The calls whose work begins now. Nothing begins before the journal is used up.
-    pub fn next_executions(&mut self) -> Vec<CallId> {
+    pub fn next_executions(&mut self) -> OrPause<Vec<CallId>> {
         let is_replaying = self
             .next_outcome()
             .is_some_and(|position| position <= self.journal().last);
         if is_replaying || self.missing().is_some() || !self.undropped.is_empty() {
-            return Vec::new();
+            return Ok(Vec::new());
         }
         for call in self.held.clone() {
             let awaits_position =
                 self.unplaced.contains(&call) && self.matcher.index.has_name(&self.calls[&call]);
             if !awaits_position && self.matcher.is_new(&self.calls[&call]) {
-                self.begin(call, None);
+                self.begin(call, None)?;
             }
         }
-        take(&mut self.unstarted)
+        Ok(take(&mut self.unstarted))
     }
 
     /// The call that gets its outcome now. The function must have reacted to the previous one.
@@ -375,7 +375,7 @@ impl Machine {
         }
         let has_skipped = self.skip_expected(position.unwrap_or(self.last + 1), is_queued)?;
         // The skip can have made a record a blocker, about which an operator has decided.
-        if position.is_none() && !self.obey_repairs(is_queued) {
+        if position.is_none() && !self.obey_repairs(is_queued)? {
             self.pass_gate(is_queued)?;
         }
         match self.undropped.keys().next() {
@@ -446,7 +446,7 @@ impl Machine {
         let has_taken = self.take_equal_records()?
             || self.take_each(|matcher, call| matcher.index.at_place(call))?
             || self.take_pairs(self.by_position(&self.held, Some(stall)))?
-            || self.obey_repairs(is_queued);
+            || self.obey_repairs(is_queued)?;
         if has_taken {
             return Ok(true);
         }
@@ -498,8 +498,7 @@ impl Machine {
         let (call, record) = (&self.calls[&id], self.matcher.index.record(record_id));
         let repair = self.repairs.find(call, record, true);
         if repair == Some(Repair::Run) {
-            self.run_instead(id, record_id);
-            return Ok(());
+            return self.run_instead(id, record_id);
         }
         let has_other_input =
             record.began.input() != call.input && !(call.keyed && record.is_keyed());
@@ -510,17 +509,21 @@ impl Machine {
         Ok(())
     }
 
-    /// Pause for a call that can own a retired record. Returns whether `accept` has given it one.
+    /// Pause for a call that can own a displaced record. Returns whether it has got that record.
     ///
-    /// `run` has said that another call does not own the record, and not that nobody does.
-    fn take_retired(&mut self, id: CallId) -> OrPause<bool> {
+    /// `run` has said that another call does not own the record, and not that nobody does. A call
+    /// is checked again before it begins, because a sibling can displace its record meanwhile.
+    fn take_displaced(&mut self, id: CallId) -> OrPause<bool> {
         let call = &self.calls[&id];
-        let Some(record) = self.matcher.retired_for_another(call) else {
+        let borrower = self.matcher.worse_borrower(call, &self.calls);
+        self.check_not_taken(borrower)?;
+        let Some(record) = self.matcher.retired_for_another(call, &self.calls) else {
             return Ok(false);
         };
         match self.repairs.find(call, record, true) {
             Some(Repair::Accept) => {
-                self.claim(id, record.began.id);
+                let record_id = record.began.id;
+                self.claim(id, record_id);
                 Ok(true)
             }
             Some(Repair::Run) => Ok(false),
@@ -541,9 +544,9 @@ impl Machine {
     }
 
     /// Apply what an operator has decided about the calls that would pause the task.
-    fn obey_repairs(&mut self, is_queued: bool) -> bool {
+    fn obey_repairs(&mut self, is_queued: bool) -> OrPause<bool> {
         if self.repairs.is_empty() {
-            return false;
+            return Ok(false);
         }
         let count = self.held.len();
         for id in self.held.clone() {
@@ -555,11 +558,11 @@ impl Machine {
             let is_certain = self.is_only_claimant(call, record, is_queued);
             match self.repairs.find(call, record, is_certain) {
                 Some(Repair::Accept) => self.claim(id, record_id),
-                Some(Repair::Run) => self.run_instead(id, record_id),
+                Some(Repair::Run) => self.run_instead(id, record_id)?,
                 None => {}
             }
         }
-        self.held.len() < count
+        Ok(self.held.len() < count)
     }
 
     /// Whether nothing suggests that the blocker of a call belongs to a queued branch.
@@ -656,7 +659,7 @@ impl Machine {
         }
         for call in self.held.clone() {
             if self.matcher.blocker(&self.calls[&call]).is_none() {
-                self.begin(call, None);
+                self.begin(call, None)?;
             }
         }
         let is_running_step = |record: &Record| {
@@ -686,15 +689,21 @@ impl Machine {
         }
     }
 
-    fn run_instead(&mut self, call: CallId, id: i64) {
+    fn run_instead(&mut self, call: CallId, id: i64) -> OrPause {
+        if self.take_displaced(call)? {
+            return Ok(());
+        }
         self.matcher.on_replaced(call, &self.calls[&call], id);
         self.forget_retired();
         self.first_replaced_id = self.first_replaced_id.min(id);
-        self.begin(call, Some(id));
+        self.begin(call, Some(id))
     }
 
     /// The call is new, and gets a record.
-    fn begin(&mut self, id: CallId, replaced: Option<i64>) {
+    fn begin(&mut self, id: CallId, replaced: Option<i64>) -> OrPause {
+        if replaced.is_none() && self.take_displaced(id)? {
+            return Ok(());
+        }
         self.record_canceled_before(id);
         let mut began = self.new_record(id);
         if let Some(replaced) = replaced {
@@ -710,6 +719,7 @@ impl Machine {
         self.matcher.index.journal.records.insert(self.last, record);
         self.release(id, self.last);
         self.unstarted.push(id);
+        Ok(())
     }
 
     /// Give records to the earlier calls with this name that were dropped without one.

@@ -434,7 +434,7 @@ impl Matcher {
         {
             return false;
         }
-        if !is_confirmed && self.may_be_corrected_item(call, record, &peers) {
+        if self.may_be_corrected_item(call, record, &peers) {
             return false;
         }
         if call.in_sequence() {
@@ -633,16 +633,18 @@ impl Matcher {
         let kind = &*call.began.kind;
         if kind == ANSWER && call.exact {
             // A release can reword a question. If that happens again, its text varies in each run.
-            return peers.unclaimed_count() == 1;
+            // A named approval that the task may have acted on needs a decision instead.
+            let has_ended = |id| self.index.record(id).ended.is_some();
+            let is_used_approval = call.placed && peers.first_unclaimed().is_some_and(has_ended);
+            return peers.unclaimed_count() == 1 && !is_used_approval;
         }
         // Another item. Its arguments prove this only if they are known to be the same in each run.
         let has_recorded_cause = peers.has_unclaimed_cause(self.index.cause_of(call));
         let repeats_branch = has_recorded_cause && !call.forked; // it has made another call here
         let is_behind_limiter = self.lockstep.has_limiter && !call.in_sequence() && !repeats_branch;
         let has_passed_all = peers.last_unclaimed() < Some(call.passed);
-        // This client only assumes a shuffle, and a corrected input explains the same call.
-        let is_shuffled = call.shuffled && !self.has_unclaimed_old_result(call);
-        let has_other_order = is_behind_limiter || has_passed_all || is_shuffled;
+        let is_reordered = call.shuffled && !self.may_correct_unclaimed(call, peers);
+        let has_other_order = is_behind_limiter || has_passed_all || is_reordered;
         let is_stable = self.is_stable(call) || call.other_item;
         if has_other_order && is_stable && peers.differs_from_unclaimed(call) {
             return true;
@@ -653,11 +655,11 @@ impl Matcher {
         is_other_branch && (!peers.has_firm_record() || kind == SLEEP)
     }
 
-    /// Whether a result from before a corrected input still waits for a call like this one.
-    fn has_unclaimed_old_result(&self, call: &Call) -> bool {
-        let is_old = |record| self.index.journal.has_result_for_old_input(record);
-        self.old_input_counts.contains_key(&call.topic())
-            && self.index.next_in_order(call).any(is_old)
+    /// Whether the call can be one of these finished steps with a corrected value.
+    fn may_correct_unclaimed(&self, call: &Call, peers: &Peers) -> bool {
+        let index = &self.index;
+        let is_old = |id| index.journal.has_result_for_old_input(index.record(id));
+        self.old_input_counts.contains_key(&call.topic()) && peers.has_unclaimed(is_old)
     }
 
     /// The record that a pause shows, and that an operator's decision concerns.
@@ -715,9 +717,6 @@ impl Matcher {
         {
             return calls.get(borrower);
         }
-        if let Some(borrower) = self.worse_borrower(call, calls) {
-            return Some(borrower);
-        }
         let first = calls.get(&self.first_equal.get(&twin_key)?.0)?;
         let record = self.index.record(first.record?);
         let is_replayed = record.began.id <= self.index.journal.last && !record.is_by_name;
@@ -725,25 +724,29 @@ impl Matcher {
     }
 
     /// A call whose record fits this one better, and better than its own next record.
-    fn worse_borrower<'a>(
-        &self,
+    pub fn worse_borrower<'a>(
+        &mut self,
         call: &Call,
         calls: &'a BTreeMap<CallId, Call>,
     ) -> Option<&'a Call> {
-        let found = self.displaced.closer_to(call, &self.index)?;
-        let borrower = calls
-            .get(&found.call)
-            .filter(|each| each.record == Some(found.record))?;
-        let distance = |record| call.differing_arguments(record).len();
+        let found = self.displaced.closer_to(call, &self.index, calls)?;
         let borrowed = self.index.record(found.record);
+        if !borrowed.is_claimed {
+            return None;
+        }
+        let distance = |record| call.differing_arguments(record).len();
         let own = self.index.next_in_order(call).next();
         let has_own_record = own.is_some_and(|own| distance(own) <= distance(borrowed));
-        (!has_own_record).then_some(borrower)
+        calls.get(&found.call).filter(|_| !has_own_record)
     }
 
     /// A record that fits this call better than the one that has run in its place.
-    pub fn retired_for_another(&self, call: &Call) -> Option<&Record> {
-        let found = self.displaced.closer_to(call, &self.index)?;
+    pub fn retired_for_another(
+        &mut self,
+        call: &Call,
+        calls: &BTreeMap<CallId, Call>,
+    ) -> Option<&Record> {
+        let found = self.displaced.closer_to(call, &self.index, calls)?;
         let record = self.index.record(found.record);
         (!record.is_claimed).then_some(record)
     }

@@ -169,6 +169,10 @@ impl Peers {
         self.unclaimed().ids.contains(&id)
     }
 
+    pub fn has_unclaimed(&self, is_wanted: impl Fn(i64) -> bool) -> bool {
+        self.unclaimed().ids.iter().copied().any(is_wanted)
+    }
+
     pub fn first_unclaimed(&self) -> Option<i64> {
         self.unclaimed().ids.first().copied()
     }
