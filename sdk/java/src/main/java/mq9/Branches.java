@@ -39,8 +39,8 @@ final class Branches {
         ScopePath scope = ScopePath.NONE;
 
         /**
-         * Whether the branch has canceled one of its threads, or reads them in the order of
-         * completion.
+         * Whether the branch, or one below it, has canceled one of its threads or reads them in the
+         * order of completion.
          */
         volatile boolean hasRace;
 
@@ -73,6 +73,13 @@ final class Branches {
                 return inScope(name, code);
             } finally {
                 block = inner.outer;
+            }
+        }
+
+        /** The winner can reach each branch above this one, as a result or as an exception. */
+        void onRace() {
+            for (Branch each = this; each != null; each = each.parent) {
+                each.hasRace = true;
             }
         }
 

@@ -229,7 +229,7 @@ final class Dispatcher {
                 call.record != null && (isDropped || opened.isCanceled || opened.isDelivered);
         latest = isKnown ? call : latest;
         if (isDropped && opened.branch.parent != null) {
-            opened.branch.parent.hasRace = true;
+            opened.branch.parent.onRace();
         }
         receiver = receiver == opened ? null : receiver;
         endedWait = endedWait == opened ? null : endedWait;

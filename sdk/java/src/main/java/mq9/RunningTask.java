@@ -344,7 +344,7 @@ public final class RunningTask {
             Runnable work = () -> scope.call(Waits.withoutResult(branch));
             if (scope.step() == null
                     && branch.getClass().getNestHost() == ExecutorCompletionService.class) {
-                current.branches.current().hasRace = true;
+                current.branches.current().onRace();
             }
             current.function.startBranch(
                     link.executor, scope.step() == null ? current.branches.fork(path, work) : work);

@@ -59,6 +59,7 @@ final class Concurrency {
         transientErrorInAPool(client);
         recordedRace();
         otherWinnerInAThread();
+        otherWinnerFromAThread();
         canceledLoser();
         handledError();
         equalStepsInThreads();
@@ -249,6 +250,32 @@ final class Concurrency {
                 };
         Forms.checkFails("paused", function);
         checkEqual(List.of("sample", "a"), orders);
+    }
+
+    /** The function acts on the winner of a race that one of its threads has read. */
+    private static void otherWinnerFromAThread() {
+        List<String> orders = new CopyOnWriteArrayList<>();
+        AtomicInteger runs = new AtomicInteger();
+        WorkFunction function =
+                task -> {
+                    String winner = runs.incrementAndGet() == 1 ? "a" : "b"; // as IO would choose
+                    FutureTask<String> race = new FutureTask<>(() -> raceQuotes(task, winner));
+                    task.executor().execute(race);
+                    order(task, race.get(), orders);
+                    task.sleep("replay", DAY);
+                    return null;
+                };
+        Forms.checkFails("paused", function);
+        checkEqual(List.of("a"), orders);
+    }
+
+    private static String raceQuotes(RunningTask task, String winner) throws InterruptedException {
+        ExecutorCompletionService<String> ended = new ExecutorCompletionService<>(task.executor());
+        ended.submit(() -> quote(task, "a"));
+        ended.submit(() -> quote(task, "b"));
+        ended.take();
+        ended.take();
+        return winner;
     }
 
     private static String quote(RunningTask task, String item) {
