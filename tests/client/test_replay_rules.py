@@ -7,6 +7,7 @@ import inspect
 import secrets
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
@@ -299,6 +300,29 @@ async def test_failed_fallback_lets_the_first_model_run_again():
 
     assert (await simulate(function, attempts=2)).result == "large"
     assert calls == ["large", "small", "large"]
+
+
+async def test_failed_fallback_holds_up_no_later_fan_out():
+    """The fallback is in no exception handler, so nothing retires its record."""
+    calls = []
+
+    async def ask(prompt):
+        calls.append(prompt)
+        if len(calls) <= 2:
+            raise ConnectionError
+        return prompt
+
+    async def function(_, task):
+        for model in ("large", "small"):
+            with suppress(ConnectionError):
+                await task.step("ask", ask, model)
+                break
+        else:
+            raise mq9.RetryLater(1)
+        return await asyncio.gather(task.step("ask", ask, "a"), task.step("ask", ask, "b"))
+
+    assert (await simulate(function)).result == ["a", "b"]
+    assert calls == ["large", "small", "large", "a", "b"]
 
 
 async def test_retry_later_of_a_step_keeps_an_earlier_fallback():

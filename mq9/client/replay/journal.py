@@ -193,6 +193,12 @@ class Record:
     def has_succeeded(self) -> bool:
         return self.dropped is None and self.ended is not None and not self.ended.error
 
+    @property
+    def may_be_failed_fallback(self) -> bool:
+        """Whether this step of a sequence has followed a void error, and has no outcome."""
+        is_step_of_sequence = self.began.kind == STEP and self.in_sequence
+        return is_step_of_sequence and self.is_after_void and self.ended is None
+
 
 class Journal:
     """The records that the rows of a task describe.

@@ -31,6 +31,7 @@ from mq9.client.replay.calls import (
     CallKeys,
     Mismatch,
     differing_arguments,
+    record_of,
 )
 from mq9.client.replay.displaced import DisplacedRecords
 from mq9.client.replay.index import Key, RecordIndex, identity_of, recorded_identity
@@ -80,6 +81,8 @@ class Matcher:
         self._displaced = DisplacedRecords()
         # For each scope, the id of the first call that has succeeded after a void error.
         self._retried_ids: dict[int, int] = {}
+        # The records of the steps that run again after a void error, until their new outcomes.
+        self._retrying: dict[Record, None] = {}
         # The causes whose branches have matched by position.
         self._settled_forks: set[int] = set()
         # How many results each kind, name and scope has from before a corrected input.
@@ -398,7 +401,13 @@ class Matcher:
         if call.in_sequence:
             is_changed = bool(differing_arguments(call, record))
             return not (is_changed and self.lockstep.may_have_other_winner(call, record))
-        return self.lockstep.holds_for(call, record)
+        return self.lockstep.holds_for(call, record) and not self._may_be_later_item(call, record)
+
+    def _may_be_later_item(self, call: Call, record: Record) -> bool:
+        """Whether a retry can have reached a new item that only shares a value with the record."""
+        if not (record.is_after_void and self._is_stable(call)):
+            return False
+        return self.index.peers(call).has_new_item(call, record)
 
     def _may_be_corrected_item(self, call: Call, record: Record, peers: Peers) -> bool:
         """Whether a corrected input can have put another item at the position of this record."""
@@ -422,6 +431,8 @@ class Matcher:
         """
         if not self.index.has_function_of(call, record):
             return False
+        if self._owner_may_await_retry(call, record):
+            return False
         lacks_captured = not (call.captured and record.captured)
         if record.input == call.input and (lacks_captured or call.kind == SLEEP):
             return True  # No argument contradicts the position.
@@ -435,6 +446,21 @@ class Matcher:
         if has_varying_payload and stall is Stall.FREE:
             return True
         return peers.agrees_in_item(call, record)
+
+    def _owner_may_await_retry(self, call: Call, record: Record) -> bool:
+        """Whether the call that has made this record can still come, when a retried step ends.
+
+        The error of that step may have started the branch, as a fallback or by freeing a semaphore.
+        Without the error, a branch that was later in the first run comes first.
+        """
+        if not (call.forked and record.is_after_void):
+            return False
+        cause = self._journal.records.get(record.cause)
+        if cause is not None and cause.ended is not None and cause.ended.at == record.began.after:
+            return False  # Its own cause has started the branch.
+        return any(
+            each.dropped is None and each.began.id < record.began.id for each in self._retrying
+        )
 
     def _fits_only_record(
         self, call: Call, record: Record, peers: Peers, stall: Stall | None
@@ -476,7 +502,9 @@ class Matcher:
                 if not peers.unclaimed or peers.differs_from_unclaimed(call):
                     continue
                 record = self._nearest(call, peers)
-                if record.began.name != call.name and self.index.may_be_renamed(call, record):
+                if record.began.name == call.name or self._is_other_path(call, peers):
+                    continue
+                if self.index.may_be_renamed(call, record):
                     return record
         return self._abandoned_in_other_scope(call)
 
@@ -503,7 +531,25 @@ class Matcher:
             # A named approval that the task may have acted on needs a decision instead.
             is_used_approval = call.placed and next(iter(peers.unclaimed)).ended is not None
             return len(peers.unclaimed) == 1 and not is_used_approval
-        return self._is_other_item(call, peers) or self._is_other_branch(call, peers)
+        return (
+            self._is_other_item(call, peers)
+            or self._is_other_branch(call, peers)
+            or self._is_other_path(call, peers)
+        )
+
+    def _is_other_path(self, call: Call, peers: Peers) -> bool:
+        """Whether these records are fallbacks that a retry can omit, and the call is another one.
+
+        They have no outcomes, but a call that can be their owner must keep its idempotency key.
+        They are in sequences, so their owners have a position, whatever their causes are.
+        """
+        if peers.fallback_count < len(peers.unclaimed):
+            return False
+        has_position = next(self.index.next_in_order(call), None) is not None
+        if has_position or peers.unclaimed_singled_out(call) is not None:
+            return False
+        first = next(iter(peers.unclaimed))
+        return first.began.work != call.work or bool(differing_arguments(call, first))
 
     def _is_other_item(self, call: Call, peers: Peers) -> bool:
         """Whether the call is for an item that the first run has not reached.
@@ -511,10 +557,19 @@ class Matcher:
         Other arguments prove this only if they are known to be the same in each run. Otherwise a
         new token would look like a new item.
         """
+        if self._may_get_position_after_retry(call):
+            return False
         has_passed_all = next(reversed(peers.unclaimed)).began.id < call.passed
         is_reordered = call.shuffled and not self._may_correct_unclaimed(call, peers)
         has_other_order = is_reordered or has_passed_all or self._is_behind_limiter(call, peers)
         return has_other_order and self._is_stable(call) and peers.differs_from_unclaimed(call)
+
+    def _may_get_position_after_retry(self, call: Call) -> bool:
+        """Whether a retried step keeps a call in a branch from the record at its position."""
+        record = next(self.index.next_in_order(call), None)
+        if record is None or call.in_sequence or not self.lockstep.holds_for(call, record):
+            return False
+        return self._owner_may_await_retry(call, record)
 
     def _may_correct_unclaimed(self, call: Call, peers: Peers) -> bool:
         """Whether the call can be one of these finished steps with a corrected value."""
@@ -645,6 +700,8 @@ class Matcher:
 
     def on_delivered(self, call: Call, position: int) -> None:
         """Note that a call has received the outcome at this position."""
+        if self._retrying:
+            self._retrying.pop(record_of(call), None)
         if call.scope:
             highest = self._scope_positions.get(call.scope, 0)
             self._scope_positions[call.scope] = max(highest, position)
@@ -656,6 +713,8 @@ class Matcher:
     def on_claimed(self, call: Call, record: Record) -> None:
         """Note that a call has taken a record, and what this shows about later calls."""
         self.index.claim(record)
+        if record.was_voided and call.kind == STEP and not call.is_decision:
+            self._retrying[record] = None
         if not record.is_retired:
             topic = call.kind, call.name, call.scope
             self._highest_claimed[topic] = max(self._highest_claimed.get(topic, 0), record.began.id)

@@ -16,6 +16,7 @@ from mq9.client.replay.journal import Record
 _Value = tuple[str, str]  # The name of an argument, and its digest.
 _Values = tuple[_Value, ...]
 _Origin = tuple[bool, int, frozenset[str]]  # See `Peers._origin`.
+_Group = tuple[_Origin, _Values, bool]  # The flag is `twin`.
 
 
 class Peers:
@@ -25,6 +26,7 @@ class Peers:
         self.size = len(records)
         self.unclaimed: OrderedDict[Record, None] = OrderedDict()
         self.firm_count = 0  # How many unclaimed records have followed no void error.
+        self.fallback_count = 0  # How many unclaimed records may be failed fallbacks.
         self._has_old_records = any(each.began.args is None for each in records)
         self._records = records
         self._owners: defaultdict[_Value, list[Record]] = defaultdict(list)
@@ -33,7 +35,7 @@ class Peers:
         self._unclaimed_names: Counter[str] = Counter()
         self._unclaimed_causes: Counter[int] = Counter()
         # The results of `_variants`, for each tuple of argument names.
-        self._projections: dict[tuple[str, ...], dict[tuple[_Origin, _Values], set[_Values]]] = {}
+        self._projections: dict[tuple[str, ...], dict[_Group, set[_Values]]] = {}
         for record in records:
             for value in self._recorded(record).items():
                 self._owners[value].append(record)
@@ -55,6 +57,8 @@ class Peers:
         self._unclaimed_causes[record.cause] += change
         if not record.is_after_void:
             self.firm_count += change
+        if record.may_be_failed_fallback:
+            self.fallback_count += change
 
     # --- Arguments --------------------------------------------------------------------------------
 
@@ -96,8 +100,10 @@ class Peers:
                 recorded = self._recorded(record)
                 projected = tuple((name, recorded.get(name, "")) for name in names)
                 telling = sorted(each for each in recorded.items() if each[0] in self._telling)
-                projection[self._origin(record), projected].add(tuple(telling))
-        return self._projections[names][origin, values]
+                projection[self._origin(record), projected, record.began.twin].add(tuple(telling))
+        # A twin was equal to an earlier call of its run, so it is no further item.
+        groups = self._projections[names]
+        return groups[origin, values, False] or groups[origin, values, True]
 
     # --- Questions --------------------------------------------------------------------------------
 
@@ -132,6 +138,15 @@ class Peers:
         """Whether the call differs in an argument that tells the records apart."""
         differing = self._given(call).items() - self._recorded(record).items()
         return any(name in self._telling for name, _ in differing)
+
+    def has_new_item(self, call: Call, record: Record) -> bool:
+        """Whether the call has an unrecorded value where this record shares none with its peers."""
+        recorded = self._recorded(record)
+        for name, digest in self._given(call).items():
+            is_shared = len(self._owners.get((name, recorded.get(name, "")), ())) > 1
+            if name in self._telling and (name, digest) not in self._owners and not is_shared:
+                return True
+        return False
 
     def has_unclaimed_cause(self, cause: int) -> bool:
         return self._unclaimed_causes[cause] > 0
