@@ -105,8 +105,8 @@ func (c *durableCall) addArgument(name string, data json.RawMessage) {
 //     so there the position counts unless the records contradict it.
 //
 // After goroutines without a Branch, the task pauses: the Input can name the one that was first.
-// The client cannot see whether such a goroutine has waited for others itself, so there only the
-// first case counts.
+// The client cannot always see whether such a goroutine has waited for others itself, so there only
+// the first case counts, and none for a first call that follows its children.
 func (c *durableCall) describeItem() {
 	m := c.run.machine
 	if c.Kind != kindStep || c.Shape == "" || !m.matcher.index.hasName(&c.runCall) {
@@ -118,7 +118,10 @@ func (c *durableCall) describeItem() {
 		return
 	}
 	isRaced := c.Raced || m.matcher.lockstep.racedScopes[c.Scope]
-	c.mayNameWinner = c.inSequence() && (isRaced || c.run.branches.isShared[c.scope.path])
+	c.mayNameWinner = c.followsChildren
+	if c.inSequence() {
+		c.mayNameWinner = isRaced || c.run.branches.isShared[c.scope.path]
+	}
 	call, record := &c.runCall, peers.remaining[0]
 	if c.mayNameWinner || len(differingArguments(call, record)) == 0 {
 		return

@@ -164,6 +164,8 @@ type branch struct {
 	cause     int64
 	isInCall  bool
 	isJoining bool // it waits for the goroutines of a form
+
+	hasRecordedCall bool // one of its calls has taken a record of an earlier run
 }
 
 // formBranch returns the context for a goroutine of a form.
@@ -208,6 +210,8 @@ type runBranches struct {
 	lastReceived time.Time
 	fanOutCount  int // of the open ones
 
+	hasRecordedChild map[string]bool // by goroutine, which may not have made a call yet
+
 	// By the path of a scope, for the goroutines of the program:
 	isShared    map[string]bool // another goroutine than its owner has made a call
 	hasChildren map[string]bool // a goroutine has made a call in a scope inside it
@@ -244,7 +248,24 @@ func (b *runBranches) describe(call *durableCall, goroutine string) (isDistinct 
 	}
 	call.LateMs++
 	call.Forked, call.isOrphan = from.last == nil, call.Cause == 0
+	if call.Forked && len(call.args()) > 0 && b.hasRecordedChild[goroutine] {
+		// An earlier run has admitted this goroutine, so a semaphore does not explain other
+		// arguments. They can name the child that was first.
+		call.Forked, call.followsChildren = false, true
+	}
 	return b.describeUnseen(call)
+}
+
+// onRecordedCall notes that a call of the current goroutine has a record of an earlier run.
+func (b *runBranches) onRecordedCall(call *durableCall) {
+	from := call.branch
+	if call.Main || from.role != rolePlain || from.hasRecordedCall {
+		return
+	}
+	if b.hasRecordedChild == nil {
+		b.hasRecordedChild = map[string]bool{}
+	}
+	from.hasRecordedCall, b.hasRecordedChild[parentGoroutine()] = true, true
 }
 
 func (b *runBranches) onPlainCall(call *durableCall) {
@@ -305,6 +326,7 @@ func (c *durableCall) mayFollowRace() bool {
 // onSaved: a run that starts from the snapshot knows no earlier outcome.
 func (b *runBranches) onSaved() {
 	clear(b.lastEqual)
+	clear(b.hasRecordedChild)
 	for goroutine, each := range b.all {
 		if each.last, each.cause = nil, 0; each != b.main && !each.isInCall &&
 			each.role == rolePlain &&

@@ -122,12 +122,16 @@ func (c *durableCall) enter() {
 		if !c.Main && c.branch.role != roleHelper {
 			r.machine.onTiming()
 		}
-		if r.machine.matcher.index.unclaimedCount > 0 {
+		unclaimedCount := r.machine.matcher.index.unclaimedCount
+		if unclaimedCount > 0 {
 			c.Raced = c.mayFollowRace()
 			c.describeItem()
 		}
 		r.calls[&c.runCall] = c
 		r.machine.call(&c.runCall)
+		if r.machine.matcher.index.unclaimedCount < unclaimedCount {
+			r.branches.onRecordedCall(c)
+		}
 		if c.record == nil && len(r.machine.journal.records) > 0 && r.secret == "" {
 			c.site = callSite()
 		}
@@ -211,6 +215,9 @@ func (c *durableCall) leave() {
 			return
 		}
 		r.branches.onReceived(c)
+		if !c.isExecuted && r.machine.matcher.index.unclaimedCount > 0 {
+			r.branches.onRecordedCall(c) // it may have got its record only at a stall
+		}
 		if r.receiver, c.prepare = nil, nil; c.err != nil {
 			c.onFailed()
 		}

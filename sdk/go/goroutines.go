@@ -12,6 +12,7 @@ import (
 	"context"
 	"reflect"
 	"runtime"
+	"runtime/debug"
 	"runtime/pprof"
 	"slices"
 	"strconv"
@@ -77,6 +78,16 @@ func (o outsideCalls) most() activity { return max(o.main, o.others) }
 func currentGoroutine() string {
 	var text [32]byte
 	id, _, _ := strings.Cut(string(text[len("goroutine "):runtime.Stack(text[:], false)]), " ")
+	return id
+}
+
+// parentGoroutine returns the id of the goroutine that has started this one, or "" if the runtime
+// has, as for a timer. The line "created by main.work in goroutine 7" follows the frames, also in a
+// shortened stack. With GODEBUG=tracebackancestors, those of the ancestors come after it.
+func parentGoroutine() string {
+	_, rest, _ := strings.Cut(string(debug.Stack()), "\ncreated by ")
+	line, _, _ := strings.Cut(rest, "\n")
+	_, id, _ := strings.Cut(line, " in goroutine ")
 	return id
 }
 

@@ -553,3 +553,75 @@ func TestSuspensionBesideATimerWarns(t *testing.T) {
 		t.Fatal(outcome, err)
 	}
 }
+
+func stepFor(ctx context.Context, name string, input any) (string, error) {
+	return StepWith(ctx, name, returning("done", nil), StepOptions{Input: input})
+}
+
+func TestWinnerAmongChildGoroutinesIsNoOtherItem(t *testing.T) {
+	t.Parallel()
+	for _, inputs := range [][]any{
+		{"ann", "bob", "cy"},
+		{charge{"ann", "EUR"}, charge{"bob", "EUR"}, charge{"cy", "EUR"}},
+	} {
+		runs := 0
+		work := func(ctx context.Context, task *RunningTask) (any, error) {
+			winner := inputs[min(runs, 1)]
+			shown, decided := make(chan struct{}), make(chan struct{})
+			runs++
+			_, err := together([]string{"race", "other"}, func(role string) (string, error) {
+				if role == "other" { // it shows that the input is stable, and then looks queued
+					defer func() { close(shown); <-decided }()
+					return stepFor(ctx, "decide", inputs[2])
+				}
+				defer close(decided)
+				<-shown
+				quote := func(name string) (string, error) { return stepFor(ctx, "quote", name) }
+				if _, err := together([]string{"ann", "bob"}, quote); err != nil {
+					return "", err
+				}
+				return stepFor(ctx, "decide", winner)
+			})
+			if err != nil {
+				return nil, err
+			}
+			return nil, task.Sleep(ctx, "night", day)
+		}
+		outcome, err := Simulate(context.Background(), work, "go", Script{})
+		if !errors.As(err, new(*ReplayDifference)) {
+			t.Error(inputs, outcome, err)
+		}
+	}
+}
+
+// The first run ends after the item ann, and the replay admits bob first.
+func TestSemaphoreAdmitsAnotherItemWithChildGoroutines(t *testing.T) {
+	t.Parallel()
+	for _, parts := range [][]string{nil, {"front", "back"}} {
+		names, runs := []string{"ann", "bob"}, 0
+		work := func(ctx context.Context, task *RunningTask) (any, error) {
+			runs++
+			admitted, permits := names[:min(runs, 2)], make(chan struct{}, 1)
+			permits <- struct{}{}
+			_, err := together(admitted, func(name string) (string, error) {
+				if name != lastOf(admitted) {
+					permits <- struct{}{}
+				}
+				defer func() { <-permits }()
+				scan := func(part string) (string, error) { return stepFor(ctx, "scan", name+part) }
+				if _, err := together(parts, scan); err != nil {
+					return "", err
+				}
+				return stepFor(ctx, "store", name)
+			})
+			if err != nil {
+				return nil, err
+			}
+			return nil, task.Sleep(ctx, "night", day)
+		}
+		outcome, err := Simulate(context.Background(), work, "go", Script{})
+		if err != nil || outcome.State != "completed" || len(outcome.Steps) != 2*(len(parts)+1) {
+			t.Error(parts, outcome, err)
+		}
+	}
+}

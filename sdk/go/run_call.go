@@ -43,7 +43,7 @@ type runCall struct {
 
 	OuterScopes []int64 `json:"outer_scopes"` // those around its Scope, from the inside
 
-	Forked   bool   // its goroutine has received no outcome itself
+	Forked   bool   // its goroutine has received no outcome itself. But see followsChildren
 	Shuffled bool   // the order of a map can have given it the arguments of another item
 	Raced    bool   // its arguments can depend on which goroutine was first
 	site     string // its file and line, for people
@@ -56,6 +56,8 @@ type runCall struct {
 	mayBeLateTwin  bool // only timing tells it from an equal call that has ended
 	awaitsTwins    bool // see mayGetTwin
 	isDecision     bool // it is a step of a form
+
+	followsChildren bool // it is the first of a goroutine whose children have made recorded calls
 
 	// Which error it reacts to.
 	follows *runCall // whose outcome its goroutine has received last
