@@ -119,6 +119,12 @@ func (r *callRecord) hasSucceeded() bool {
 	return r.dropped == nil && r.ended != nil && !r.ended.Error
 }
 
+// mayBeFailedFallback reports whether this step of a sequence has followed a void error, and has no
+// outcome.
+func (r *callRecord) mayBeFailedFallback() bool {
+	return r.began.Kind == kindStep && r.inSequence() && r.isAfterVoid && r.ended == nil
+}
+
 // input returns the key without its count. That of a result names its subtask.
 func (r *callRecord) input() string {
 	if r.began.Kind == kindResult {

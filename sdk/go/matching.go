@@ -50,6 +50,7 @@ type matcher struct {
 	borrowers      map[recordKey]*runCall // by the identity of the record that each has taken
 	doubtful       map[recordKey]*runCall // by identity: a twin may have waited behind a semaphore
 	retriedIDs     map[int64]int64        // by scope: the first call that has succeeded late
+	retrying       map[*callRecord]bool   // the steps that run again, until their new outcomes
 	settledForks   map[int64]bool         // the causes whose branches have matched by position
 	oldInputCounts map[recordKey]int      // by topic: the results from before a corrected input
 	displaced      displacedRecords
@@ -72,6 +73,7 @@ func newMatcher(journal *journal) *matcher {
 		borrowers:      map[recordKey]*runCall{},
 		doubtful:       map[recordKey]*runCall{},
 		retriedIDs:     map[int64]int64{},
+		retrying:       map[*callRecord]bool{},
 		settledForks:   map[int64]bool{},
 		oldInputCounts: map[recordKey]int{},
 		displaced:      displacedRecords{},
@@ -488,7 +490,14 @@ func (m *matcher) hasCertainOrder(call *runCall, record *callRecord) bool {
 		isChanged := len(differingArguments(call, record)) > 0
 		return !isChanged || !call.mayNameWinner && !m.lockstep.mayHaveOtherWinner(call, record)
 	}
-	return m.lockstep.holdsFor(call, record)
+	return m.lockstep.holdsFor(call, record) && !m.mayBeLaterItem(call, record)
+}
+
+// mayBeLaterItem reports whether a retry can have reached a new item that only shares a value with
+// the record.
+func (m *matcher) mayBeLaterItem(call *runCall, record *callRecord) bool {
+	isStable := m.isStable[call.by("name")]
+	return record.isAfterVoid && isStable && m.index.peers(call).hasNewItem(call, record)
 }
 
 // mayBeCorrectedItem reports whether a corrected input can have put another item at the position of
@@ -513,7 +522,7 @@ func (m *matcher) mayFollowOldError(record *callRecord) bool {
 // Branches can start in the order of a map, and a semaphore then admits other items than in the
 // first run. Nothing but the arguments shows this.
 func (m *matcher) fitsInBranch(call *runCall, record *callRecord, stall stallKind) bool {
-	if !m.index.hasFunctionOf(call, record) {
+	if !m.index.hasFunctionOf(call, record) || m.ownerMayAwaitRetry(call, record) {
 		return false
 	}
 	lacksCaptured := call.Captured == "" || record.captured() == ""
@@ -539,6 +548,27 @@ func (m *matcher) fitsInBranch(call *runCall, record *callRecord, stall stallKin
 	// The owner of the record can still be on its way, or wait for a lock that has admitted only
 	// one branch. A stall excludes the first, and records of other branches the second.
 	return stall == stallFree || stall == stallQueued && m.index.hasSiblings(record)
+}
+
+// ownerMayAwaitRetry reports whether the call that has made this record can still come, when a
+// retried step ends.
+//
+// The error of that step may have started the branch, as a fallback or by freeing a semaphore.
+// Without the error, a branch that was later in the first run comes first.
+func (m *matcher) ownerMayAwaitRetry(call *runCall, record *callRecord) bool {
+	if !call.Forked || !record.isAfterVoid {
+		return false
+	}
+	cause := m.journal.byID[record.cause]
+	if cause != nil && cause.ended != nil && cause.ended.At == record.began.After {
+		return false // its own cause has started the branch
+	}
+	for retried := range m.retrying {
+		if retried.dropped == nil && retried.began.ID < record.began.ID {
+			return true
+		}
+	}
+	return false
 }
 
 // moved returns the record of a call in a branch that a retry has moved to another position.
@@ -573,7 +603,8 @@ func (m *matcher) blocker(call *runCall) *callRecord {
 			if len(peers.unclaimed) == 0 || peers.differsFromUnclaimed(call) {
 				continue
 			}
-			if record := m.nearest(call, peers); index.mayBeRenamed(call, record) {
+			record := m.nearest(call, peers)
+			if index.mayBeRenamed(call, record) && !m.isOtherPath(call, peers) {
 				return record
 			}
 		}
@@ -606,6 +637,10 @@ func (m *matcher) isOtherCall(call *runCall, peers *peers) bool {
 		return len(peers.unclaimed) == 1 && !isUsedApproval
 	}
 
+	if m.isOtherPath(call, peers) {
+		return true
+	}
+
 	// Another item. Its arguments prove this only if they are known to be the same in each run.
 	hasRecordedCause := peers.unclaimedCauses[m.index.causeOf(call)] > 0
 	repeatsBranch := hasRecordedCause && !call.Forked // it has made another call here
@@ -614,13 +649,41 @@ func (m *matcher) isOtherCall(call *runCall, peers *peers) bool {
 	isReordered := call.Shuffled && !m.mayCorrectUnclaimed(call, peers)
 	hasOtherOrder := isBehindLimiter || hasPassedAll || isReordered
 	isStable := m.isStable[call.by("name")] || call.isOtherItem
-	if hasOtherOrder && isStable && peers.differsFromUnclaimed(call) {
+	isOtherItem := hasOtherOrder && isStable && peers.differsFromUnclaimed(call)
+	if isOtherItem && !m.mayGetPositionAfterRetry(call) {
 		return true
 	}
 
 	// Another branch, which continues after its retry, or sleeps while it holds the semaphore.
 	isOtherBranch := isBehindLimiter && !hasRecordedCause && peers.unclaimedSingledOut(call) == nil
 	return isOtherBranch && (peers.firmCount == 0 || call.Kind == kindSleep)
+}
+
+// isOtherPath reports whether these records are fallbacks that a retry can omit, and the call is
+// another one.
+//
+// They have no outcomes, but a call that can be their owner must keep its idempotency key. They are
+// in sequences, so their owners have a position, whatever their causes are.
+func (m *matcher) isOtherPath(call *runCall, peers *peers) bool {
+	if peers.fallbackCount < len(peers.unclaimed) {
+		return false
+	}
+	hasPosition := len(m.index.nextInOrder(call, 1)) > 0
+	if hasPosition || peers.unclaimedSingledOut(call) != nil {
+		return false
+	}
+	first := peers.remaining[0]
+	return first.began.Work != call.Work || len(differingArguments(call, first)) > 0
+}
+
+// mayGetPositionAfterRetry reports whether a retried step keeps a call in a branch from the record
+// at its position.
+func (m *matcher) mayGetPositionAfterRetry(call *runCall) bool {
+	record := firstOf(m.index.nextInOrder(call, 1))
+	if record == nil || call.inSequence() || !m.lockstep.holdsFor(call, record) {
+		return false
+	}
+	return m.ownerMayAwaitRetry(call, record)
 }
 
 // mayCorrectUnclaimed reports whether the call can be a finished one with a corrected input. The
@@ -770,6 +833,7 @@ func (m *matcher) onCall(call *runCall) {
 
 // onDelivered notes that a call has received the outcome at this position.
 func (m *matcher) onDelivered(call *runCall, position int64) {
+	delete(m.retrying, call.record)
 	if call.Scope != 0 {
 		m.scopePositions[call.Scope] = max(m.scopePositions[call.Scope], position)
 	}
@@ -794,6 +858,9 @@ func recordedTwinKey(record *callRecord) recordKey {
 
 func (m *matcher) onClaimed(call *runCall, record *callRecord) {
 	m.index.claim(record)
+	if record.wasVoided && call.Kind == kindStep && !call.isDecision {
+		m.retrying[record] = true
+	}
 	if topic := topicOf(call); !record.isRetired {
 		m.highestClaimed[topic] = max(m.highestClaimed[topic], record.began.ID)
 	}

@@ -24,6 +24,7 @@ type origin struct {
 type projection struct {
 	origin
 	digests string
+	isTwin  bool
 }
 
 // peers are records with one name or one function. remove must learn of each that is claimed.
@@ -31,6 +32,7 @@ type peers struct {
 	records       []*callRecord
 	unclaimed     map[*callRecord]bool
 	firmCount     int // of the unclaimed records that have followed no void error
+	fallbackCount int // of the unclaimed records that may be failed fallbacks
 	hasOldRecords bool
 
 	remaining       []*callRecord // from the first unclaimed record to the last
@@ -106,6 +108,9 @@ func (p *peers) count(record *callRecord, change int) {
 	if !record.isAfterVoid {
 		p.firmCount += change
 	}
+	if record.mayBeFailedFallback() {
+		p.fallbackCount += change
+	}
 }
 
 // --- Arguments -----------------------------------------------------------------------------------
@@ -141,7 +146,7 @@ func (p *peers) project(record *callRecord, names []string) projection {
 	for _, name := range names {
 		digests += name + "=" + recorded[name] + "\n"
 	}
-	return projection{p.originOf(record), digests}
+	return projection{p.originOf(record), digests, record.began.Twin}
 }
 
 // --- Questions -----------------------------------------------------------------------------------
@@ -197,7 +202,13 @@ func (p *peers) agreesInItem(call *runCall, record *callRecord) bool {
 	if p.variants[key] == nil {
 		p.variants[key] = p.variantsBy(agreeing)
 	}
-	return len(p.variants[key][p.project(record, agreeing)]) == 1
+
+	// A twin was equal to an earlier call of its run, so it is no further item.
+	variants, group := p.variants[key], p.project(record, agreeing)
+	if group.isTwin = false; len(variants[group]) == 0 {
+		group.isTwin = true
+	}
+	return len(variants[group]) == 1
 }
 
 func (p *peers) variantsBy(names []string) map[projection]map[string]bool {
@@ -221,6 +232,19 @@ func (p *peers) differsInItem(call *runCall, record *callRecord) bool {
 	recorded := p.recorded(record)
 	for name, digest := range p.given(call) {
 		if p.telling[name] && recorded[name] != digest {
+			return true
+		}
+	}
+	return false
+}
+
+// hasNewItem reports whether the call has an unrecorded value where this record shares none with
+// its peers.
+func (p *peers) hasNewItem(call *runCall, record *callRecord) bool {
+	recorded := p.recorded(record)
+	for name, digest := range p.given(call) {
+		isShared := len(p.owners[argumentValue{name, recorded[name]}]) > 1
+		if p.telling[name] && len(p.owners[argumentValue{name, digest}]) == 0 && !isShared {
 			return true
 		}
 	}
