@@ -124,6 +124,12 @@ internal sealed class Recorded(JournalEvent began)
 
     public bool HasSucceeded => Dropped is null && Ended is { Error: false };
 
+    /// <summary>
+    /// Whether this step of a sequence has followed a void error, and has no outcome.
+    /// </summary>
+    public bool MayBeFailedFallback =>
+        Kind == Runs.Kind.Step && InSequence && IsAfterVoid && Ended is null;
+
     /// <summary>All questions without a name have the same one, so their text counts too.</summary>
     public (string, string) Topic =>
         (Name, Began is { Kind: Runs.Kind.Answer, Place: 0 } ? Input : "");
@@ -201,6 +207,10 @@ internal sealed class Journal
 
     /// <summary>The record in whose place an operator has let the call of this one run.</summary>
     public Recorded? ReplacedBy(Recorded record) => _byId.GetValueOrDefault(record.Began.Replaces);
+
+    /// <summary>Whether the outcome of its cause has directly preceded the recorded call.</summary>
+    public bool DirectlyFollowsCause(Recorded record) =>
+        _byId.GetValueOrDefault(record.Cause)?.Ended?.At == record.Began.After;
 
     /// <summary>Takes over a record of the journal that a snapshot has closed.</summary>
     public void Keep(Recorded record) => Records.Add(_byId[record.Id] = record);

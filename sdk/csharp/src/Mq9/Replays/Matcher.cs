@@ -59,6 +59,9 @@ internal sealed class Matcher
     // By scope: the first call that has succeeded after an error.
     private readonly Dictionary<long, long> _retriedIds = [];
 
+    // The records of the steps that run again after a void error, until their new outcomes.
+    private readonly HashSet<Recorded> _retrying = [];
+
     public Matcher(Journal journal)
     {
         (_journal, Index, Lockstep) = (journal, new(journal), new(journal));
@@ -460,8 +463,14 @@ internal sealed class Matcher
             var isChanged = call.DifferingArguments(record) is not [];
             return !(isChanged && Lockstep.MayHaveOtherWinner(call, record));
         }
-        return Lockstep.HoldsFor(call, record);
+        return Lockstep.HoldsFor(call, record) && !MayBeLaterItem(call, record);
     }
+
+    /// <summary>
+    /// Whether a retry can have reached a new item that only shares a value with the record.
+    /// </summary>
+    private bool MayBeLaterItem(Call call, Recorded record) =>
+        record.IsAfterVoid && IsStable(call) && Index.PeersOf(call).HasNewItem(call, record);
 
     /// <summary>
     /// Whether a corrected input can have put another item at the position of this record.
@@ -490,7 +499,7 @@ internal sealed class Matcher
     /// </remarks>
     private bool FitsInBranch(Call call, Recorded record, Peers peers, StallKind stall)
     {
-        if (!Index.HasFunctionOf(call, record))
+        if (!Index.HasFunctionOf(call, record) || OwnerMayAwaitRetry(call, record))
         {
             return false;
         }
@@ -520,6 +529,22 @@ internal sealed class Matcher
         // The owner of the record can still be on its way, or wait for a lock that has admitted
         // only one branch. A stall excludes the first, and records of other branches the second.
         return stall == StallKind.Free || (stall == StallKind.Queued && Index.HasSiblings(record));
+    }
+
+    /// <summary>
+    /// Whether the call that has made this record can still come, when a retried step ends.
+    /// </summary>
+    /// <remarks>
+    /// The error of that step may have started the branch, as a fallback or by freeing a semaphore.
+    /// Without the error, a branch that was later in the first run comes first.
+    /// </remarks>
+    private bool OwnerMayAwaitRetry(Call call, Recorded record)
+    {
+        if (!call.Forked || !record.IsAfterVoid || _journal.DirectlyFollowsCause(record))
+        {
+            return false;
+        }
+        return _retrying.Any(each => each.Dropped is null && each.Id < record.Id);
     }
 
     /// <summary>
@@ -557,6 +582,7 @@ internal sealed class Matcher
         }
         var renamed = (Index.HasFunction(call) ? Index.RivalsByFunction(call) : [])
             .Where(peers => peers.Unclaimed.Count > 0 && !peers.DiffersFromUnclaimed(call))
+            .Where(peers => !IsOtherPath(call, peers))
             .Select(peers => Nearest(call, peers))
             .FirstOrDefault(record => Index.MayBeRenamed(call, record));
         return renamed ?? AbandonedInOtherScope(call);
@@ -604,6 +630,10 @@ internal sealed class Matcher
             var isUsedApproval = call.Placed && peers.Unclaimed.Min!.Ended is not null;
             return peers.Unclaimed.Count == 1 && !isUsedApproval;
         }
+        if (IsOtherPath(call, peers))
+        {
+            return true;
+        }
 
         // Another item. Its arguments prove this only if they are known to be the same in each run.
         var hasRecordedCause = peers.HasUnclaimedCause(Index.CauseOf(call));
@@ -613,7 +643,8 @@ internal sealed class Matcher
         var isReordered = call.Shuffled && !MayCorrectUnclaimed(call, peers);
         var hasOtherOrder = isBehindLimiter || hasPassedAll || isReordered;
         var isStable = IsStable(call) || (call.NamesItem && !Lockstep.MayNameWinner(call));
-        if (hasOtherOrder && isStable && peers.DiffersFromUnclaimed(call))
+        var isOtherItem = hasOtherOrder && isStable && peers.DiffersFromUnclaimed(call);
+        if (isOtherItem && !MayGetPositionAfterRetry(call))
         {
             return true;
         }
@@ -623,6 +654,36 @@ internal sealed class Matcher
             isBehindLimiter && !hasRecordedCause && peers.UnclaimedSingledOut(call) is null;
         return isOtherBranch && (peers.FirmCount == 0 || call.Kind == Kind.Sleep);
     }
+
+    /// <summary>
+    /// Whether these records are fallbacks that a retry can omit, and the call is another one.
+    /// </summary>
+    /// <remarks>
+    /// They have no outcomes, but a call that can be their owner must keep its idempotency key.
+    /// They are in sequences, so their owners have a position, whatever their causes are.
+    /// </remarks>
+    private bool IsOtherPath(Call call, Peers peers)
+    {
+        if (peers.FallbackCount < peers.Unclaimed.Count)
+        {
+            return false;
+        }
+        if (Index.NextInOrder(call).Any() || peers.UnclaimedSingledOut(call) is not null)
+        {
+            return false;
+        }
+        var first = peers.Unclaimed.Min!;
+        return first.Work != call.Work || call.DifferingArguments(first) is not [];
+    }
+
+    /// <summary>
+    /// Whether a retried step keeps a call in a branch from the record at its position.
+    /// </summary>
+    private bool MayGetPositionAfterRetry(Call call) =>
+        !call.InSequence
+        && Index.NextInOrder(call).FirstOrDefault() is { } record
+        && Lockstep.HoldsFor(call, record)
+        && OwnerMayAwaitRetry(call, record);
 
     /// <summary>
     /// Whether the call can be one of these finished steps with a corrected value.
@@ -753,6 +814,7 @@ internal sealed class Matcher
     /// <summary>Notes that a call has received the outcome at this position.</summary>
     public void OnDelivered(Call call, long position)
     {
+        _retrying.Remove(call.Record!);
         if (call.Scope != 0)
         {
             var highest = _scopePositions.GetValueOrDefault(call.Scope);
@@ -763,6 +825,10 @@ internal sealed class Matcher
     public void OnClaimed(Call call, Recorded record)
     {
         Index.Claim(record);
+        if (record.WasVoided && call is { Kind: Kind.Step, IsDecision: false })
+        {
+            _retrying.Add(record);
+        }
         if (!record.IsRetired)
         {
             var topic = call.Topic;

@@ -25,7 +25,7 @@ internal sealed class Peers
     private readonly Dictionary<long, int> _unclaimedCauses = [];
 
     // By a list of argument names: see CountVariants.
-    private readonly Dictionary<string, Dictionary<(Origin, string), int>> _variants = [];
+    private readonly Dictionary<string, Dictionary<Group, int>> _variants = [];
 
     public Peers(List<Recorded> records)
     {
@@ -53,6 +53,9 @@ internal sealed class Peers
 
     /// <summary>The number of unclaimed records that have followed no void error.</summary>
     public int FirmCount { get; private set; }
+
+    /// <summary>The number of unclaimed records that may be failed fallbacks.</summary>
+    public int FallbackCount { get; private set; }
 
     /// <summary>The record is claimed or retired.</summary>
     public void Remove(Recorded record)
@@ -104,6 +107,17 @@ internal sealed class Peers
     /// <summary>Whether the call differs in an argument that tells the records apart.</summary>
     public bool DiffersInItem(Call call, Recorded record) =>
         ArgumentsOf(call).Any(each => _telling.Contains(each.Key) && !Has(record, each));
+
+    /// <summary>
+    /// Whether the call has an unrecorded value where this record shares none with its peers.
+    /// </summary>
+    public bool HasNewItem(Call call, Recorded record)
+    {
+        var recorded = ArgumentsOf(record);
+        return ArgumentsOf(call)
+            .Where(each => _telling.Contains(each.Key) && !_owners.Contains(ValueOf(each)))
+            .Any(each => _owners[(each.Key, recorded.GetValueOrDefault(each.Key, ""))].Count() < 2);
+    }
 
     public bool HasUnclaimedCause(long cause) => _unclaimedCauses.GetValueOrDefault(cause) > 0;
 
@@ -164,6 +178,7 @@ internal sealed class Peers
         }
         Add(_unclaimedCauses, record.Cause, change);
         FirmCount += record.IsAfterVoid ? 0 : change;
+        FallbackCount += record.MayBeFailedFallback ? change : 0;
     }
 
     /// <summary>
@@ -176,12 +191,16 @@ internal sealed class Peers
         {
             _variants[key] = counts = _records
                 .GroupBy(
-                    each => (OriginOf(each), Project(each, names)),
+                    each => new Group(OriginOf(each), Project(each, names), each.Began.Twin),
                     each => Project(each, _telling)
                 )
                 .ToDictionary(items => items.Key, items => items.Distinct().Count());
         }
-        return counts.GetValueOrDefault((OriginOf(record), Project(record, names)));
+
+        // A twin was equal to an earlier call of its run, so it is no further item.
+        var group = new Group(OriginOf(record), Project(record, names), Twin: false);
+        var twinCount = counts.GetValueOrDefault(group with { Twin = true });
+        return counts.GetValueOrDefault(group, twinCount);
     }
 
     private string Project(Recorded record, IEnumerable<string> names) =>
@@ -189,4 +208,7 @@ internal sealed class Peers
 
     /// <summary>What the items of one fan-out have in common.</summary>
     private readonly record struct Origin(bool InSequence, long Cause, string Parameters);
+
+    /// <summary>The records with one origin that have these values.</summary>
+    private readonly record struct Group(Origin Origin, string Values, bool Twin);
 }

@@ -67,6 +67,9 @@ final class CallMatcher {
     /** How many results each kind, name and scope has from before a corrected input. */
     private final Map<List<Object>, Integer> oldInputCounts = new HashMap<>();
 
+    /** The records of the steps that run again after a void error, until their new outcomes. */
+    private final Set<Recorded> retrying = new HashSet<>();
+
     /** By scope: its latest twin. */
     private final Map<Long, Call> scopeTwins = new HashMap<>();
 
@@ -437,7 +440,12 @@ final class CallMatcher {
             return call.differingArguments(record).isEmpty()
                     || !lockstep.mayHaveOtherWinner(call, record);
         }
-        return lockstep.holdsFor(call, record);
+        return lockstep.holdsFor(call, record) && !mayBeLaterItem(call, record);
+    }
+
+    /** Whether a retry can have reached a new item that only shares a value with the record. */
+    private boolean mayBeLaterItem(Call call, Recorded record) {
+        return record.isAfterVoid && isStable(call) && index.peers(call).hasNewItem(call, record);
     }
 
     /** Whether a corrected input can have put another item at the position of this record. */
@@ -461,7 +469,7 @@ final class CallMatcher {
      * but the arguments shows this.
      */
     private boolean fitsInBranch(Call call, Recorded record, Peers peers, Stall stall) {
-        if (!index.hasFunctionOf(call, record)) {
+        if (!index.hasFunctionOf(call, record) || ownerMayAwaitRetry(call, record)) {
             return false;
         }
         if (record.input().equals(call.input) && mayIgnoreCaptured(call, record)) {
@@ -485,6 +493,19 @@ final class CallMatcher {
         // only
         // one branch. A stall excludes the first, and records of other branches the second.
         return stall == Stall.FREE || (stall == Stall.QUEUED && index.hasSiblings(record));
+    }
+
+    /**
+     * Whether the call that has made this record can still come, when a retried step ends. The
+     * error of that step may have started the branch, as a fallback or by freeing a semaphore.
+     * Without the error, a branch that was later in the first run comes first.
+     */
+    private boolean ownerMayAwaitRetry(Call call, Recorded record) {
+        if (!call.isForked || !record.isAfterVoid || journal.directlyFollowsCause(record)) {
+            return false;
+        }
+        return retrying.stream()
+                .anyMatch(each -> each.dropped == null && each.began.id < record.began.id);
     }
 
     /** Whether an earlier call with this name has had its recorded arguments. */
@@ -522,7 +543,10 @@ final class CallMatcher {
                     continue;
                 }
                 Recorded record = nearest(call, peers);
-                if (!record.began.name.equals(call.name) && index.mayBeRenamed(call, record)) {
+                if (record.began.name.equals(call.name) || isOtherPath(call, peers)) {
+                    continue;
+                }
+                if (index.mayBeRenamed(call, record)) {
                     return record;
                 }
             }
@@ -556,6 +580,9 @@ final class CallMatcher {
                     call.isPlaced && peers.unclaimed.firstEntry().getValue().ended != null;
             return peers.unclaimed.size() == 1 && !isUsedApproval;
         }
+        if (isOtherPath(call, peers)) {
+            return true;
+        }
         // Another item. Its arguments prove this only if they are known to be the same in each run.
         boolean hasRecordedCause = peers.hasUnclaimedCause(index.causeOf(call));
         boolean repeatsBranch = hasRecordedCause && !call.isForked; // it has made another call here
@@ -564,13 +591,40 @@ final class CallMatcher {
         boolean isReordered = call.isShuffled && !mayCorrectUnclaimed(call, peers);
         boolean hasOtherOrder = isBehindLimiter || hasPassedAll || isReordered;
         boolean isStable = isStable(call) || (call.namesItem && !lockstep.mayNameWinner(call));
-        if (hasOtherOrder && isStable && peers.differsFromUnclaimed(call)) {
+        boolean isOtherItem = hasOtherOrder && isStable && peers.differsFromUnclaimed(call);
+        if (isOtherItem && !mayGetPositionAfterRetry(call)) {
             return true;
         }
         // Another branch, which continues after its retry, or sleeps while it holds the semaphore.
         boolean isOtherBranch =
                 isBehindLimiter && !hasRecordedCause && peers.unclaimedSingledOut(call) == null;
         return isOtherBranch && (peers.firmCount == 0 || call.kind.equals(Row.SLEEP));
+    }
+
+    /**
+     * Whether these records are fallbacks that a retry can omit, and the call is another one. They
+     * have no outcomes, but a call that can be their owner must keep its idempotency key. They are
+     * in sequences, so their owners have a position, whatever their causes are.
+     */
+    private boolean isOtherPath(Call call, Peers peers) {
+        if (peers.fallbackCount < peers.unclaimed.size()) {
+            return false;
+        }
+        boolean hasPosition = index.nextInOrder(call).findFirst().isPresent();
+        if (hasPosition || peers.unclaimedSingledOut(call) != null) {
+            return false;
+        }
+        Recorded first = peers.unclaimed.firstEntry().getValue();
+        return !first.began.work.equals(call.work) || !call.differingArguments(first).isEmpty();
+    }
+
+    /** Whether a retried step keeps a call in a branch from the record at its position. */
+    private boolean mayGetPositionAfterRetry(Call call) {
+        Recorded record = index.nextInOrder(call).findFirst().orElse(null);
+        if (record == null || call.isInSequence() || !lockstep.holdsFor(call, record)) {
+            return false;
+        }
+        return ownerMayAwaitRetry(call, record);
     }
 
     /**
@@ -699,6 +753,7 @@ final class CallMatcher {
 
     /** Notes that a call has received the outcome at this position. */
     void onDelivered(Call call, long position) {
+        retrying.remove(call.record);
         if (call.scope != 0) {
             scopePositions.merge(call.scope, position, Math::max);
         }
@@ -714,6 +769,9 @@ final class CallMatcher {
 
     void onClaimed(Call call, Recorded record) {
         index.claim(record);
+        if (record.wasVoided && call.kind.equals(Row.STEP) && !call.isDecision) {
+            retrying.add(record);
+        }
         if (!record.isRetired) {
             highestClaimed.merge(call.topic(), record.began.id, Math::max);
         }

@@ -67,6 +67,12 @@ final class Journal {
         return byId.get(record.began.replaces);
     }
 
+    /** Whether the outcome of its cause has directly preceded the call of this record. */
+    boolean directlyFollowsCause(Recorded record) {
+        Recorded cause = byId.get(record.cause);
+        return cause != null && cause.ended != null && cause.ended.at == record.began.after;
+    }
+
     /** Takes over a record of the journal that a snapshot has closed. */
     void keep(Recorded record) {
         records.add(record);

@@ -27,10 +27,11 @@ final class Peers {
     private record Origin(boolean isInSequence, long cause, Set<String> names) {}
 
     /** The records with one origin that have these values. */
-    private record Group(Origin origin, Set<Value> values) {}
+    private record Group(Origin origin, Set<Value> values, boolean isTwin) {}
 
     final NavigableMap<Long, Recorded> unclaimed = new TreeMap<>(); // by id
     int firmCount; // of the unclaimed records that have followed no void error
+    int fallbackCount; // of the unclaimed records that may be failed fallbacks
 
     private final List<Recorded> records;
     private final boolean hasOldRecords;
@@ -89,6 +90,7 @@ final class Peers {
         }
         unclaimedCauses.merge(record.cause, change, Integer::sum);
         firmCount += record.isAfterVoid ? 0 : change;
+        fallbackCount += record.mayBeFailedFallback() ? change : 0;
     }
 
     // --- Arguments
@@ -136,8 +138,8 @@ final class Peers {
             shared.removeIf(value -> !names.contains(value.name));
             Set<Value> item = valuesOf(record);
             item.removeIf(value -> !telling.contains(value.name));
-            groups.computeIfAbsent(new Group(originOf(record), shared), missing -> new HashSet<>())
-                    .add(item);
+            Group group = new Group(originOf(record), shared, record.began.isTwin);
+            groups.computeIfAbsent(group, missing -> new HashSet<>()).add(item);
         }
         return groups;
     }
@@ -190,7 +192,10 @@ final class Peers {
         agreeing.retainAll(valuesOf(record));
         Set<String> names = agreeing.stream().map(Value::name).collect(Collectors.toSet());
         Map<Group, Set<Set<Value>>> groups = variants.computeIfAbsent(names, this::groupBy);
-        return groups.getOrDefault(new Group(originOf(record), agreeing), Set.of()).size() == 1;
+        // A twin was equal to an earlier call of its run, so it is no further item.
+        Origin origin = originOf(record);
+        Set<Set<Value>> twins = groups.getOrDefault(new Group(origin, agreeing, true), Set.of());
+        return groups.getOrDefault(new Group(origin, agreeing, false), twins).size() == 1;
     }
 
     /** Whether the call differs in an argument that tells the records apart. */
@@ -198,6 +203,19 @@ final class Peers {
         Set<Value> differing = valuesOf(call);
         differing.removeAll(valuesOf(record));
         return differing.stream().anyMatch(value -> telling.contains(value.name));
+    }
+
+    /** Whether the call has an unrecorded value where this record shares none with its peers. */
+    boolean hasNewItem(Call call, Recorded record) {
+        Map<String, String> recorded = argumentsOf(record);
+        for (Value value : valuesOf(call)) {
+            Value own = new Value(value.name, recorded.getOrDefault(value.name, ""));
+            boolean isShared = ownersOf(own).size() > 1;
+            if (telling.contains(value.name) && !owners.containsKey(value) && !isShared) {
+                return true;
+            }
+        }
+        return false;
     }
 
     boolean hasUnclaimedCause(long cause) {

@@ -54,6 +54,11 @@ final class Recorded {
         return dropped == null && ended != null && !ended.isError;
     }
 
+    /** Whether this step of a sequence has followed a void error, and has no outcome. */
+    boolean mayBeFailedFallback() {
+        return began.kind.equals(Row.STEP) && isInSequence() && isAfterVoid && ended == null;
+    }
+
     /** The {@link Call#identity} of the call that has made it. */
     List<Object> identity() {
         return List.of(began.kind, began.name, input(), began.captured, began.work);
