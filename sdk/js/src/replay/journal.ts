@@ -215,6 +215,12 @@ export class Recorded {
   get hasSucceeded(): boolean {
     return !this.dropped && this.ended?.error === false;
   }
+
+  /** Whether this step of a sequence has followed a void error, and has no outcome. */
+  get mayBeFailedFallback(): boolean {
+    const isStepOfSequence = this.began.kind === "step" && this.inSequence;
+    return isStepOfSequence && this.isAfterVoid && !this.ended;
+  }
 }
 
 export class Journal {
@@ -261,6 +267,11 @@ export class Journal {
   hasResultForOldInput(record: Recorded): boolean {
     const row = record.rows.at(-1);
     return record.hasSucceeded && row !== undefined && row.number <= this.correctedAt;
+  }
+
+  /** Whether the call has directly followed the outcome of its cause. */
+  directlyFollowsCause(record: Recorded): boolean {
+    return this.#byId.get(record.cause)?.ended?.at === record.began.after;
   }
 
   /** The record in whose place an operator has let this call run. */

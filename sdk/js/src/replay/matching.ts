@@ -18,6 +18,7 @@ import {
   keyOf,
   Mismatch,
   type MismatchCode,
+  recordOf,
 } from "./calls.js";
 import { Counter, entryOf, firstOf, itemAt } from "./collections.js";
 import { DisplacedRecords } from "./displaced.js";
@@ -53,6 +54,8 @@ export class Matcher {
   readonly #borrowers = new Map<string, Call>(); // by the identity of the record that each has
   readonly #displaced = new DisplacedRecords();
   readonly #retriedIds = new Map<number, number>(); // by scope: the first late success
+  /** The records of the steps that run again after a void error, until their new outcomes. */
+  readonly #retrying = new Set<Recorded>();
   readonly #settledForks = new Set<number>(); // causes whose branches have matched by position
   /** How many results each kind, name and scope has from before a corrected input. */
   readonly #oldInputCounts = new Counter<string>();
@@ -326,9 +329,16 @@ export class Matcher {
     if (call.shuffled) return false;
     // Once the order is lost, an answer belongs only to the identical question.
     if (call.kind === "answer" && !this.lockstep.hasKeptOrder(record)) return false;
-    if (!call.inSequence) return this.lockstep.holdsFor(call, record);
+    if (!call.inSequence)
+      return this.lockstep.holdsFor(call, record) && !this.#mayBeLaterItem(call, record);
     const isChanged = differingArguments(call, record).length > 0;
     return !(isChanged && this.lockstep.mayHaveOtherWinner(call, record));
+  }
+
+  /** Whether a retry can have reached a new item that only shares a value with the record. */
+  #mayBeLaterItem(call: Call, record: Recorded): boolean {
+    if (!(record.isAfterVoid && this.#isStable(call))) return false;
+    return this.index.peers(call).hasNewItem(call, record);
   }
 
   /** Whether a corrected input can have put another item at the position of this record. */
@@ -352,6 +362,7 @@ export class Matcher {
    */
   #fitsInBranch(call: Call, record: Recorded, stall?: Stall): boolean {
     if (!this.index.hasFunctionOf(call, record)) return false;
+    if (this.#ownerMayAwaitRetry(call, record)) return false;
     const lacksCaptured = !(call.captured && record.captured);
     // No argument contradicts the position.
     if (record.input === call.input && (lacksCaptured || call.kind === "sleep")) return true;
@@ -368,6 +379,20 @@ export class Matcher {
     // The owner of the record can still be on its way, or wait for a lock that has admitted only
     // one branch. A stall excludes the first, and records of other branches the second.
     return stall === "free" || (stall === "queued" && this.index.hasSiblings(record));
+  }
+
+  /**
+   * Whether the call that has made this record can still come, when a retried step ends.
+   *
+   * The error of that step may have started the branch, as a fallback or by freeing a limiter.
+   * Without the error, a branch that was later in the first run comes first.
+   */
+  #ownerMayAwaitRetry(call: Call, record: Recorded): boolean {
+    if (!(call.forked && record.isAfterVoid)) return false;
+    if (this.journal.directlyFollowsCause(record)) return false; // that has started the branch
+    for (const { dropped, began } of this.#retrying)
+      if (!dropped && began.id < record.began.id) return true;
+    return false;
   }
 
   /** The record, if any, of a call in a branch that a retry has moved to another position. */
@@ -394,7 +419,8 @@ export class Matcher {
     for (const peers of index.hasFunction(call) ? index.rivalsByFunction(call) : []) {
       if (!peers.unclaimed.size || peers.differsFromUnclaimed(call)) continue;
       const record = this.#nearest(call, peers) as Recorded;
-      if (record.began.name !== call.name && index.mayBeRenamed(call, record)) return record;
+      if (record.began.name === call.name || this.#isOtherPath(call, peers)) continue;
+      if (index.mayBeRenamed(call, record)) return record;
     }
     return this.#abandonedInOtherScope(call);
   }
@@ -421,6 +447,7 @@ export class Matcher {
       const isUsedApproval = call.placed && peers.firstUnclaimed?.ended;
       return peers.unclaimed.size === 1 && !isUsedApproval;
     }
+    if (this.#isOtherPath(call, peers)) return true;
 
     // Another item. Its arguments prove this only if they are known to be the same in each run.
     const hasRecordedCause = peers.hasUnclaimedCause(this.index.causeOf(call));
@@ -429,11 +456,32 @@ export class Matcher {
     const hasPassedAll = (peers.lastUnclaimed as Recorded).began.id < call.passed;
     const isReordered = call.shuffled && !this.#mayCorrectUnclaimed(call, peers);
     const hasOtherOrder = isBehindLimiter || hasPassedAll || isReordered;
-    if (hasOtherOrder && this.#isStable(call) && peers.differsFromUnclaimed(call)) return true;
+    const isOtherItem = hasOtherOrder && this.#isStable(call) && peers.differsFromUnclaimed(call);
+    if (isOtherItem && !this.#mayGetPositionAfterRetry(call)) return true;
 
     // Another branch, which continues after its retry, or sleeps while it holds the limiter.
     const isOtherBranch = isBehindLimiter && !hasRecordedCause && !peers.unclaimedSingledOut(call);
     return isOtherBranch && (!peers.firmCount || call.kind === "sleep");
+  }
+
+  /**
+   * Whether these records are fallbacks that a retry can omit, and the call is another one.
+   *
+   * They have no outcomes, but a call that can be their owner must keep its idempotency key. They
+   * are in sequences, so their owners have a position, whatever their causes are.
+   */
+  #isOtherPath(call: Call, peers: Peers): boolean {
+    if (peers.fallbackCount < peers.unclaimed.size) return false;
+    if (firstOf(this.index.nextInOrder(call)) || peers.unclaimedSingledOut(call)) return false;
+    const first = peers.firstUnclaimed as Recorded;
+    return first.began.work !== call.work || differingArguments(call, first).length > 0;
+  }
+
+  /** Whether a retried step keeps a call in a branch from the record at its position. */
+  #mayGetPositionAfterRetry(call: Call): boolean {
+    const record = firstOf(this.index.nextInOrder(call));
+    if (!record || call.inSequence || !this.lockstep.holdsFor(call, record)) return false;
+    return this.#ownerMayAwaitRetry(call, record);
   }
 
   /** Whether the call can be one of these finished steps with a corrected value. */
@@ -530,7 +578,9 @@ export class Matcher {
   }
 
   /** A call has received the outcome at this position. */
-  onDelivered({ scope }: Call, position: number): void {
+  onDelivered(call: Call, position: number): void {
+    this.#retrying.delete(recordOf(call));
+    const { scope } = call;
     if (!scope) return;
     this.#scopePositions.set(scope, Math.max(this.#scopePositions.get(scope) ?? 0, position));
   }
@@ -548,6 +598,7 @@ export class Matcher {
 
   onClaimed(call: Call, record: Recorded): void {
     this.index.claim(record);
+    if (record.wasVoided && call.kind === "step" && !call.isDecision) this.#retrying.add(record);
     if (!record.isRetired) {
       const topic = keyOf(call.kind, call.name, call.scope);
       const highest = this.#highestClaimed.get(topic) ?? 0;

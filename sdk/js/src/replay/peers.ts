@@ -15,6 +15,8 @@ export class Peers {
   readonly unclaimed = new Set<Recorded>();
   /** The number of unclaimed records that have followed no void error. */
   firmCount = 0;
+  /** The number of unclaimed records that may be failed fallbacks. */
+  fallbackCount = 0;
   readonly #oldestFirst: RecordQueue;
   readonly #newestFirst: RecordQueue;
   readonly #hasOldRecords: boolean;
@@ -65,6 +67,7 @@ export class Peers {
     }
     this.#unclaimedCauses.add(record.cause, change);
     if (!record.isAfterVoid) this.firmCount += change;
+    if (record.mayBeFailedFallback) this.fallbackCount += change;
   }
 
   // --- Arguments ---------------------------------------------------------------------------------
@@ -101,15 +104,18 @@ export class Peers {
       const recorded = this.#recorded(each);
       return keyOf(this.#origin(each), ...Array.from(wanted, (name) => recorded[name]));
     };
+    const groupOf = (each: Recorded, twin: boolean) => keyOf(digestsOf(each, names), twin);
     const projection = entryOf(this.#projections, keyOf(...names), () => {
       const variants = new Map<string, Set<string>>();
       for (const each of this.records) {
-        const items = entryOf(variants, digestsOf(each, names), () => new Set<string>());
+        const items = entryOf(variants, groupOf(each, each.began.twin), () => new Set<string>());
         items.add(digestsOf(each, this.#telling));
       }
       return variants;
     });
-    return projection.get(digestsOf(record, names))?.size ?? 0;
+    // A twin was equal to an earlier call of its run, so it is no further item.
+    const items = projection.get(groupOf(record, false)) ?? projection.get(groupOf(record, true));
+    return items?.size ?? 0;
   }
 
   // --- Questions ---------------------------------------------------------------------------------
@@ -152,6 +158,15 @@ export class Peers {
     return this.#given(call).some(
       ([name, digest]) => recorded[name] !== digest && this.#telling.has(name),
     );
+  }
+
+  /** Whether the call has an unrecorded value where this record shares none with its peers. */
+  hasNewItem(call: Call, record: Recorded): boolean {
+    const recorded = this.#recorded(record);
+    return this.#given(call).some(([name, digest]) => {
+      const isShared = (this.#owners.get(keyOf(name, recorded[name]))?.length ?? 0) > 1;
+      return this.#telling.has(name) && !this.#owners.has(keyOf(name, digest)) && !isShared;
+    });
   }
 
   hasUnclaimedCause(cause: number): boolean {

@@ -218,6 +218,12 @@ impl Record {
         self.dropped.is_none() && self.ended.is_some_and(|ended| !ended.error)
     }
 
+    /// Whether this step of a sequence has followed a void error, and has no outcome.
+    pub fn may_be_failed_fallback(&self) -> bool {
+        let is_step_of_sequence = self.began.kind == STEP && self.in_sequence();
+        is_step_of_sequence && self.is_after_void && self.ended.is_none()
+    }
+
     /// The outcome of the record, if the function gets an error.
     pub fn error(&self) -> Option<Ended> {
         self.ended

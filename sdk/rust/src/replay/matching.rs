@@ -8,7 +8,7 @@
 //! Together they keep one invariant: a record goes only to the call that has made it, and that call
 //! never runs again. docs/design/replay.md#matching has the reasons, and the limits.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use super::calls::{Call, CallId, CallKeys, Difference, Mismatch};
 use super::displaced::DisplacedRecords;
@@ -59,6 +59,8 @@ pub(crate) struct Matcher {
     displaced: DisplacedRecords,
     /// By scope: the first call that has succeeded after a void error.
     retried_ids: HashMap<i64, i64>,
+    /// The records of the steps that run again after a void error, until their new outcomes.
+    retrying: BTreeSet<i64>,
     /// The causes whose branches have matched by position.
     settled_forks: HashSet<i64>,
     /// How many results each kind, name and scope has from before a corrected input.
@@ -460,7 +462,14 @@ impl Matcher {
             let is_changed = !call.differing_arguments(record).is_empty();
             return !(is_changed && self.lockstep.may_have_other_winner(call, record));
         }
-        self.lockstep.holds_for(call, record)
+        self.lockstep.holds_for(call, record) && !self.may_be_later_item(call, record)
+    }
+
+    /// Whether a retry can have reached a new item that only shares a value with the record.
+    fn may_be_later_item(&self, call: &Call, record: &Record) -> bool {
+        record.is_after_void
+            && self.is_stable(call)
+            && self.index.peers(call).has_new_item(call, record)
     }
 
     /// Whether a corrected input can have put another item at the position of this record.
@@ -492,7 +501,7 @@ impl Matcher {
         peers: &Peers,
         stall: Option<Stall>,
     ) -> bool {
-        if !self.index.has_function_of(call, record) {
+        if !self.index.has_function_of(call, record) || self.owner_may_await_retry(call, record) {
             return false;
         }
         if record.began.input() == call.input && may_capture_the_same(call, record) {
@@ -520,6 +529,23 @@ impl Matcher {
             Some(Stall::Queued) => self.index.has_siblings(record),
             None => false,
         }
+    }
+
+    /// Whether the call that has made this record can still come, when a retried step ends.
+    ///
+    /// The error of that step may have started the branch, as a fallback or by freeing a semaphore.
+    /// Without the error, a branch that was later in the first run comes first.
+    fn owner_may_await_retry(&self, call: &Call, record: &Record) -> bool {
+        if !(call.forked && record.is_after_void) {
+            return false;
+        }
+        let cause = self.index.journal.records.get(&record.cause);
+        let outcome = cause.and_then(|cause| cause.ended);
+        if outcome.is_some_and(|ended| ended.at == record.began.after) {
+            return false; // its own cause has started the branch
+        }
+        let mut earlier = self.retrying.range(..record.began.id);
+        earlier.any(|id| self.index.record(*id).dropped.is_none())
     }
 
     fn is_stable(&self, call: &Call) -> bool {
@@ -608,7 +634,7 @@ impl Matcher {
         index
             .rivals_by_function(call)
             .iter()
-            .filter(|peers| !peers.differs_from_unclaimed(call))
+            .filter(|peers| !peers.differs_from_unclaimed(call) && !self.is_other_path(call, peers))
             .filter_map(|peers| self.nearest(call, peers))
             .find(|record| index.may_be_renamed(call, record))
     }
@@ -638,6 +664,9 @@ impl Matcher {
             let is_used_approval = call.placed && peers.first_unclaimed().is_some_and(has_ended);
             return peers.unclaimed_count() == 1 && !is_used_approval;
         }
+        if self.is_other_path(call, peers) {
+            return true;
+        }
         // Another item. Its arguments prove this only if they are known to be the same in each run.
         let has_recorded_cause = peers.has_unclaimed_cause(self.index.cause_of(call));
         let repeats_branch = has_recorded_cause && !call.forked; // it has made another call here
@@ -646,13 +675,42 @@ impl Matcher {
         let is_reordered = call.shuffled && !self.may_correct_unclaimed(call, peers);
         let has_other_order = is_behind_limiter || has_passed_all || is_reordered;
         let is_stable = self.is_stable(call) || call.other_item;
-        if has_other_order && is_stable && peers.differs_from_unclaimed(call) {
+        let is_other_item = has_other_order && is_stable && peers.differs_from_unclaimed(call);
+        if is_other_item && !self.may_get_position_after_retry(call) {
             return true;
         }
         // Another branch, which continues after its retry, or sleeps while it holds the semaphore.
         let is_other_branch =
             is_behind_limiter && !has_recorded_cause && peers.unclaimed_singled_out(call).is_none();
         is_other_branch && (!peers.has_firm_record() || kind == SLEEP)
+    }
+
+    /// Whether these records are fallbacks that a retry can omit, and the call is another one.
+    ///
+    /// They have no outcomes, but a call that can be their owner must keep its idempotency key.
+    /// They are in sequences, so their owners have a position, whatever their causes are.
+    fn is_other_path(&self, call: &Call, peers: &Peers) -> bool {
+        if !peers.has_only_fallbacks() {
+            return false;
+        }
+        let has_position = self.index.next_in_order(call).next().is_some();
+        if has_position || peers.unclaimed_singled_out(call).is_some() {
+            return false;
+        }
+        let first = peers.first_unclaimed().map(|id| self.index.record(id));
+        first.is_some_and(|first| {
+            first.began.work != call.began.work || !call.differing_arguments(first).is_empty()
+        })
+    }
+
+    /// Whether a retried step keeps a call in a branch from the record at its position.
+    fn may_get_position_after_retry(&self, call: &Call) -> bool {
+        let Some(record) = self.index.next_in_order(call).next() else {
+            return false;
+        };
+        !call.in_sequence()
+            && self.lockstep.holds_for(call, record)
+            && self.owner_may_await_retry(call, record)
     }
 
     /// Whether the call can be one of these finished steps with a corrected value.
@@ -807,6 +865,9 @@ impl Matcher {
 
     /// A call has received the outcome at this position.
     pub fn on_delivered(&mut self, call: &Call, position: i64) {
+        if let Some(id) = call.record {
+            self.retrying.remove(&id);
+        }
         if call.began.scope != 0 {
             let highest = self.scope_positions.entry(call.began.scope).or_default();
             *highest = position.max(*highest);
@@ -826,6 +887,9 @@ impl Matcher {
     pub fn on_claimed(&mut self, id: CallId, call: &Call, record_id: i64) {
         self.index.claim(record_id);
         let record = self.index.record(record_id);
+        if record.was_voided && call.began.kind == STEP && !call.is_decision {
+            self.retrying.insert(record_id);
+        }
         if !record.is_retired {
             let highest = self.highest_claimed.entry(call.topic()).or_default();
             *highest = record_id.max(*highest);

@@ -15,8 +15,8 @@ type Argument = (String, String);
 /// What the items of one fan-out have in common: whether they are in a sequence, their cause, and
 /// the names of their arguments.
 type Origin = (bool, i64, Vec<String>);
-/// For each origin and digests of some arguments: how these records differ from each other.
-type Projection = HashMap<(Origin, Vec<String>), HashSet<Arguments>>;
+/// For each origin, digests of some arguments and `twin`: how these records differ from each other.
+type Projection = HashMap<(Origin, Vec<String>, bool), HashSet<Arguments>>;
 
 /// Records with one name or one function. `remove` must learn of each that is claimed.
 pub(super) struct Peers {
@@ -37,6 +37,8 @@ struct Member {
     origin: Origin,
     /// Whether the record has followed no void error.
     is_firm: bool,
+    is_twin: bool,
+    may_be_failed_fallback: bool,
 }
 
 /// The unclaimed peers, and how many of them have each property.
@@ -47,6 +49,7 @@ struct Unclaimed {
     names: HashMap<String, isize>,
     causes: HashMap<i64, isize>,
     firm_count: isize,
+    fallback_count: isize,
 }
 
 impl Unclaimed {
@@ -58,6 +61,9 @@ impl Unclaimed {
         *self.causes.entry(member.cause).or_default() += change;
         if member.is_firm {
             self.firm_count += change;
+        }
+        if member.may_be_failed_fallback {
+            self.fallback_count += change;
         }
     }
 
@@ -95,6 +101,8 @@ impl Peers {
                 cause: record.cause,
                 origin,
                 is_firm: !record.is_after_void,
+                is_twin: record.began.twin,
+                may_be_failed_fallback: record.may_be_failed_fallback(),
             };
             if !record.is_claimed {
                 let mut unclaimed = peers.unclaimed();
@@ -141,14 +149,15 @@ impl Peers {
 
     fn project(&self, names: &[String]) -> Projection {
         let mut projection = Projection::new();
-        for Member { args, origin, .. } in self.members.values() {
+        for member in self.members.values() {
+            let args = &member.args;
             let digests = names
                 .iter()
                 .map(|name| args.get(name).cloned().unwrap_or_default());
             let mut telling = args.clone();
             telling.retain(|name, _| self.telling.contains(name));
             projection
-                .entry((origin.clone(), digests.collect()))
+                .entry((member.origin.clone(), digests.collect(), member.is_twin))
                 .or_default()
                 .insert(telling);
         }
@@ -184,6 +193,12 @@ impl Peers {
     /// Whether an unclaimed record has followed no void error.
     pub fn has_firm_record(&self) -> bool {
         self.unclaimed().firm_count > 0
+    }
+
+    /// Whether each unclaimed record may be a failed fallback.
+    pub fn has_only_fallbacks(&self) -> bool {
+        let unclaimed = self.unclaimed();
+        unclaimed.fallback_count == unclaimed.ids.len() as isize
     }
 
     pub fn has_unclaimed_cause(&self, cause: i64) -> bool {
@@ -242,8 +257,10 @@ impl Peers {
         let projection = projections
             .entry(names)
             .or_insert_with_key(|names| self.project(names));
-        projection
-            .get(&(self.origin(record), digests))
+        // A twin was equal to an earlier call of its run, so it is no further item.
+        let group = |is_twin| projection.get(&(self.origin(record), digests.clone(), is_twin));
+        group(false)
+            .or_else(|| group(true))
             .is_some_and(|variants| variants.len() == 1)
     }
 
@@ -253,6 +270,19 @@ impl Peers {
         self.given(call)
             .iter()
             .any(|(name, digest)| self.telling.contains(name) && recorded.get(name) != Some(digest))
+    }
+
+    /// Whether the call has an unrecorded value where this record shares none with its peers.
+    pub fn has_new_item(&self, call: &Call, record: &Record) -> bool {
+        let recorded = self.recorded(record);
+        self.given(call).into_iter().any(|(name, digest)| {
+            let value = (
+                name.clone(),
+                recorded.get(&name).cloned().unwrap_or_default(),
+            );
+            let is_shared = self.owners.get(&value).is_some_and(|ids| ids.len() > 1);
+            self.telling.contains(&name) && !self.owners.contains_key(&(name, digest)) && !is_shared
+        })
     }
 
     /// Whether some arguments tell the records apart, and the call agrees with this record in all
