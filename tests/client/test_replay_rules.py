@@ -7,7 +7,7 @@ import inspect
 import secrets
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
@@ -287,6 +287,47 @@ async def test_retry_later_calls_the_model_again():
 
     assert (await simulate(function)).state == "completed"
     assert calls == ["model", "busy", "model", "done"]
+
+
+@pytest.mark.parametrize("has_token", [False, True])
+async def test_retry_later_repeats_no_step_in_finally(has_token):
+    bank, calls = Bank(), []
+
+    async def function(_, task):
+        try:
+            try:
+                await task.step("model", failing_once(calls, "model"))
+            finally:
+                await task.step("pay", bank.pay, new_api() if has_token else None, 7)
+        except ConnectionError:
+            raise mq9.RetryLater(1) from None
+
+    with pytest.raises(ScriptError, match=r"api\.token") if has_token else nullcontext():
+        assert (await simulate(function)).state == "completed"
+    assert (calls, bank.paid) == (["model", "model"], [7])
+
+
+async def test_except_inside_finally_is_no_fallback():
+    bank, calls, receipts = Bank(), [], {}
+
+    async def receipt(task):
+        try:
+            return receipts[7]
+        except KeyError:
+            return await task.step("pay", bank.pay, new_api(), 7)
+
+    async def function(_, task):
+        try:
+            try:
+                await task.step("model", failing_once(calls, "model"))
+            finally:
+                await receipt(task)
+        except ConnectionError:
+            raise mq9.RetryLater(1) from None
+
+    with pytest.raises(ScriptError, match=r"api\.token"):
+        await simulate(function)
+    assert bank.paid == [7]
 
 
 async def test_failed_fallback_lets_the_first_model_run_again():

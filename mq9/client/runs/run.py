@@ -34,6 +34,7 @@ from typing import Any, Final, NamedTuple, NoReturn, Self
 
 from mq9.client.data.sealing import stored_name
 from mq9.client.data.spans import is_tracing
+from mq9.client.inspection.except_clauses import is_in_except_clause
 from mq9.client.inspection.joins import Joins
 from mq9.client.inspection.races import Races
 from mq9.client.inspection.stacks import calling_line, has_finished_rival, is_raced
@@ -301,13 +302,25 @@ class Run:
             handled = branch.handles or sys.exception()
             if handled and (failed_calls := self.calls_behind(handled)):
                 call.follows = failed_calls[0]
-                call.handles = True
+                call.handles = self._is_caught(handled)
         self._joins.on_call(call)
         if link.function_thread or not self.dispatcher.is_prompt:
             # A replay waits for a call according to its recorded delay. The delay excludes the
             # latest stall, or each stall would make the next one longer.
             call.late_ms = self.age_ms(max(branch.since_s, self.dispatcher.stalled_s))
         return call
+
+    def _is_caught(self, error: BaseException) -> bool:
+        """Whether `except` clauses handle this error, and the error of the call behind it.
+
+        The `except` clause of an unrelated error can be inside the `finally` of a failed call.
+        """
+        for each in chain_of(error, with_context=True):
+            if not is_in_except_clause(each):
+                return False
+            if id(each) in self._errors or isinstance(each, BaseExceptionGroup):
+                break
+        return True
 
     def _input_digest(self, scope: str, json: bytes) -> str:
         return digest(self.secret, f"{scope}\n".encode(errors="replace") + json if scope else json)
