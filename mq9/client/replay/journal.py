@@ -154,6 +154,7 @@ class Record:
     is_skipped: bool = False  # A stall has stopped waiting for the call.
     is_after_void: bool = False  # The call has followed an error whose call runs again.
     was_voided: bool = False  # The call has failed, and has run again or will.
+    voided_at: int = 0  # The first position after its latest void.
     is_retired: bool = False  # Only an equal call can claim the record, and it blocks no other.
     is_superseded: bool = False  # An equal record replaces this one, so no call can claim it.
     # The calls that were made in the handler of this call's error.
@@ -195,9 +196,9 @@ class Record:
 
     @property
     def may_be_failed_fallback(self) -> bool:
-        """Whether this step of a sequence has followed a void error, and has no outcome."""
+        """Whether this step of a sequence has followed a void error, and is void itself."""
         is_step_of_sequence = self.began.kind == STEP and self.in_sequence
-        return is_step_of_sequence and self.is_after_void and self.ended is None
+        return is_step_of_sequence and self.is_after_void and self.was_voided and self.ended is None
 
 
 class Journal:
@@ -323,7 +324,7 @@ class Journal:
             if later.began.after >= position:
                 later.is_required, later.is_after_void = False, True
         self._voided_id, self._voided_position = next(reversed(self.records)), position
-        record.was_voided = True
+        record.was_voided, record.voided_at = True, self.last + 1
         record.dropped = None
         if record.ended is not None and record.ended.error:
             record.ended = None

@@ -31,7 +31,6 @@ from mq9.client.replay.calls import (
     CallKeys,
     Mismatch,
     differing_arguments,
-    record_of,
 )
 from mq9.client.replay.displaced import DisplacedRecords
 from mq9.client.replay.index import Key, RecordIndex, identity_of, recorded_identity
@@ -39,6 +38,7 @@ from mq9.client.replay.journal import ANSWER, RESULT, SIGNAL, SLEEP, STEP, SUBTA
 from mq9.client.replay.lockstep import Lockstep
 from mq9.client.replay.peers import Peers
 from mq9.client.replay.repairs import token_for
+from mq9.client.replay.successful_retries import SuccessfulRetries
 
 __all__ = ["Call", "Matcher", "Mismatch", "Pair", "Stall"]
 
@@ -69,6 +69,8 @@ class Matcher:
         self._highest_claimed: dict[Key, int] = {}
         # The kinds and names of which a call has had the recorded arguments.
         self._stable_names: set[Key] = set()
+        # The names of the arguments in which a call has differed from its record.
+        self._varying_arguments: set[str] = set()
         # The next three collections use `_twin_key`.
         self._first_equal: dict[Key, Call] = {}  # The first call that could have twins.
         self._twins: set[Key] = set()  # The keys that have twins.
@@ -79,10 +81,7 @@ class Matcher:
         # The calls that have taken a record that is not equal, by the identity of that record.
         self._borrowers: dict[Key, Call] = {}
         self._displaced = DisplacedRecords()
-        # For each scope, the id of the first call that has succeeded after a void error.
-        self._retried_ids: dict[int, int] = {}
-        # The records of the steps that run again after a void error, until their new outcomes.
-        self._retrying: dict[Record, None] = {}
+        self._retries = SuccessfulRetries(journal)
         # The causes whose branches have matched by position.
         self._settled_forks: set[int] = set()
         # How many results each kind, name and scope has from before a corrected input.
@@ -386,6 +385,10 @@ class Matcher:
         if call.in_sequence:
             is_passed = record.began.id < call.passed
             return not is_passed and (is_confirmed or not self._may_follow_old_error(record))
+        if is_confirmed and not self._is_stable(call):
+            return True
+        if self._may_be_overtaken(call, record) and self._may_be_new_item(call, record):
+            return False
         if is_confirmed:
             return True
         if is_crowded and call.forked and peers.is_alone(record):
@@ -401,13 +404,7 @@ class Matcher:
         if call.in_sequence:
             is_changed = bool(differing_arguments(call, record))
             return not (is_changed and self.lockstep.may_have_other_winner(call, record))
-        return self.lockstep.holds_for(call, record) and not self._may_be_later_item(call, record)
-
-    def _may_be_later_item(self, call: Call, record: Record) -> bool:
-        """Whether a retry can have reached a new item that only shares a value with the record."""
-        if not (record.is_after_void and self._is_stable(call)):
-            return False
-        return self.index.peers(call).has_new_item(call, record)
+        return self.lockstep.holds_for(call, record)
 
     def _may_be_corrected_item(self, call: Call, record: Record, peers: Peers) -> bool:
         """Whether a corrected input can have put another item at the position of this record."""
@@ -418,8 +415,28 @@ class Matcher:
 
     def _may_follow_old_error(self, record: Record) -> bool:
         """Whether a finished call may belong to the path that an error has taken before a retry."""
-        retried_id = self._retried_ids.get(record.scope, record.began.id)
-        return record.is_after_void and record.ended is not None and retried_id < record.began.id
+        return record.is_after_void and self._retries.has_ended_before_retry(record)
+
+    def _may_be_overtaken(self, call: Call, record: Record) -> bool:
+        """Whether a retry can have let this branch start before the owner of the record.
+
+        The void error may have started that owner, as a fallback or by freeing a semaphore.
+        """
+        if not (call.forked and record.is_after_void):
+            return False
+        cause = self._journal.records.get(record.cause)
+        return cause is None or cause.ended is None or cause.ended.at != record.began.after
+
+    def _may_be_new_item(self, call: Call, record: Record) -> bool:
+        """Whether the call differs in an argument that nothing shows to be a token.
+
+        A token has differed in an earlier call of this run, or several records have its value.
+        """
+        peers = self.index.peers(call)
+        return any(
+            name not in self._varying_arguments and not peers.is_shared(record, name)
+            for name in differing_arguments(call, record)
+        )
 
     def _fits_in_branch(
         self, call: Call, record: Record, peers: Peers, stall: Stall | None
@@ -430,8 +447,6 @@ class Matcher:
         the first run. Nothing but the arguments shows this.
         """
         if not self.index.has_function_of(call, record):
-            return False
-        if self._owner_may_await_retry(call, record):
             return False
         lacks_captured = not (call.captured and record.captured)
         if record.input == call.input and (lacks_captured or call.kind == SLEEP):
@@ -446,21 +461,6 @@ class Matcher:
         if has_varying_payload and stall is Stall.FREE:
             return True
         return peers.agrees_in_item(call, record)
-
-    def _owner_may_await_retry(self, call: Call, record: Record) -> bool:
-        """Whether the call that has made this record can still come, when a retried step ends.
-
-        The error of that step may have started the branch, as a fallback or by freeing a semaphore.
-        Without the error, a branch that was later in the first run comes first.
-        """
-        if not (call.forked and record.is_after_void):
-            return False
-        cause = self._journal.records.get(record.cause)
-        if cause is not None and cause.ended is not None and cause.ended.at == record.began.after:
-            return False  # Its own cause has started the branch.
-        return any(
-            each.dropped is None and each.began.id < record.began.id for each in self._retrying
-        )
 
     def _fits_only_record(
         self, call: Call, record: Record, peers: Peers, stall: Stall | None
@@ -483,7 +483,7 @@ class Matcher:
         if call.in_sequence or call.keyed:
             return None
         record = self.index.peers(call).unclaimed_singled_out(call)
-        if record is None or not record.is_after_void:
+        if record is None or not record.is_after_void or self._may_be_new_item(call, record):
             return None
         return (call, record) if self._has_certain_order(call, record) else None
 
@@ -557,19 +557,19 @@ class Matcher:
         Other arguments prove this only if they are known to be the same in each run. Otherwise a
         new token would look like a new item.
         """
-        if self._may_get_position_after_retry(call):
+        if self._may_own_overtaken(call, peers):
             return False
         has_passed_all = next(reversed(peers.unclaimed)).began.id < call.passed
         is_reordered = call.shuffled and not self._may_correct_unclaimed(call, peers)
         has_other_order = is_reordered or has_passed_all or self._is_behind_limiter(call, peers)
         return has_other_order and self._is_stable(call) and peers.differs_from_unclaimed(call)
 
-    def _may_get_position_after_retry(self, call: Call) -> bool:
-        """Whether a retried step keeps a call in a branch from the record at its position."""
+    def _may_own_overtaken(self, call: Call, peers: Peers) -> bool:
+        """Whether only a retry, and no other item, keeps the call from the record at its position."""
         record = next(self.index.next_in_order(call), None)
-        if record is None or call.in_sequence or not self.lockstep.holds_for(call, record):
+        if record is None or record not in peers.unclaimed:
             return False
-        return self._owner_may_await_retry(call, record)
+        return self._may_be_overtaken(call, record) and not peers.differs_in_item(call, record)
 
     def _may_correct_unclaimed(self, call: Call, peers: Peers) -> bool:
         """Whether the call can be one of these finished steps with a corrected value."""
@@ -700,8 +700,6 @@ class Matcher:
 
     def on_delivered(self, call: Call, position: int) -> None:
         """Note that a call has received the outcome at this position."""
-        if self._retrying:
-            self._retrying.pop(record_of(call), None)
         if call.scope:
             highest = self._scope_positions.get(call.scope, 0)
             self._scope_positions[call.scope] = max(highest, position)
@@ -713,8 +711,6 @@ class Matcher:
     def on_claimed(self, call: Call, record: Record) -> None:
         """Note that a call has taken a record, and what this shows about later calls."""
         self.index.claim(record)
-        if record.was_voided and call.kind == STEP and not call.is_decision:
-            self._retrying[record] = None
         if not record.is_retired:
             topic = call.kind, call.name, call.scope
             self._highest_claimed[topic] = max(self._highest_claimed.get(topic, 0), record.began.id)
@@ -722,7 +718,9 @@ class Matcher:
         is_equal = identity == identity_of(call)
         if call.forked and not is_equal:
             self._settled_forks.add(record.cause)
-        if call.args and (is_equal or not differing_arguments(call, record)):
+        differing = [] if is_equal else differing_arguments(call, record)
+        self._varying_arguments.update(differing)
+        if call.args and not differing:
             self._stable_names.add((call.kind, call.name))
 
         # If the call that fits this record better comes later, the task must pause.
@@ -749,10 +747,7 @@ class Matcher:
         for handler in record.handlers:
             if not handler.is_claimed:
                 self.index.retire(handler)
-        if record.was_voided:
-            for scope in {record.scope, 0}:
-                known_id = self._retried_ids.get(scope, record.began.id)
-                self._retried_ids[scope] = min(known_id, record.began.id)
+        self._retries.on_succeeded(record)
 
     # --- For the client ---------------------------------------------------------------------------
 

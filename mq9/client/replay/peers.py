@@ -139,14 +139,10 @@ class Peers:
         differing = self._given(call).items() - self._recorded(record).items()
         return any(name in self._telling for name, _ in differing)
 
-    def has_new_item(self, call: Call, record: Record) -> bool:
-        """Whether the call has an unrecorded value where this record shares none with its peers."""
-        recorded = self._recorded(record)
-        for name, digest in self._given(call).items():
-            is_shared = len(self._owners.get((name, recorded.get(name, "")), ())) > 1
-            if name in self._telling and (name, digest) not in self._owners and not is_shared:
-                return True
-        return False
+    def is_shared(self, record: Record, name: str) -> bool:
+        """Whether another record has the value that this one has for an argument."""
+        value = name, self._recorded(record).get(name, "")
+        return len(self._owners.get(value, ())) > 1
 
     def has_unclaimed_cause(self, cause: int) -> bool:
         return self._unclaimed_causes[cause] > 0
