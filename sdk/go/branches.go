@@ -249,8 +249,8 @@ func (b *runBranches) describe(call *durableCall, goroutine string) (isDistinct 
 	call.LateMs++
 	call.Forked, call.isOrphan = from.last == nil, call.Cause == 0
 	if call.Forked && len(call.args()) > 0 && b.hasRecordedChild[goroutine] {
-		// An earlier run has admitted this goroutine, so a semaphore does not explain other
-		// arguments. They can name the child that was first.
+		// The arguments can name the child that was first, and Go cannot tell a join from a race.
+		// So other arguments prove no other item, although a semaphore can come after the children.
 		call.Forked, call.followsChildren = false, true
 	}
 	return b.describeUnseen(call)

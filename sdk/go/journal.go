@@ -93,6 +93,7 @@ type callRecord struct {
 	cause    int64         // that of began, or 0 if the snapshot replaces that outcome
 	phase    int64         // see lockstep.go
 	attempt  int64         // that has stored the call
+	voidedAt int64         // the first position after its latest void
 }
 
 func (r *callRecord) isKeyed() bool { return r.began.Key == r.input() }
@@ -119,10 +120,11 @@ func (r *callRecord) hasSucceeded() bool {
 	return r.dropped == nil && r.ended != nil && !r.ended.Error
 }
 
-// mayBeFailedFallback reports whether this step of a sequence has followed a void error, and has no
-// outcome.
+// mayBeFailedFallback reports whether this step of a sequence has followed a void error, and is
+// void itself.
 func (r *callRecord) mayBeFailedFallback() bool {
-	return r.began.Kind == kindStep && r.inSequence() && r.isAfterVoid && r.ended == nil
+	isStepOfSequence := r.began.Kind == kindStep && r.inSequence()
+	return isStepOfSequence && r.isAfterVoid && r.wasVoided && r.ended == nil
 }
 
 // input returns the key without its count. That of a result names its subtask.
@@ -327,7 +329,7 @@ func (j *journal) void(record *callRecord) {
 		}
 	}
 	j.voidedID, j.voidedPosition = lastOf(j.records).began.ID, position
-	record.wasVoided = true
+	record.wasVoided, record.voidedAt = true, j.last+1
 	if record.dropped = nil; record.hasError() {
 		record.ended = nil
 	}

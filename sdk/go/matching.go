@@ -42,6 +42,7 @@ type matcher struct {
 	journal        *journal
 	highestClaimed map[recordKey]int64    // by kind, name and scope
 	isStable       map[recordKey]bool     // by name: a call has had the recorded arguments
+	hasVaried      map[string]bool        // by argument: a call has differed from its record in it
 	firstEqual     map[recordKey]*runCall // by identity and cause
 	twins          map[recordKey]bool     // by identity and cause
 	timed          map[recordKey]bool     // the same: one such call or record was out of lockstep
@@ -49,11 +50,10 @@ type matcher struct {
 	scopePositions map[int64]int64        // by scope: the highest one that its calls have received
 	borrowers      map[recordKey]*runCall // by the identity of the record that each has taken
 	doubtful       map[recordKey]*runCall // by identity: a twin may have waited behind a semaphore
-	retriedIDs     map[int64]int64        // by scope: the first call that has succeeded late
-	retrying       map[*callRecord]bool   // the steps that run again, until their new outcomes
 	settledForks   map[int64]bool         // the causes whose branches have matched by position
 	oldInputCounts map[recordKey]int      // by topic: the results from before a corrected input
 	displaced      displacedRecords
+	retries        *successfulRetries
 	lastPhase      int64
 }
 
@@ -65,6 +65,7 @@ func newMatcher(journal *journal) *matcher {
 		journal:        journal,
 		highestClaimed: map[recordKey]int64{},
 		isStable:       map[recordKey]bool{},
+		hasVaried:      map[string]bool{},
 		firstEqual:     map[recordKey]*runCall{},
 		twins:          map[recordKey]bool{},
 		timed:          map[recordKey]bool{},
@@ -72,11 +73,10 @@ func newMatcher(journal *journal) *matcher {
 		scopePositions: map[int64]int64{},
 		borrowers:      map[recordKey]*runCall{},
 		doubtful:       map[recordKey]*runCall{},
-		retriedIDs:     map[int64]int64{},
-		retrying:       map[*callRecord]bool{},
 		settledForks:   map[int64]bool{},
 		oldInputCounts: map[recordKey]int{},
 		displaced:      displacedRecords{},
+		retries:        newSuccessfulRetries(journal),
 	}
 	for _, record := range journal.records {
 		if m.lastPhase = record.phase; !record.isSaved {
@@ -476,6 +476,12 @@ func (m *matcher) fits(call *runCall, record *callRecord, stall stallKind, isCro
 		isPassed := record.began.ID < call.passed
 		return !isPassed && (isConfirmed || !m.mayFollowOldError(record))
 	}
+	if isConfirmed && !m.isStable[call.by("name")] {
+		return true
+	}
+	if m.mayBeOvertaken(call, record) && m.mayBeNewItem(call, record) {
+		return false
+	}
 	mayBeOfSibling := isCrowded && call.Forked && peers.isAlone(record)
 	return isConfirmed || !mayBeOfSibling && m.fitsInBranch(call, record, stall)
 }
@@ -490,14 +496,7 @@ func (m *matcher) hasCertainOrder(call *runCall, record *callRecord) bool {
 		isChanged := len(differingArguments(call, record)) > 0
 		return !isChanged || !call.mayNameWinner && !m.lockstep.mayHaveOtherWinner(call, record)
 	}
-	return m.lockstep.holdsFor(call, record) && !m.mayBeLaterItem(call, record)
-}
-
-// mayBeLaterItem reports whether a retry can have reached a new item that only shares a value with
-// the record.
-func (m *matcher) mayBeLaterItem(call *runCall, record *callRecord) bool {
-	isStable := m.isStable[call.by("name")]
-	return record.isAfterVoid && isStable && m.index.peers(call).hasNewItem(call, record)
+	return m.lockstep.holdsFor(call, record)
 }
 
 // mayBeCorrectedItem reports whether a corrected input can have put another item at the position of
@@ -513,8 +512,29 @@ func (m *matcher) mayBeCorrectedItem(call *runCall, record *callRecord, peers *p
 // mayFollowOldError reports whether a finished call may belong to the path that an error has taken
 // before a retry.
 func (m *matcher) mayFollowOldError(record *callRecord) bool {
-	retriedID, wasRetried := m.retriedIDs[record.scope()]
-	return record.isAfterVoid && record.ended != nil && wasRetried && retriedID < record.began.ID
+	return record.isAfterVoid && m.retries.hasEndedBeforeRetry(record)
+}
+
+// mayBeOvertaken reports whether a retry can have let this branch start before the owner of the
+// record.
+//
+// The void error may have started that owner, as a fallback or by freeing a semaphore.
+func (m *matcher) mayBeOvertaken(call *runCall, record *callRecord) bool {
+	if !call.Forked || !record.isAfterVoid {
+		return false
+	}
+	cause := m.journal.byID[record.cause]
+	return cause == nil || cause.ended == nil || cause.ended.At != record.began.After
+}
+
+// mayBeNewItem reports whether the call differs in an argument that nothing shows to be a token.
+//
+// A token has differed in an earlier call of this run, or several records have its value.
+func (m *matcher) mayBeNewItem(call *runCall, record *callRecord) bool {
+	peers := m.index.peers(call)
+	return slices.ContainsFunc(differingArguments(call, record), func(name string) bool {
+		return !m.hasVaried[name] && !peers.isShared(record, name)
+	})
 }
 
 // fitsInBranch reports whether the position counts although no single argument confirms it.
@@ -522,7 +542,7 @@ func (m *matcher) mayFollowOldError(record *callRecord) bool {
 // Branches can start in the order of a map, and a semaphore then admits other items than in the
 // first run. Nothing but the arguments shows this.
 func (m *matcher) fitsInBranch(call *runCall, record *callRecord, stall stallKind) bool {
-	if !m.index.hasFunctionOf(call, record) || m.ownerMayAwaitRetry(call, record) {
+	if !m.index.hasFunctionOf(call, record) {
 		return false
 	}
 	lacksCaptured := call.Captured == "" || record.captured() == ""
@@ -550,34 +570,16 @@ func (m *matcher) fitsInBranch(call *runCall, record *callRecord, stall stallKin
 	return stall == stallFree || stall == stallQueued && m.index.hasSiblings(record)
 }
 
-// ownerMayAwaitRetry reports whether the call that has made this record can still come, when a
-// retried step ends.
-//
-// The error of that step may have started the branch, as a fallback or by freeing a semaphore.
-// Without the error, a branch that was later in the first run comes first.
-func (m *matcher) ownerMayAwaitRetry(call *runCall, record *callRecord) bool {
-	if !call.Forked || !record.isAfterVoid {
-		return false
-	}
-	cause := m.journal.byID[record.cause]
-	if cause != nil && cause.ended != nil && cause.ended.At == record.began.After {
-		return false // its own cause has started the branch
-	}
-	for retried := range m.retrying {
-		if retried.dropped == nil && retried.began.ID < record.began.ID {
-			return true
-		}
-	}
-	return false
-}
-
 // moved returns the record of a call in a branch that a retry has moved to another position.
 func (m *matcher) moved(call *runCall) *callRecord {
 	if call.inSequence() || call.Keyed {
 		return nil
 	}
 	record := m.index.peers(call).unclaimedSingledOut(call)
-	if record == nil || !record.isAfterVoid || !m.hasCertainOrder(call, record) {
+	if record == nil || !record.isAfterVoid || m.mayBeNewItem(call, record) {
+		return nil
+	}
+	if !m.hasCertainOrder(call, record) {
 		return nil
 	}
 	return record
@@ -650,7 +652,7 @@ func (m *matcher) isOtherCall(call *runCall, peers *peers) bool {
 	hasOtherOrder := isBehindLimiter || hasPassedAll || isReordered
 	isStable := m.isStable[call.by("name")] || call.isOtherItem
 	isOtherItem := hasOtherOrder && isStable && peers.differsFromUnclaimed(call)
-	if isOtherItem && !m.mayGetPositionAfterRetry(call) {
+	if isOtherItem && !m.mayOwnOvertaken(call, peers) {
 		return true
 	}
 
@@ -676,14 +678,14 @@ func (m *matcher) isOtherPath(call *runCall, peers *peers) bool {
 	return first.began.Work != call.Work || len(differingArguments(call, first)) > 0
 }
 
-// mayGetPositionAfterRetry reports whether a retried step keeps a call in a branch from the record
+// mayOwnOvertaken reports whether only a retry, and no other item, keeps the call from the record
 // at its position.
-func (m *matcher) mayGetPositionAfterRetry(call *runCall) bool {
+func (m *matcher) mayOwnOvertaken(call *runCall, peers *peers) bool {
 	record := firstOf(m.index.nextInOrder(call, 1))
-	if record == nil || call.inSequence() || !m.lockstep.holdsFor(call, record) {
+	if record == nil || !peers.unclaimed[record] {
 		return false
 	}
-	return m.ownerMayAwaitRetry(call, record)
+	return m.mayBeOvertaken(call, record) && !peers.differsInItem(call, record)
 }
 
 // mayCorrectUnclaimed reports whether the call can be a finished one with a corrected input. The
@@ -833,7 +835,6 @@ func (m *matcher) onCall(call *runCall) {
 
 // onDelivered notes that a call has received the outcome at this position.
 func (m *matcher) onDelivered(call *runCall, position int64) {
-	delete(m.retrying, call.record)
 	if call.Scope != 0 {
 		m.scopePositions[call.Scope] = max(m.scopePositions[call.Scope], position)
 	}
@@ -858,9 +859,6 @@ func recordedTwinKey(record *callRecord) recordKey {
 
 func (m *matcher) onClaimed(call *runCall, record *callRecord) {
 	m.index.claim(record)
-	if record.wasVoided && call.Kind == kindStep && !call.isDecision {
-		m.retrying[record] = true
-	}
 	if topic := topicOf(call); !record.isRetired {
 		m.highestClaimed[topic] = max(m.highestClaimed[topic], record.began.ID)
 	}
@@ -869,7 +867,14 @@ func (m *matcher) onClaimed(call *runCall, record *callRecord) {
 	if call.Forked && !isEqual {
 		m.settledForks[record.cause] = true
 	}
-	if len(call.args()) > 0 && (isEqual || len(differingArguments(call, record)) == 0) {
+	var differing []string
+	if !isEqual {
+		differing = differingArguments(call, record)
+	}
+	for _, name := range differing {
+		m.hasVaried[name] = true
+	}
+	if len(call.args()) > 0 && len(differing) == 0 {
 		m.isStable[call.by("name")] = true
 	}
 
@@ -904,12 +909,7 @@ func (m *matcher) onSucceeded(record *callRecord) {
 			m.index.retire(handler)
 		}
 	}
-	if !record.wasVoided {
-		return
-	}
-	for _, scope := range []int64{record.scope(), 0} {
-		m.retriedIDs[scope] = min(orDefault(m.retriedIDs[scope], record.began.ID), record.began.ID)
-	}
+	m.retries.onSucceeded(record)
 }
 
 // onHiddenBranch notes that a goroutine behind a semaphore can be a twin of this call. The journal

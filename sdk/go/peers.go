@@ -238,17 +238,9 @@ func (p *peers) differsInItem(call *runCall, record *callRecord) bool {
 	return false
 }
 
-// hasNewItem reports whether the call has an unrecorded value where this record shares none with
-// its peers.
-func (p *peers) hasNewItem(call *runCall, record *callRecord) bool {
-	recorded := p.recorded(record)
-	for name, digest := range p.given(call) {
-		isShared := len(p.owners[argumentValue{name, recorded[name]}]) > 1
-		if p.telling[name] && len(p.owners[argumentValue{name, digest}]) == 0 && !isShared {
-			return true
-		}
-	}
-	return false
+// isShared reports whether another record has the value that this one has for an argument.
+func (p *peers) isShared(record *callRecord, name string) bool {
+	return len(p.owners[argumentValue{name, p.recorded(record)[name]}]) > 1
 }
 
 // showsSameItem reports whether some arguments tell the records apart, and the call agrees with

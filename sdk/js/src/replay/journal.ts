@@ -174,6 +174,8 @@ export class Recorded {
   isAfterVoid = false;
   /** Whether the call has failed, and has run again or will. */
   wasVoided = false;
+  /** The first position after its latest void. */
+  voidedAt = 0;
   /** Whether the record is retired: only an equal call can claim it, and it holds up no other. */
   isRetired = false;
   /** An equal record replaces it, so no call can claim it. */
@@ -216,10 +218,10 @@ export class Recorded {
     return !this.dropped && this.ended?.error === false;
   }
 
-  /** Whether this step of a sequence has followed a void error, and has no outcome. */
+  /** Whether this step of a sequence has followed a void error, and is void itself. */
   get mayBeFailedFallback(): boolean {
     const isStepOfSequence = this.began.kind === "step" && this.inSequence;
-    return isStepOfSequence && this.isAfterVoid && !this.ended;
+    return isStepOfSequence && this.isAfterVoid && this.wasVoided && !this.ended;
   }
 }
 
@@ -359,6 +361,7 @@ export class Journal {
     }
     this.#voided = { id: (this.records.at(-1) as Recorded).began.id, position };
     record.wasVoided = true;
+    record.voidedAt = this.last + 1;
     record.dropped = undefined;
     if (record.ended?.error) record.ended = undefined;
   }

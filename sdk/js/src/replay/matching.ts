@@ -18,7 +18,6 @@ import {
   keyOf,
   Mismatch,
   type MismatchCode,
-  recordOf,
 } from "./calls.js";
 import { Counter, entryOf, firstOf, itemAt } from "./collections.js";
 import { DisplacedRecords } from "./displaced.js";
@@ -27,6 +26,7 @@ import { Lockstep } from "./lockstep.js";
 import type { Peers } from "./peers.js";
 import { identityOf, RecordIndex, recordedIdentity } from "./record-index.js";
 import { tokenFor } from "./repairs.js";
+import { SuccessfulRetries } from "./successful-retries.js";
 
 /**
  * The function has made all calls that it can make without a further outcome. `queued`: a branch
@@ -46,6 +46,8 @@ export class Matcher {
   hasAbandonedRecords = false;
   readonly #highestClaimed = new Map<string, number>(); // by kind, name and scope
   readonly #stableNames = new Set<string>(); // a call has had the recorded arguments
+  /** The names of the arguments in which a call has differed from its record. */
+  readonly #varyingArguments = new Set<string>();
   readonly #firstEqual = new Map<string, Call>(); // by identity and cause
   readonly #twins = new Set<string>(); // by identity and cause
   readonly #timedEquals = new Set<string>(); // the same: one of them was made out of lockstep
@@ -53,9 +55,7 @@ export class Matcher {
   readonly #scopePositions = new Map<number, number>(); // by scope: the highest one received
   readonly #borrowers = new Map<string, Call>(); // by the identity of the record that each has
   readonly #displaced = new DisplacedRecords();
-  readonly #retriedIds = new Map<number, number>(); // by scope: the first late success
-  /** The records of the steps that run again after a void error, until their new outcomes. */
-  readonly #retrying = new Set<Recorded>();
+  readonly #retries: SuccessfulRetries;
   readonly #settledForks = new Set<number>(); // causes whose branches have matched by position
   /** How many results each kind, name and scope has from before a corrected input. */
   readonly #oldInputCounts = new Counter<string>();
@@ -64,6 +64,7 @@ export class Matcher {
   constructor(private readonly journal: Journal) {
     this.index = new RecordIndex(journal);
     this.lockstep = new Lockstep(journal);
+    this.#retries = new SuccessfulRetries(journal);
     this.#lastPhase = journal.records.at(-1)?.phase ?? 0;
     for (const record of journal.records) {
       if (!record.isSaved) this.keys.reserve(record.began);
@@ -320,6 +321,8 @@ export class Matcher {
       const isPassed = record.began.id < call.passed;
       return !isPassed && (isConfirmed || !this.#mayFollowOldError(record));
     }
+    if (isConfirmed && !this.#isStable(call)) return true;
+    if (this.#mayBeOvertaken(call, record) && this.#mayBeNewItem(call, record)) return false;
     if (isConfirmed) return true;
     if (isCrowded && call.forked && peers.isAlone(record)) return false;
     return this.#fitsInBranch(call, record, stall);
@@ -329,16 +332,9 @@ export class Matcher {
     if (call.shuffled) return false;
     // Once the order is lost, an answer belongs only to the identical question.
     if (call.kind === "answer" && !this.lockstep.hasKeptOrder(record)) return false;
-    if (!call.inSequence)
-      return this.lockstep.holdsFor(call, record) && !this.#mayBeLaterItem(call, record);
+    if (!call.inSequence) return this.lockstep.holdsFor(call, record);
     const isChanged = differingArguments(call, record).length > 0;
     return !(isChanged && this.lockstep.mayHaveOtherWinner(call, record));
-  }
-
-  /** Whether a retry can have reached a new item that only shares a value with the record. */
-  #mayBeLaterItem(call: Call, record: Recorded): boolean {
-    if (!(record.isAfterVoid && this.#isStable(call))) return false;
-    return this.index.peers(call).hasNewItem(call, record);
   }
 
   /** Whether a corrected input can have put another item at the position of this record. */
@@ -349,9 +345,29 @@ export class Matcher {
   }
 
   /** Whether a finished call may belong to the path that an error has taken before a retry. */
-  #mayFollowOldError({ began, ended, scope, isAfterVoid }: Recorded): boolean {
-    const retriedId = this.#retriedIds.get(scope) ?? began.id;
-    return isAfterVoid && Boolean(ended) && retriedId < began.id;
+  #mayFollowOldError(record: Recorded): boolean {
+    return record.isAfterVoid && this.#retries.hasEndedBeforeRetry(record);
+  }
+
+  /**
+   * Whether a retry can have let this branch start before the owner of the record.
+   *
+   * The void error may have started that owner, as a fallback or by freeing a limiter.
+   */
+  #mayBeOvertaken(call: Call, record: Recorded): boolean {
+    return call.forked && record.isAfterVoid && !this.journal.directlyFollowsCause(record);
+  }
+
+  /**
+   * Whether the call differs in an argument that nothing shows to be a token.
+   *
+   * A token has differed in an earlier call of this run, or several records have its value.
+   */
+  #mayBeNewItem(call: Call, record: Recorded): boolean {
+    const peers = this.index.peers(call);
+    return differingArguments(call, record).some(
+      (name) => !this.#varyingArguments.has(name) && !peers.isShared(record, name),
+    );
   }
 
   /**
@@ -362,7 +378,6 @@ export class Matcher {
    */
   #fitsInBranch(call: Call, record: Recorded, stall?: Stall): boolean {
     if (!this.index.hasFunctionOf(call, record)) return false;
-    if (this.#ownerMayAwaitRetry(call, record)) return false;
     const lacksCaptured = !(call.captured && record.captured);
     // No argument contradicts the position.
     if (record.input === call.input && (lacksCaptured || call.kind === "sleep")) return true;
@@ -381,25 +396,12 @@ export class Matcher {
     return stall === "free" || (stall === "queued" && this.index.hasSiblings(record));
   }
 
-  /**
-   * Whether the call that has made this record can still come, when a retried step ends.
-   *
-   * The error of that step may have started the branch, as a fallback or by freeing a limiter.
-   * Without the error, a branch that was later in the first run comes first.
-   */
-  #ownerMayAwaitRetry(call: Call, record: Recorded): boolean {
-    if (!(call.forked && record.isAfterVoid)) return false;
-    if (this.journal.directlyFollowsCause(record)) return false; // that has started the branch
-    for (const { dropped, began } of this.#retrying)
-      if (!dropped && began.id < record.began.id) return true;
-    return false;
-  }
-
   /** The record, if any, of a call in a branch that a retry has moved to another position. */
   #moved(call: Call): Recorded[] {
     if (call.inSequence || call.keyed) return [];
     const record = this.index.peers(call).unclaimedSingledOut(call);
-    return record?.isAfterVoid && this.#hasCertainOrder(call, record) ? [record] : [];
+    if (!record?.isAfterVoid || this.#mayBeNewItem(call, record)) return [];
+    return this.#hasCertainOrder(call, record) ? [record] : [];
   }
 
   #isStable({ kind, name }: Call): boolean {
@@ -457,7 +459,7 @@ export class Matcher {
     const isReordered = call.shuffled && !this.#mayCorrectUnclaimed(call, peers);
     const hasOtherOrder = isBehindLimiter || hasPassedAll || isReordered;
     const isOtherItem = hasOtherOrder && this.#isStable(call) && peers.differsFromUnclaimed(call);
-    if (isOtherItem && !this.#mayGetPositionAfterRetry(call)) return true;
+    if (isOtherItem && !this.#mayOwnOvertaken(call, peers)) return true;
 
     // Another branch, which continues after its retry, or sleeps while it holds the limiter.
     const isOtherBranch = isBehindLimiter && !hasRecordedCause && !peers.unclaimedSingledOut(call);
@@ -477,11 +479,11 @@ export class Matcher {
     return first.began.work !== call.work || differingArguments(call, first).length > 0;
   }
 
-  /** Whether a retried step keeps a call in a branch from the record at its position. */
-  #mayGetPositionAfterRetry(call: Call): boolean {
+  /** Whether only a retry, and no other item, keeps the call from the record at its position. */
+  #mayOwnOvertaken(call: Call, peers: Peers): boolean {
     const record = firstOf(this.index.nextInOrder(call));
-    if (!record || call.inSequence || !this.lockstep.holdsFor(call, record)) return false;
-    return this.#ownerMayAwaitRetry(call, record);
+    if (!record || !peers.unclaimed.has(record)) return false;
+    return this.#mayBeOvertaken(call, record) && !peers.differsInItem(call, record);
   }
 
   /** Whether the call can be one of these finished steps with a corrected value. */
@@ -578,9 +580,7 @@ export class Matcher {
   }
 
   /** A call has received the outcome at this position. */
-  onDelivered(call: Call, position: number): void {
-    this.#retrying.delete(recordOf(call));
-    const { scope } = call;
+  onDelivered({ scope }: Call, position: number): void {
     if (!scope) return;
     this.#scopePositions.set(scope, Math.max(this.#scopePositions.get(scope) ?? 0, position));
   }
@@ -598,7 +598,6 @@ export class Matcher {
 
   onClaimed(call: Call, record: Recorded): void {
     this.index.claim(record);
-    if (record.wasVoided && call.kind === "step" && !call.isDecision) this.#retrying.add(record);
     if (!record.isRetired) {
       const topic = keyOf(call.kind, call.name, call.scope);
       const highest = this.#highestClaimed.get(topic) ?? 0;
@@ -607,8 +606,9 @@ export class Matcher {
     const identity = recordedIdentity(record);
     const isEqual = identity === identityOf(call);
     if (call.forked && !isEqual) this.#settledForks.add(record.cause);
-    if (hasArguments(call) && (isEqual || !differingArguments(call, record).length))
-      this.#stableNames.add(keyOf(call.kind, call.name));
+    const differing = isEqual ? [] : differingArguments(call, record);
+    for (const name of differing) this.#varyingArguments.add(name);
+    if (hasArguments(call) && !differing.length) this.#stableNames.add(keyOf(call.kind, call.name));
 
     // If the call that fits this record better comes later, the task must pause.
     const replaced = this.journal.replacedBy(record);
@@ -635,9 +635,7 @@ export class Matcher {
   /** A call has succeeded. If it had failed before, no run enters its handler again. */
   onSucceeded(record: Recorded): void {
     for (const handler of record.handlers) if (!handler.isClaimed) this.index.retire(handler);
-    const { id } = record.began;
-    for (const scope of record.wasVoided ? [record.scope, 0] : [])
-      this.#retriedIds.set(scope, Math.min(this.#retriedIds.get(scope) ?? id, id));
+    this.#retries.onSucceeded(record);
   }
 }
 

@@ -160,13 +160,10 @@ export class Peers {
     );
   }
 
-  /** Whether the call has an unrecorded value where this record shares none with its peers. */
-  hasNewItem(call: Call, record: Recorded): boolean {
-    const recorded = this.#recorded(record);
-    return this.#given(call).some(([name, digest]) => {
-      const isShared = (this.#owners.get(keyOf(name, recorded[name]))?.length ?? 0) > 1;
-      return this.#telling.has(name) && !this.#owners.has(keyOf(name, digest)) && !isShared;
-    });
+  /** Whether another record has the value that this one has for an argument. */
+  isShared(record: Recorded, name: string): boolean {
+    const value = keyOf(name, this.#recorded(record)[name]);
+    return (this.#owners.get(value)?.length ?? 0) > 1;
   }
 
   hasUnclaimedCause(cause: number): boolean {
