@@ -12,3 +12,4 @@ pub(crate) mod matching;
 mod peers;
 mod repairs;
 mod retries;
+mod successful_retries;

@@ -170,6 +170,8 @@ pub(crate) struct Record {
     pub is_after_void: bool,
     /// Whether the call has failed, and has run again or will.
     pub was_voided: bool,
+    /// The first position after its latest void.
+    pub voided_at: i64,
     /// Whether the record is retired: only an equal call can claim it, and it holds up no other.
     pub is_retired: bool,
     /// An equal record replaces it, so no call can claim it.
@@ -218,10 +220,10 @@ impl Record {
         self.dropped.is_none() && self.ended.is_some_and(|ended| !ended.error)
     }
 
-    /// Whether this step of a sequence has followed a void error, and has no outcome.
+    /// Whether this step of a sequence has followed a void error, and is void itself.
     pub fn may_be_failed_fallback(&self) -> bool {
         let is_step_of_sequence = self.began.kind == STEP && self.in_sequence();
-        is_step_of_sequence && self.is_after_void && self.ended.is_none()
+        is_step_of_sequence && self.is_after_void && self.was_voided && self.ended.is_none()
     }
 
     /// The outcome of the record, if the function gets an error.
@@ -405,6 +407,7 @@ impl Journal {
             .unwrap_or(self.last + 1);
         record.ended.take_if(|ended| ended.error);
         record.was_voided = true;
+        record.voided_at = self.last + 1;
         // A fan-out can void thousands of errors at once, so no record is visited twice.
         let (voided_id, voided_position) = self.voided;
         let covered_id = if position >= voided_position {

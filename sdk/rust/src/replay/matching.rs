@@ -8,7 +8,7 @@
 //! Together they keep one invariant: a record goes only to the call that has made it, and that call
 //! never runs again. docs/design/replay.md#matching has the reasons, and the limits.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::calls::{Call, CallId, CallKeys, Difference, Mismatch};
 use super::displaced::DisplacedRecords;
@@ -16,6 +16,7 @@ use super::index::{By, Key, RecordIndex};
 use super::journal::{Journal, Record};
 use super::lockstep::Lockstep;
 use super::peers::Peers;
+use super::successful_retries::SuccessfulRetries;
 use crate::rows::{ANSWER, RESULT, SIGNAL, SLEEP, STEP, SUBTASK};
 
 const WAITS: [&str; 4] = [SLEEP, SIGNAL, ANSWER, RESULT];
@@ -43,6 +44,8 @@ pub(crate) struct Matcher {
     highest_claimed: HashMap<Key, i64>,
     /// A call with this name has had the recorded arguments.
     stable_names: HashSet<Key>,
+    /// The names of the arguments in which a call has differed from its record.
+    varying_arguments: HashSet<String>,
     /// The first of the equal calls with its `unseen_id`, by identity and cause.
     first_equal: HashMap<Key, (CallId, Option<String>)>,
     /// The identities and causes that have several equal calls.
@@ -57,10 +60,7 @@ pub(crate) struct Matcher {
     /// taken.
     borrowers: HashMap<Key, CallId>,
     displaced: DisplacedRecords,
-    /// By scope: the first call that has succeeded after a void error.
-    retried_ids: HashMap<i64, i64>,
-    /// The records of the steps that run again after a void error, until their new outcomes.
-    retrying: BTreeSet<i64>,
+    retries: SuccessfulRetries,
     /// The causes whose branches have matched by position.
     settled_forks: HashSet<i64>,
     /// How many results each kind, name and scope has from before a corrected input.
@@ -72,6 +72,7 @@ impl Matcher {
     pub fn new(journal: Journal) -> Self {
         let mut matcher = Self {
             lockstep: Lockstep::new(&journal),
+            retries: SuccessfulRetries::new(&journal),
             ..Self::default()
         };
         for record in journal.records.values().filter(|record| !record.is_saved) {
@@ -443,6 +444,12 @@ impl Matcher {
             let is_passed = record.began.id < call.passed;
             return !is_passed && (is_confirmed || !self.may_follow_old_error(record));
         }
+        if is_confirmed && !self.is_stable(call) {
+            return true;
+        }
+        if self.may_be_overtaken(call, record) && self.may_be_new_item(call, record) {
+            return false;
+        }
         if is_confirmed {
             return true;
         }
@@ -462,14 +469,7 @@ impl Matcher {
             let is_changed = !call.differing_arguments(record).is_empty();
             return !(is_changed && self.lockstep.may_have_other_winner(call, record));
         }
-        self.lockstep.holds_for(call, record) && !self.may_be_later_item(call, record)
-    }
-
-    /// Whether a retry can have reached a new item that only shares a value with the record.
-    fn may_be_later_item(&self, call: &Call, record: &Record) -> bool {
-        record.is_after_void
-            && self.is_stable(call)
-            && self.index.peers(call).has_new_item(call, record)
+        self.lockstep.holds_for(call, record)
     }
 
     /// Whether a corrected input can have put another item at the position of this record.
@@ -484,10 +484,29 @@ impl Matcher {
 
     /// Whether a finished call may belong to the path that an error has taken before a retry.
     fn may_follow_old_error(&self, record: &Record) -> bool {
-        let retried_id = self.retried_ids.get(&record.scope());
-        record.is_after_void
-            && record.ended.is_some()
-            && retried_id.is_some_and(|id| *id < record.began.id)
+        record.is_after_void && self.retries.has_ended_before_retry(record)
+    }
+
+    /// Whether a retry can have let this branch start before the owner of the record.
+    ///
+    /// The void error may have started that owner, as a fallback or by freeing a semaphore.
+    fn may_be_overtaken(&self, call: &Call, record: &Record) -> bool {
+        if !(call.forked && record.is_after_void) {
+            return false;
+        }
+        let cause = self.index.journal.records.get(&record.cause);
+        let outcome = cause.and_then(|cause| cause.ended);
+        outcome.is_none_or(|ended| ended.at != record.began.after)
+    }
+
+    /// Whether the call differs in an argument that nothing shows to be a token.
+    ///
+    /// A token has differed in an earlier call of this run, or several records have its value.
+    fn may_be_new_item(&self, call: &Call, record: &Record) -> bool {
+        let peers = self.index.peers(call);
+        call.differing_arguments(record)
+            .iter()
+            .any(|name| !self.varying_arguments.contains(name) && !peers.is_shared(record, name))
     }
 
     /// Whether the position counts although no single argument confirms it.
@@ -501,7 +520,7 @@ impl Matcher {
         peers: &Peers,
         stall: Option<Stall>,
     ) -> bool {
-        if !self.index.has_function_of(call, record) || self.owner_may_await_retry(call, record) {
+        if !self.index.has_function_of(call, record) {
             return false;
         }
         if record.began.input() == call.input && may_capture_the_same(call, record) {
@@ -531,23 +550,6 @@ impl Matcher {
         }
     }
 
-    /// Whether the call that has made this record can still come, when a retried step ends.
-    ///
-    /// The error of that step may have started the branch, as a fallback or by freeing a semaphore.
-    /// Without the error, a branch that was later in the first run comes first.
-    fn owner_may_await_retry(&self, call: &Call, record: &Record) -> bool {
-        if !(call.forked && record.is_after_void) {
-            return false;
-        }
-        let cause = self.index.journal.records.get(&record.cause);
-        let outcome = cause.and_then(|cause| cause.ended);
-        if outcome.is_some_and(|ended| ended.at == record.began.after) {
-            return false; // its own cause has started the branch
-        }
-        let mut earlier = self.retrying.range(..record.began.id);
-        earlier.any(|id| self.index.record(*id).dropped.is_none())
-    }
-
     fn is_stable(&self, call: &Call) -> bool {
         self.stable_names.contains(&call.began.by(By::Name))
     }
@@ -559,7 +561,8 @@ impl Matcher {
         }
         let id = self.index.peers(call).unclaimed_singled_out(call)?;
         let record = self.index.record(id);
-        (record.is_after_void && self.has_certain_order(call, record)).then_some(id)
+        let has_moved = record.is_after_void && !self.may_be_new_item(call, record);
+        (has_moved && self.has_certain_order(call, record)).then_some(id)
     }
 
     /// Whether a step of a sequence looks like another item than the record at its position.
@@ -676,7 +679,7 @@ impl Matcher {
         let has_other_order = is_behind_limiter || has_passed_all || is_reordered;
         let is_stable = self.is_stable(call) || call.other_item;
         let is_other_item = has_other_order && is_stable && peers.differs_from_unclaimed(call);
-        if is_other_item && !self.may_get_position_after_retry(call) {
+        if is_other_item && !self.may_own_overtaken(call, peers) {
             return true;
         }
         // Another branch, which continues after its retry, or sleeps while it holds the semaphore.
@@ -703,14 +706,14 @@ impl Matcher {
         })
     }
 
-    /// Whether a retried step keeps a call in a branch from the record at its position.
-    fn may_get_position_after_retry(&self, call: &Call) -> bool {
+    /// Whether only a retry, and no other item, keeps the call from the record at its position.
+    fn may_own_overtaken(&self, call: &Call, peers: &Peers) -> bool {
         let Some(record) = self.index.next_in_order(call).next() else {
             return false;
         };
-        !call.in_sequence()
-            && self.lockstep.holds_for(call, record)
-            && self.owner_may_await_retry(call, record)
+        peers.is_unclaimed(record.began.id)
+            && self.may_be_overtaken(call, record)
+            && !peers.differs_in_item(call, record)
     }
 
     /// Whether the call can be one of these finished steps with a corrected value.
@@ -865,9 +868,6 @@ impl Matcher {
 
     /// A call has received the outcome at this position.
     pub fn on_delivered(&mut self, call: &Call, position: i64) {
-        if let Some(id) = call.record {
-            self.retrying.remove(&id);
-        }
         if call.began.scope != 0 {
             let highest = self.scope_positions.entry(call.began.scope).or_default();
             *highest = position.max(*highest);
@@ -887,9 +887,6 @@ impl Matcher {
     pub fn on_claimed(&mut self, id: CallId, call: &Call, record_id: i64) {
         self.index.claim(record_id);
         let record = self.index.record(record_id);
-        if record.was_voided && call.began.kind == STEP && !call.is_decision {
-            self.retrying.insert(record_id);
-        }
         if !record.is_retired {
             let highest = self.highest_claimed.entry(call.topic()).or_default();
             *highest = record_id.max(*highest);
@@ -899,9 +896,15 @@ impl Matcher {
         if call.forked && !is_equal {
             self.settled_forks.insert(record.cause);
         }
-        if !call.args.is_empty() && (is_equal || call.differing_arguments(record).is_empty()) {
+        let differing = if is_equal {
+            Vec::new()
+        } else {
+            call.differing_arguments(record)
+        };
+        if !call.args.is_empty() && differing.is_empty() {
             self.stable_names.insert(call.began.by(By::Name));
         }
+        self.varying_arguments.extend(differing);
 
         // If the call that fits this record better comes later, the task must pause.
         if let Some(replaced) = self.index.journal.records.get(&record.began.replaces) {
@@ -941,13 +944,7 @@ impl Matcher {
                 self.index.retire(handler);
             }
         }
-        let record = self.index.record(id);
-        if record.was_voided {
-            for scope in [record.scope(), 0] {
-                let known = self.retried_ids.entry(scope).or_insert(id);
-                *known = id.min(*known);
-            }
-        }
+        self.retries.on_succeeded(self.index.record(id));
     }
 }
 

@@ -272,17 +272,11 @@ impl Peers {
             .any(|(name, digest)| self.telling.contains(name) && recorded.get(name) != Some(digest))
     }
 
-    /// Whether the call has an unrecorded value where this record shares none with its peers.
-    pub fn has_new_item(&self, call: &Call, record: &Record) -> bool {
-        let recorded = self.recorded(record);
-        self.given(call).into_iter().any(|(name, digest)| {
-            let value = (
-                name.clone(),
-                recorded.get(&name).cloned().unwrap_or_default(),
-            );
-            let is_shared = self.owners.get(&value).is_some_and(|ids| ids.len() > 1);
-            self.telling.contains(&name) && !self.owners.contains_key(&(name, digest)) && !is_shared
-        })
+    /// Whether another record has the value that this one has for an argument.
+    pub fn is_shared(&self, record: &Record, name: &str) -> bool {
+        let digest = self.recorded(record).get(name).cloned().unwrap_or_default();
+        let owners = self.owners.get(&(name.to_owned(), digest));
+        owners.is_some_and(|ids| ids.len() > 1)
     }
 
     /// Whether some arguments tell the records apart, and the call agrees with this record in all

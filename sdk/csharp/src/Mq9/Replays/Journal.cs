@@ -77,6 +77,9 @@ internal sealed class Recorded(JournalEvent began)
     /// <summary>Whether the call has failed, and has run again or will.</summary>
     public bool WasVoided { get; set; }
 
+    /// <summary>The first position after its latest void.</summary>
+    public long VoidedAt { get; set; }
+
     /// <summary>
     /// Whether the record is retired: only an equal call can claim it, and it holds up no other.
     /// </summary>
@@ -125,10 +128,10 @@ internal sealed class Recorded(JournalEvent began)
     public bool HasSucceeded => Dropped is null && Ended is { Error: false };
 
     /// <summary>
-    /// Whether this step of a sequence has followed a void error, and has no outcome.
+    /// Whether this step of a sequence has followed a void error, and is void itself.
     /// </summary>
     public bool MayBeFailedFallback =>
-        Kind == Runs.Kind.Step && InSequence && IsAfterVoid && Ended is null;
+        Kind == Runs.Kind.Step && InSequence && IsAfterVoid && WasVoided && Ended is null;
 
     /// <summary>All questions without a name have the same one, so their text counts too.</summary>
     public (string, string) Topic =>
@@ -349,7 +352,7 @@ internal sealed class Journal
             }
         }
         _voided = (Records[^1].Id, position);
-        record.WasVoided = true;
+        (record.WasVoided, record.VoidedAt) = (true, Last + 1);
         record.Dropped = null;
         record.Ended = record.Ended is { Error: true } ? null : record.Ended;
     }

@@ -49,6 +49,7 @@ internal sealed class Matcher
     // The calls that have taken a record that is not equal, by the record's identity.
     private readonly Dictionary<(Identity, long? Cause), Call> _borrowers = [];
     private readonly DisplacedRecords _displaced = new();
+    private readonly SuccessfulRetries _retries;
 
     // How many results each kind, name and scope has from before a corrected input.
     private readonly Dictionary<(string Kind, string Name, long Scope), int> _oldInputCounts = [];
@@ -56,15 +57,13 @@ internal sealed class Matcher
     // The causes whose branches have matched by position.
     private readonly HashSet<long> _settledForks = [];
 
-    // By scope: the first call that has succeeded after an error.
-    private readonly Dictionary<long, long> _retriedIds = [];
-
-    // The records of the steps that run again after a void error, until their new outcomes.
-    private readonly HashSet<Recorded> _retrying = [];
+    // The names of the arguments in which a call has differed from its record.
+    private readonly HashSet<string> _varyingArguments = [];
 
     public Matcher(Journal journal)
     {
         (_journal, Index, Lockstep) = (journal, new(journal), new(journal));
+        _retries = new(journal);
         foreach (var record in journal.Records)
         {
             _lastPhase = record.Phase;
@@ -447,6 +446,14 @@ internal sealed class Matcher
             var isPassed = record.Id < call.Passed;
             return !isPassed && (isConfirmed || !MayFollowOldError(record));
         }
+        if (isConfirmed && !IsStable(call))
+        {
+            return true;
+        }
+        if (MayBeOvertaken(call, record) && MayBeNewItem(call, record))
+        {
+            return false;
+        }
         var hasNewSibling = isCrowded && call.Forked && peers.IsAlone(record);
         return isConfirmed || (!hasNewSibling && FitsInBranch(call, record, peers, stall));
     }
@@ -463,14 +470,8 @@ internal sealed class Matcher
             var isChanged = call.DifferingArguments(record) is not [];
             return !(isChanged && Lockstep.MayHaveOtherWinner(call, record));
         }
-        return Lockstep.HoldsFor(call, record) && !MayBeLaterItem(call, record);
+        return Lockstep.HoldsFor(call, record);
     }
-
-    /// <summary>
-    /// Whether a retry can have reached a new item that only shares a value with the record.
-    /// </summary>
-    private bool MayBeLaterItem(Call call, Recorded record) =>
-        record.IsAfterVoid && IsStable(call) && Index.PeersOf(call).HasNewItem(call, record);
 
     /// <summary>
     /// Whether a corrected input can have put another item at the position of this record.
@@ -489,8 +490,27 @@ internal sealed class Matcher
     /// Whether a finished call may be on the path that an error took before a retry.
     /// </summary>
     private bool MayFollowOldError(Recorded record) =>
-        record is { IsAfterVoid: true, Ended: not null }
-        && _retriedIds.GetValueOrDefault(record.Scope, record.Id) < record.Id;
+        record.IsAfterVoid && _retries.HasEndedBeforeRetry(record);
+
+    /// <summary>
+    /// Whether a retry can have let this branch start before the owner of the record.
+    /// </summary>
+    /// <remarks>
+    /// The void error may have started that owner, as a fallback or by freeing a semaphore.
+    /// </remarks>
+    private bool MayBeOvertaken(Call call, Recorded record) =>
+        call.Forked && record.IsAfterVoid && !_journal.DirectlyFollowsCause(record);
+
+    /// <summary>Whether the call differs in an argument that nothing shows to be a token.</summary>
+    /// <remarks>
+    /// A token has differed in an earlier call of this run, or several records have its value.
+    /// </remarks>
+    private bool MayBeNewItem(Call call, Recorded record)
+    {
+        var peers = Index.PeersOf(call);
+        return call.DifferingArguments(record)
+            .Any(name => !_varyingArguments.Contains(name) && !peers.IsShared(record, name));
+    }
 
     /// <summary>Whether the position counts although no single argument confirms it.</summary>
     /// <remarks>
@@ -499,7 +519,7 @@ internal sealed class Matcher
     /// </remarks>
     private bool FitsInBranch(Call call, Recorded record, Peers peers, StallKind stall)
     {
-        if (!Index.HasFunctionOf(call, record) || OwnerMayAwaitRetry(call, record))
+        if (!Index.HasFunctionOf(call, record))
         {
             return false;
         }
@@ -532,22 +552,6 @@ internal sealed class Matcher
     }
 
     /// <summary>
-    /// Whether the call that has made this record can still come, when a retried step ends.
-    /// </summary>
-    /// <remarks>
-    /// The error of that step may have started the branch, as a fallback or by freeing a semaphore.
-    /// Without the error, a branch that was later in the first run comes first.
-    /// </remarks>
-    private bool OwnerMayAwaitRetry(Call call, Recorded record)
-    {
-        if (!call.Forked || !record.IsAfterVoid || _journal.DirectlyFollowsCause(record))
-        {
-            return false;
-        }
-        return _retrying.Any(each => each.Dropped is null && each.Id < record.Id);
-    }
-
-    /// <summary>
     /// The record of a call in a branch that a retry has moved to another position.
     /// </summary>
     private Pair? Moved(Call call)
@@ -557,9 +561,11 @@ internal sealed class Matcher
             return null;
         }
         var record = Index.PeersOf(call).UnclaimedSingledOut(call);
-        return record is { IsAfterVoid: true } && HasCertainOrder(call, record)
-            ? new(call, record)
-            : null;
+        if (record is not { IsAfterVoid: true } || MayBeNewItem(call, record))
+        {
+            return null;
+        }
+        return HasCertainOrder(call, record) ? new(call, record) : null;
     }
 
     private bool IsStable(Call call) => _stableNames.Contains((call.Kind, call.Name));
@@ -644,7 +650,7 @@ internal sealed class Matcher
         var hasOtherOrder = isBehindLimiter || hasPassedAll || isReordered;
         var isStable = IsStable(call) || (call.NamesItem && !Lockstep.MayNameWinner(call));
         var isOtherItem = hasOtherOrder && isStable && peers.DiffersFromUnclaimed(call);
-        if (isOtherItem && !MayGetPositionAfterRetry(call))
+        if (isOtherItem && !MayOwnOvertaken(call, peers))
         {
             return true;
         }
@@ -677,13 +683,13 @@ internal sealed class Matcher
     }
 
     /// <summary>
-    /// Whether a retried step keeps a call in a branch from the record at its position.
+    /// Whether only a retry, and no other item, keeps the call from the record at its position.
     /// </summary>
-    private bool MayGetPositionAfterRetry(Call call) =>
-        !call.InSequence
-        && Index.NextInOrder(call).FirstOrDefault() is { } record
-        && Lockstep.HoldsFor(call, record)
-        && OwnerMayAwaitRetry(call, record);
+    private bool MayOwnOvertaken(Call call, Peers peers) =>
+        Index.NextInOrder(call).FirstOrDefault() is { } record
+        && peers.Unclaimed.Contains(record)
+        && MayBeOvertaken(call, record)
+        && !peers.DiffersInItem(call, record);
 
     /// <summary>
     /// Whether the call can be one of these finished steps with a corrected value.
@@ -814,7 +820,6 @@ internal sealed class Matcher
     /// <summary>Notes that a call has received the outcome at this position.</summary>
     public void OnDelivered(Call call, long position)
     {
-        _retrying.Remove(call.Record!);
         if (call.Scope != 0)
         {
             var highest = _scopePositions.GetValueOrDefault(call.Scope);
@@ -825,17 +830,15 @@ internal sealed class Matcher
     public void OnClaimed(Call call, Recorded record)
     {
         Index.Claim(record);
-        if (record.WasVoided && call is { Kind: Kind.Step, IsDecision: false })
-        {
-            _retrying.Add(record);
-        }
         if (!record.IsRetired)
         {
             var topic = call.Topic;
             _highestClaimed[topic] = Math.Max(_highestClaimed.GetValueOrDefault(topic), record.Id);
         }
         var isEqual = record.Identity == call.Identity;
-        if (call.Args.Count > 0 && (isEqual || call.DifferingArguments(record) is []))
+        var differing = isEqual ? [] : call.DifferingArguments(record);
+        _varyingArguments.UnionWith(differing);
+        if (call.Args.Count > 0 && differing is [])
         {
             _stableNames.Add((call.Kind, call.Name));
         }
@@ -879,12 +882,7 @@ internal sealed class Matcher
     public void OnSucceeded(Recorded record)
     {
         record.Handlers.FindAll(handler => !handler.IsClaimed).ForEach(Index.Retire);
-        long[] scopes = record.WasVoided ? [record.Scope, 0] : [];
-        foreach (var scope in scopes)
-        {
-            var known = _retriedIds.GetValueOrDefault(scope, record.Id);
-            _retriedIds[scope] = Math.Min(known, record.Id);
-        }
+        _retries.OnSucceeded(record);
     }
 
     private (Identity, long Cause) TwinKey(Call call) => (call.Identity, Index.CauseOf(call));

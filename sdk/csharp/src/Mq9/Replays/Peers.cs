@@ -108,16 +108,9 @@ internal sealed class Peers
     public bool DiffersInItem(Call call, Recorded record) =>
         ArgumentsOf(call).Any(each => _telling.Contains(each.Key) && !Has(record, each));
 
-    /// <summary>
-    /// Whether the call has an unrecorded value where this record shares none with its peers.
-    /// </summary>
-    public bool HasNewItem(Call call, Recorded record)
-    {
-        var recorded = ArgumentsOf(record);
-        return ArgumentsOf(call)
-            .Where(each => _telling.Contains(each.Key) && !_owners.Contains(ValueOf(each)))
-            .Any(each => _owners[(each.Key, recorded.GetValueOrDefault(each.Key, ""))].Count() < 2);
-    }
+    /// <summary>Whether another record has the value that this one has for an argument.</summary>
+    public bool IsShared(Recorded record, string name) =>
+        _owners[(name, ArgumentsOf(record).GetValueOrDefault(name, ""))].Count() > 1;
 
     public bool HasUnclaimedCause(long cause) => _unclaimedCauses.GetValueOrDefault(cause) > 0;
 

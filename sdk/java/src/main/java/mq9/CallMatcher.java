@@ -67,8 +67,8 @@ final class CallMatcher {
     /** How many results each kind, name and scope has from before a corrected input. */
     private final Map<List<Object>, Integer> oldInputCounts = new HashMap<>();
 
-    /** The records of the steps that run again after a void error, until their new outcomes. */
-    private final Set<Recorded> retrying = new HashSet<>();
+    /** The names of the arguments in which a call has differed from its record. */
+    private final Set<String> varyingArguments = new HashSet<>();
 
     /** By scope: its latest twin. */
     private final Map<Long, Call> scopeTwins = new HashMap<>();
@@ -76,8 +76,7 @@ final class CallMatcher {
     /** By scope: the highest position that its calls have received. */
     private final Map<Long, Long> scopePositions = new HashMap<>();
 
-    /** By scope: the first call that has succeeded after its error was void. */
-    private final Map<Long, Long> retriedIds = new HashMap<>();
+    private final SuccessfulRetries retries;
 
     /** The causes whose branches have matched by position. */
     private final Set<Long> settledForks = new HashSet<>();
@@ -88,6 +87,7 @@ final class CallMatcher {
         this.journal = journal;
         this.index = new RecordIndex(journal);
         this.lockstep = new Lockstep(journal);
+        this.retries = new SuccessfulRetries(journal);
         for (Recorded record : journal.records) {
             lastPhase = record.phase;
             if (!record.isSaved) {
@@ -425,6 +425,12 @@ final class CallMatcher {
             boolean isPassed = record.began.id < call.passed;
             return !isPassed && (isConfirmed || !mayFollowOldError(record));
         }
+        if (isConfirmed && !isStable(call)) {
+            return true;
+        }
+        if (mayBeOvertaken(call, record) && mayBeNewItem(call, record)) {
+            return false;
+        }
         boolean hasRival = isCrowded && call.isForked && peers.isAlone(record);
         return isConfirmed || (!hasRival && fitsInBranch(call, record, peers, stall));
     }
@@ -440,12 +446,7 @@ final class CallMatcher {
             return call.differingArguments(record).isEmpty()
                     || !lockstep.mayHaveOtherWinner(call, record);
         }
-        return lockstep.holdsFor(call, record) && !mayBeLaterItem(call, record);
-    }
-
-    /** Whether a retry can have reached a new item that only shares a value with the record. */
-    private boolean mayBeLaterItem(Call call, Recorded record) {
-        return record.isAfterVoid && isStable(call) && index.peers(call).hasNewItem(call, record);
+        return lockstep.holdsFor(call, record);
     }
 
     /** Whether a corrected input can have put another item at the position of this record. */
@@ -459,8 +460,26 @@ final class CallMatcher {
 
     /** Whether a finished call may belong to the path that an error has taken before a retry. */
     private boolean mayFollowOldError(Recorded record) {
-        long retriedId = retriedIds.getOrDefault(record.scope(), record.began.id);
-        return record.isAfterVoid && record.ended != null && retriedId < record.began.id;
+        return record.isAfterVoid && retries.hasEndedBeforeRetry(record);
+    }
+
+    /**
+     * Whether a retry can have let this branch start before the owner of the record. The void error
+     * may have started that owner, as a fallback or by freeing a semaphore.
+     */
+    private boolean mayBeOvertaken(Call call, Recorded record) {
+        return call.isForked && record.isAfterVoid && !journal.directlyFollowsCause(record);
+    }
+
+    /**
+     * Whether the call differs in an argument that nothing shows to be a token. A token has
+     * differed in an earlier call of this run, or several records have its value.
+     */
+    private boolean mayBeNewItem(Call call, Recorded record) {
+        Peers peers = index.peers(call);
+        return call.differingArguments(record).stream()
+                .anyMatch(
+                        name -> !varyingArguments.contains(name) && !peers.isShared(record, name));
     }
 
     /**
@@ -469,7 +488,7 @@ final class CallMatcher {
      * but the arguments shows this.
      */
     private boolean fitsInBranch(Call call, Recorded record, Peers peers, Stall stall) {
-        if (!index.hasFunctionOf(call, record) || ownerMayAwaitRetry(call, record)) {
+        if (!index.hasFunctionOf(call, record)) {
             return false;
         }
         if (record.input().equals(call.input) && mayIgnoreCaptured(call, record)) {
@@ -490,22 +509,8 @@ final class CallMatcher {
             return true;
         }
         // The owner of the record can still be on its way, or wait for a lock that has admitted
-        // only
-        // one branch. A stall excludes the first, and records of other branches the second.
+        // only one branch. A stall excludes the first, and records of other branches the second.
         return stall == Stall.FREE || (stall == Stall.QUEUED && index.hasSiblings(record));
-    }
-
-    /**
-     * Whether the call that has made this record can still come, when a retried step ends. The
-     * error of that step may have started the branch, as a fallback or by freeing a semaphore.
-     * Without the error, a branch that was later in the first run comes first.
-     */
-    private boolean ownerMayAwaitRetry(Call call, Recorded record) {
-        if (!call.isForked || !record.isAfterVoid || journal.directlyFollowsCause(record)) {
-            return false;
-        }
-        return retrying.stream()
-                .anyMatch(each -> each.dropped == null && each.began.id < record.began.id);
     }
 
     /** Whether an earlier call with this name has had its recorded arguments. */
@@ -519,7 +524,7 @@ final class CallMatcher {
             return null;
         }
         Recorded record = index.peers(call).unclaimedSingledOut(call);
-        boolean hasMoved = record != null && record.isAfterVoid;
+        boolean hasMoved = record != null && record.isAfterVoid && !mayBeNewItem(call, record);
         return hasMoved && hasCertainOrder(call, record) ? record : null;
     }
 
@@ -592,7 +597,7 @@ final class CallMatcher {
         boolean hasOtherOrder = isBehindLimiter || hasPassedAll || isReordered;
         boolean isStable = isStable(call) || (call.namesItem && !lockstep.mayNameWinner(call));
         boolean isOtherItem = hasOtherOrder && isStable && peers.differsFromUnclaimed(call);
-        if (isOtherItem && !mayGetPositionAfterRetry(call)) {
+        if (isOtherItem && !mayOwnOvertaken(call, peers)) {
             return true;
         }
         // Another branch, which continues after its retry, or sleeps while it holds the semaphore.
@@ -618,13 +623,13 @@ final class CallMatcher {
         return !first.began.work.equals(call.work) || !call.differingArguments(first).isEmpty();
     }
 
-    /** Whether a retried step keeps a call in a branch from the record at its position. */
-    private boolean mayGetPositionAfterRetry(Call call) {
+    /** Whether only a retry, and no other item, keeps the call from the record at its position. */
+    private boolean mayOwnOvertaken(Call call, Peers peers) {
         Recorded record = index.nextInOrder(call).findFirst().orElse(null);
-        if (record == null || call.isInSequence() || !lockstep.holdsFor(call, record)) {
+        if (record == null || !peers.isUnclaimed(record)) {
             return false;
         }
-        return ownerMayAwaitRetry(call, record);
+        return mayBeOvertaken(call, record) && !peers.differsInItem(call, record);
     }
 
     /**
@@ -753,7 +758,6 @@ final class CallMatcher {
 
     /** Notes that a call has received the outcome at this position. */
     void onDelivered(Call call, long position) {
-        retrying.remove(call.record);
         if (call.scope != 0) {
             scopePositions.merge(call.scope, position, Math::max);
         }
@@ -769,14 +773,13 @@ final class CallMatcher {
 
     void onClaimed(Call call, Recorded record) {
         index.claim(record);
-        if (record.wasVoided && call.kind.equals(Row.STEP) && !call.isDecision) {
-            retrying.add(record);
-        }
         if (!record.isRetired) {
             highestClaimed.merge(call.topic(), record.began.id, Math::max);
         }
         boolean isEqual = record.identity().equals(call.identity());
-        if (!call.args.isEmpty() && (isEqual || call.differingArguments(record).isEmpty())) {
+        List<String> differing = isEqual ? List.of() : call.differingArguments(record);
+        varyingArguments.addAll(differing);
+        if (!call.args.isEmpty() && differing.isEmpty()) {
             stableNames.add(List.of(call.kind, call.name));
         }
         if (call.isForked && !isEqual) {
@@ -813,9 +816,6 @@ final class CallMatcher {
     /** A call has succeeded. If it had failed before, no run enters its handler again. */
     void onSucceeded(Recorded record) {
         record.handlers.stream().filter(handler -> !handler.isClaimed).forEach(index::retire);
-        if (record.wasVoided) {
-            retriedIds.merge(record.scope(), record.began.id, Math::min);
-            retriedIds.merge(0L, record.began.id, Math::min);
-        }
+        retries.onSucceeded(record);
     }
 }

@@ -215,6 +215,7 @@ final class Journal {
         voidedId = records.get(records.size() - 1).began.id;
         voidedPosition = position;
         record.wasVoided = true;
+        record.voidedAt = last + 1;
         record.dropped = null;
         if (record.ended != null && record.ended.isError) {
             record.ended = null;

@@ -205,17 +205,9 @@ final class Peers {
         return differing.stream().anyMatch(value -> telling.contains(value.name));
     }
 
-    /** Whether the call has an unrecorded value where this record shares none with its peers. */
-    boolean hasNewItem(Call call, Recorded record) {
-        Map<String, String> recorded = argumentsOf(record);
-        for (Value value : valuesOf(call)) {
-            Value own = new Value(value.name, recorded.getOrDefault(value.name, ""));
-            boolean isShared = ownersOf(own).size() > 1;
-            if (telling.contains(value.name) && !owners.containsKey(value) && !isShared) {
-                return true;
-            }
-        }
-        return false;
+    /** Whether another record has the value that this one has for an argument. */
+    boolean isShared(Recorded record, String name) {
+        return ownersOf(new Value(name, argumentsOf(record).getOrDefault(name, ""))).size() > 1;
     }
 
     boolean hasUnclaimedCause(long cause) {

@@ -16,6 +16,7 @@ final class Recorded {
     boolean isSkipped; // a stall has stopped waiting for its call
     boolean isAfterVoid; // it has followed an error whose call runs again
     boolean wasVoided; // it has failed, and has run again or will
+    long voidedAt; // the first position after its latest void
     boolean isRetired; // only an equal call can claim it, and it holds up no other
     boolean isSuperseded; // an equal record replaces it, so no call can claim it
     final List<Recorded> handlers = new ArrayList<>(); // made in the handler of its error
@@ -54,9 +55,10 @@ final class Recorded {
         return dropped == null && ended != null && !ended.isError;
     }
 
-    /** Whether this step of a sequence has followed a void error, and has no outcome. */
+    /** Whether this step of a sequence has followed a void error, and is void itself. */
     boolean mayBeFailedFallback() {
-        return began.kind.equals(Row.STEP) && isInSequence() && isAfterVoid && ended == null;
+        boolean isStepOfSequence = began.kind.equals(Row.STEP) && isInSequence();
+        return isStepOfSequence && isAfterVoid && wasVoided && ended == null;
     }
 
     /** The {@link Call#identity} of the call that has made it. */
