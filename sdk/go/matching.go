@@ -42,7 +42,7 @@ type matcher struct {
 	journal        *journal
 	highestClaimed map[recordKey]int64    // by kind, name and scope
 	isStable       map[recordKey]bool     // by name: a call has had the recorded arguments
-	hasVaried      map[string]bool        // by argument: a call has differed from its record in it
+	hasVaried      map[[3]string]bool     // by kind, name and argument: a call has differed in it
 	firstEqual     map[recordKey]*runCall // by identity and cause
 	twins          map[recordKey]bool     // by identity and cause
 	timed          map[recordKey]bool     // the same: one such call or record was out of lockstep
@@ -65,7 +65,7 @@ func newMatcher(journal *journal) *matcher {
 		journal:        journal,
 		highestClaimed: map[recordKey]int64{},
 		isStable:       map[recordKey]bool{},
-		hasVaried:      map[string]bool{},
+		hasVaried:      map[[3]string]bool{},
 		firstEqual:     map[recordKey]*runCall{},
 		twins:          map[recordKey]bool{},
 		timed:          map[recordKey]bool{},
@@ -529,11 +529,13 @@ func (m *matcher) mayBeOvertaken(call *runCall, record *callRecord) bool {
 
 // mayBeNewItem reports whether the call differs in an argument that nothing shows to be a token.
 //
-// A token has differed in an earlier call of this run, or several records have its value.
+// A token has differed in an earlier call with this name. Or several records have its value,
+// and no such call was equal.
 func (m *matcher) mayBeNewItem(call *runCall, record *callRecord) bool {
 	peers := m.index.peers(call)
 	return slices.ContainsFunc(differingArguments(call, record), func(name string) bool {
-		return !m.hasVaried[name] && !peers.isShared(record, name)
+		mayBeSharedToken := !m.isStable[call.by("name")] && peers.isShared(record, name)
+		return !mayBeSharedToken && !m.hasVaried[[3]string{call.Kind, call.Name, name}]
 	})
 }
 
@@ -872,7 +874,7 @@ func (m *matcher) onClaimed(call *runCall, record *callRecord) {
 		differing = differingArguments(call, record)
 	}
 	for _, name := range differing {
-		m.hasVaried[name] = true
+		m.hasVaried[[3]string{call.Kind, call.Name, name}] = true
 	}
 	if len(call.args()) > 0 && len(differing) == 0 {
 		m.isStable[call.by("name")] = true

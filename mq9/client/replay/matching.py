@@ -38,7 +38,7 @@ from mq9.client.replay.journal import ANSWER, RESULT, SIGNAL, SLEEP, STEP, SUBTA
 from mq9.client.replay.lockstep import Lockstep
 from mq9.client.replay.peers import Peers
 from mq9.client.replay.repairs import token_for
-from mq9.client.replay.successful_retries import SuccessfulRetries
+from mq9.client.replay.retries import SuccessfulRetries
 
 __all__ = ["Call", "Matcher", "Mismatch", "Pair", "Stall"]
 
@@ -69,8 +69,8 @@ class Matcher:
         self._highest_claimed: dict[Key, int] = {}
         # The kinds and names of which a call has had the recorded arguments.
         self._stable_names: set[Key] = set()
-        # The names of the arguments in which a call has differed from its record.
-        self._varying_arguments: set[str] = set()
+        # The arguments in which a call has differed from its record, with its kind and name.
+        self._varying_arguments: set[Key] = set()
         # The next three collections use `_twin_key`.
         self._first_equal: dict[Key, Call] = {}  # The first call that could have twins.
         self._twins: set[Key] = set()  # The keys that have twins.
@@ -430,11 +430,13 @@ class Matcher:
     def _may_be_new_item(self, call: Call, record: Record) -> bool:
         """Whether the call differs in an argument that nothing shows to be a token.
 
-        A token has differed in an earlier call of this run, or several records have its value.
+        A token has differed in an earlier call with this name. Or several records have its value,
+        and no such call was equal.
         """
         peers = self.index.peers(call)
         return any(
-            name not in self._varying_arguments and not peers.is_shared(record, name)
+            (call.kind, call.name, name) not in self._varying_arguments
+            and (self._is_stable(call) or not peers.is_shared(record, name))
             for name in differing_arguments(call, record)
         )
 
@@ -719,7 +721,7 @@ class Matcher:
         if call.forked and not is_equal:
             self._settled_forks.add(record.cause)
         differing = [] if is_equal else differing_arguments(call, record)
-        self._varying_arguments.update(differing)
+        self._varying_arguments.update((call.kind, call.name, name) for name in differing)
         if call.args and not differing:
             self._stable_names.add((call.kind, call.name))
 

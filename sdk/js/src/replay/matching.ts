@@ -46,7 +46,7 @@ export class Matcher {
   hasAbandonedRecords = false;
   readonly #highestClaimed = new Map<string, number>(); // by kind, name and scope
   readonly #stableNames = new Set<string>(); // a call has had the recorded arguments
-  /** The names of the arguments in which a call has differed from its record. */
+  /** The arguments in which a call has differed from its record, with its kind and name. */
   readonly #varyingArguments = new Set<string>();
   readonly #firstEqual = new Map<string, Call>(); // by identity and cause
   readonly #twins = new Set<string>(); // by identity and cause
@@ -361,13 +361,14 @@ export class Matcher {
   /**
    * Whether the call differs in an argument that nothing shows to be a token.
    *
-   * A token has differed in an earlier call of this run, or several records have its value.
+   * A token has differed in an earlier call with this name. Or several records have its value,
+   * and no such call was equal.
    */
   #mayBeNewItem(call: Call, record: Recorded): boolean {
     const peers = this.index.peers(call);
-    return differingArguments(call, record).some(
-      (name) => !this.#varyingArguments.has(name) && !peers.isShared(record, name),
-    );
+    return differingArguments(call, record)
+      .filter((name) => !this.#varyingArguments.has(keyOf(call.kind, call.name, name)))
+      .some((name) => this.#isStable(call) || !peers.isShared(record, name));
   }
 
   /**
@@ -607,7 +608,7 @@ export class Matcher {
     const isEqual = identity === identityOf(call);
     if (call.forked && !isEqual) this.#settledForks.add(record.cause);
     const differing = isEqual ? [] : differingArguments(call, record);
-    for (const name of differing) this.#varyingArguments.add(name);
+    for (const name of differing) this.#varyingArguments.add(keyOf(call.kind, call.name, name));
     if (hasArguments(call) && !differing.length) this.#stableNames.add(keyOf(call.kind, call.name));
 
     // If the call that fits this record better comes later, the task must pause.

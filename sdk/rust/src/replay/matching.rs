@@ -44,8 +44,8 @@ pub(crate) struct Matcher {
     highest_claimed: HashMap<Key, i64>,
     /// A call with this name has had the recorded arguments.
     stable_names: HashSet<Key>,
-    /// The names of the arguments in which a call has differed from its record.
-    varying_arguments: HashSet<String>,
+    /// The arguments in which a call has differed from its record, with its kind and name.
+    varying_arguments: HashSet<(Key, String)>,
     /// The first of the equal calls with its `unseen_id`, by identity and cause.
     first_equal: HashMap<Key, (CallId, Option<String>)>,
     /// The identities and causes that have several equal calls.
@@ -501,12 +501,18 @@ impl Matcher {
 
     /// Whether the call differs in an argument that nothing shows to be a token.
     ///
-    /// A token has differed in an earlier call of this run, or several records have its value.
+    /// A token has differed in an earlier call with this name. Or several records have its value,
+    /// and no such call was equal.
     fn may_be_new_item(&self, call: &Call, record: &Record) -> bool {
         let peers = self.index.peers(call);
         call.differing_arguments(record)
-            .iter()
-            .any(|name| !self.varying_arguments.contains(name) && !peers.is_shared(record, name))
+            .into_iter()
+            .filter(|name| self.is_stable(call) || !peers.is_shared(record, name))
+            .any(|name| {
+                !self
+                    .varying_arguments
+                    .contains(&(call.began.by(By::Name), name))
+            })
     }
 
     /// Whether the position counts although no single argument confirms it.
@@ -904,7 +910,10 @@ impl Matcher {
         if !call.args.is_empty() && differing.is_empty() {
             self.stable_names.insert(call.began.by(By::Name));
         }
-        self.varying_arguments.extend(differing);
+        for name in differing {
+            self.varying_arguments
+                .insert((call.began.by(By::Name), name));
+        }
 
         // If the call that fits this record better comes later, the task must pause.
         if let Some(replaced) = self.index.journal.records.get(&record.began.replaces) {

@@ -57,8 +57,8 @@ internal sealed class Matcher
     // The causes whose branches have matched by position.
     private readonly HashSet<long> _settledForks = [];
 
-    // The names of the arguments in which a call has differed from its record.
-    private readonly HashSet<string> _varyingArguments = [];
+    // The arguments in which a call has differed from its record, with its kind and name.
+    private readonly HashSet<(string Kind, string Name, string Argument)> _varyingArguments = [];
 
     public Matcher(Journal journal)
     {
@@ -503,13 +503,15 @@ internal sealed class Matcher
 
     /// <summary>Whether the call differs in an argument that nothing shows to be a token.</summary>
     /// <remarks>
-    /// A token has differed in an earlier call of this run, or several records have its value.
+    /// A token has differed in an earlier call with this name. Or several records have its value,
+    /// and no such call was equal.
     /// </remarks>
     private bool MayBeNewItem(Call call, Recorded record)
     {
         var peers = Index.PeersOf(call);
         return call.DifferingArguments(record)
-            .Any(name => !_varyingArguments.Contains(name) && !peers.IsShared(record, name));
+            .Where(name => !_varyingArguments.Contains((call.Kind, call.Name, name)))
+            .Any(name => IsStable(call) || !peers.IsShared(record, name));
     }
 
     /// <summary>Whether the position counts although no single argument confirms it.</summary>
@@ -837,7 +839,7 @@ internal sealed class Matcher
         }
         var isEqual = record.Identity == call.Identity;
         var differing = isEqual ? [] : call.DifferingArguments(record);
-        _varyingArguments.UnionWith(differing);
+        _varyingArguments.UnionWith(differing.Select(name => (call.Kind, call.Name, name)));
         if (call.Args.Count > 0 && differing is [])
         {
             _stableNames.Add((call.Kind, call.Name));

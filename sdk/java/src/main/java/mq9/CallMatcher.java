@@ -67,8 +67,8 @@ final class CallMatcher {
     /** How many results each kind, name and scope has from before a corrected input. */
     private final Map<List<Object>, Integer> oldInputCounts = new HashMap<>();
 
-    /** The names of the arguments in which a call has differed from its record. */
-    private final Set<String> varyingArguments = new HashSet<>();
+    /** The arguments in which a call has differed from its record, with its kind and name. */
+    private final Set<List<String>> varyingArguments = new HashSet<>();
 
     /** By scope: its latest twin. */
     private final Map<Long, Call> scopeTwins = new HashMap<>();
@@ -473,13 +473,14 @@ final class CallMatcher {
 
     /**
      * Whether the call differs in an argument that nothing shows to be a token. A token has
-     * differed in an earlier call of this run, or several records have its value.
+     * differed in an earlier call with this name. Or several records have its value, and no such
+     * call was equal.
      */
     private boolean mayBeNewItem(Call call, Recorded record) {
         Peers peers = index.peers(call);
         return call.differingArguments(record).stream()
-                .anyMatch(
-                        name -> !varyingArguments.contains(name) && !peers.isShared(record, name));
+                .filter(name -> !varyingArguments.contains(List.of(call.kind, call.name, name)))
+                .anyMatch(name -> isStable(call) || !peers.isShared(record, name));
     }
 
     /**
@@ -778,7 +779,7 @@ final class CallMatcher {
         }
         boolean isEqual = record.identity().equals(call.identity());
         List<String> differing = isEqual ? List.of() : call.differingArguments(record);
-        varyingArguments.addAll(differing);
+        differing.forEach(name -> varyingArguments.add(List.of(call.kind, call.name, name)));
         if (!call.args.isEmpty() && differing.isEmpty()) {
             stableNames.add(List.of(call.kind, call.name));
         }
