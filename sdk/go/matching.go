@@ -476,14 +476,21 @@ func (m *matcher) fits(call *runCall, record *callRecord, stall stallKind, isCro
 		isPassed := record.began.ID < call.passed
 		return !isPassed && (isConfirmed || !m.mayFollowOldError(record))
 	}
-	if isConfirmed && !m.isStable[call.by("name")] {
-		return true
+	if isConfirmed {
+		return !m.mayShareByChance(call, record)
 	}
 	if m.mayBeOvertaken(call, record) && m.mayBeNewItem(call, record) {
 		return false
 	}
 	mayBeOfSibling := isCrowded && call.Forked && peers.isAlone(record)
-	return isConfirmed || !mayBeOfSibling && m.fitsInBranch(call, record, stall)
+	return !mayBeOfSibling && m.fitsInBranch(call, record, stall)
+}
+
+// mayShareByChance reports whether a new item can have come before the owner, and share a value
+// with its record.
+func (m *matcher) mayShareByChance(call *runCall, record *callRecord) bool {
+	isOwnerLate := call.Forked && record.isSkipped || m.mayBeOvertaken(call, record)
+	return isOwnerLate && m.isStable[call.by("name")] && m.mayBeNewItem(call, record)
 }
 
 func (m *matcher) hasCertainOrder(call *runCall, record *callRecord) bool {

@@ -66,7 +66,7 @@ class Call:
 
     # Which error it reacts to.
     follows: Call | None = None  # The call whose outcome the branch has received last, or handles.
-    handles: bool = False  # The call is in an exception handler for the error of `follows`.
+    handles: bool = False  # The call is in an `except` clause for the error of `follows`.
     joins: bool = False  # The branch has waited for others, and may have seen their errors.
     joined: frozenset[Call] = frozenset()  # The calls with those errors, if the client knows them.
 

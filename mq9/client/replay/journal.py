@@ -67,7 +67,7 @@ class Began(_Event, tag="call"):
     timed: bool = False
     twin: bool = False
     child: str = ""
-    handles: int = 0  # The id of the call in whose exception handler this call was made.
+    handles: int = 0  # The id of the call in whose `except` clause this call was made.
     replaces: int = 0  # The id of the record in whose place an operator has let this call run.
     repair: str = ""  # The token of that decision.
 

@@ -385,15 +385,18 @@ class Matcher:
         if call.in_sequence:
             is_passed = record.began.id < call.passed
             return not is_passed and (is_confirmed or not self._may_follow_old_error(record))
-        if is_confirmed and not self._is_stable(call):
-            return True
+        if is_confirmed:
+            return not self._may_share_by_chance(call, record)
         if self._may_be_overtaken(call, record) and self._may_be_new_item(call, record):
             return False
-        if is_confirmed:
-            return True
         if is_crowded and call.forked and peers.is_alone(record):
             return False
         return self._fits_in_branch(call, record, peers, stall)
+
+    def _may_share_by_chance(self, call: Call, record: Record) -> bool:
+        """Whether a new item can have come before the owner, and share a value with its record."""
+        is_owner_late = (call.forked and record.is_skipped) or self._may_be_overtaken(call, record)
+        return is_owner_late and self._is_stable(call) and self._may_be_new_item(call, record)
 
     def _has_certain_order(self, call: Call, record: Record) -> bool:
         """Whether nothing can have moved another call to the position of this record."""
@@ -567,7 +570,7 @@ class Matcher:
         return has_other_order and self._is_stable(call) and peers.differs_from_unclaimed(call)
 
     def _may_own_overtaken(self, call: Call, peers: Peers) -> bool:
-        """Whether only a retry, and no other item, keeps the call from the record at its position."""
+        """Whether only a retry keeps the call from the record at its position."""
         record = next(self.index.next_in_order(call), None)
         if record is None or record not in peers.unclaimed:
             return False

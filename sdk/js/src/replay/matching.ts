@@ -321,11 +321,16 @@ export class Matcher {
       const isPassed = record.began.id < call.passed;
       return !isPassed && (isConfirmed || !this.#mayFollowOldError(record));
     }
-    if (isConfirmed && !this.#isStable(call)) return true;
+    if (isConfirmed) return !this.#mayShareByChance(call, record);
     if (this.#mayBeOvertaken(call, record) && this.#mayBeNewItem(call, record)) return false;
-    if (isConfirmed) return true;
     if (isCrowded && call.forked && peers.isAlone(record)) return false;
     return this.#fitsInBranch(call, record, stall);
+  }
+
+  /** Whether a new item can have come before the owner, and share a value with its record. */
+  #mayShareByChance(call: Call, record: Recorded): boolean {
+    const isOwnerLate = (call.forked && record.isSkipped) || this.#mayBeOvertaken(call, record);
+    return isOwnerLate && this.#isStable(call) && this.#mayBeNewItem(call, record);
   }
 
   #hasCertainOrder(call: Call, record: Recorded): boolean {

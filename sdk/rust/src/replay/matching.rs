@@ -444,17 +444,21 @@ impl Matcher {
             let is_passed = record.began.id < call.passed;
             return !is_passed && (is_confirmed || !self.may_follow_old_error(record));
         }
-        if is_confirmed && !self.is_stable(call) {
-            return true;
+        if is_confirmed {
+            return !self.may_share_by_chance(call, record);
         }
         if self.may_be_overtaken(call, record) && self.may_be_new_item(call, record) {
             return false;
         }
-        if is_confirmed {
-            return true;
-        }
         let has_rival = is_crowded && call.forked && peers.is_alone(record);
         !has_rival && self.fits_in_branch(call, record, &peers, stall)
+    }
+
+    /// Whether a new item can have come before the owner, and share a value with its record.
+    fn may_share_by_chance(&self, call: &Call, record: &Record) -> bool {
+        let is_owner_late =
+            (call.forked && record.is_skipped) || self.may_be_overtaken(call, record);
+        is_owner_late && self.is_stable(call) && self.may_be_new_item(call, record)
     }
 
     fn has_certain_order(&self, call: &Call, record: &Record) -> bool {

@@ -446,16 +446,25 @@ internal sealed class Matcher
             var isPassed = record.Id < call.Passed;
             return !isPassed && (isConfirmed || !MayFollowOldError(record));
         }
-        if (isConfirmed && !IsStable(call))
+        if (isConfirmed)
         {
-            return true;
+            return !MayShareByChance(call, record);
         }
         if (MayBeOvertaken(call, record) && MayBeNewItem(call, record))
         {
             return false;
         }
         var hasNewSibling = isCrowded && call.Forked && peers.IsAlone(record);
-        return isConfirmed || (!hasNewSibling && FitsInBranch(call, record, peers, stall));
+        return !hasNewSibling && FitsInBranch(call, record, peers, stall);
+    }
+
+    /// <summary>
+    /// Whether a new item can have come before the owner, and share a value with its record.
+    /// </summary>
+    private bool MayShareByChance(Call call, Recorded record)
+    {
+        var isOwnerLate = (call.Forked && record.IsSkipped) || MayBeOvertaken(call, record);
+        return isOwnerLate && IsStable(call) && MayBeNewItem(call, record);
     }
 
     private bool HasCertainOrder(Call call, Recorded record)

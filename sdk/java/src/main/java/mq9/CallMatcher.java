@@ -425,14 +425,20 @@ final class CallMatcher {
             boolean isPassed = record.began.id < call.passed;
             return !isPassed && (isConfirmed || !mayFollowOldError(record));
         }
-        if (isConfirmed && !isStable(call)) {
-            return true;
+        if (isConfirmed) {
+            return !mayShareByChance(call, record);
         }
         if (mayBeOvertaken(call, record) && mayBeNewItem(call, record)) {
             return false;
         }
         boolean hasRival = isCrowded && call.isForked && peers.isAlone(record);
-        return isConfirmed || (!hasRival && fitsInBranch(call, record, peers, stall));
+        return !hasRival && fitsInBranch(call, record, peers, stall);
+    }
+
+    /** Whether a new item can have come before the owner, and share a value with its record. */
+    private boolean mayShareByChance(Call call, Recorded record) {
+        boolean isOwnerLate = (call.isForked && record.isSkipped) || mayBeOvertaken(call, record);
+        return isOwnerLate && isStable(call) && mayBeNewItem(call, record);
     }
 
     private boolean hasCertainOrder(Call call, Recorded record) {
