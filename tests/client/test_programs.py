@@ -319,6 +319,28 @@ def test_sigterm_ends_a_receive_loop_that_waits(
         assert "Traceback" not in worker.log
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("loop", "ending"),
+    [(RECEIVE_LOOP, ""), (SYNC_RECEIVE_LOOP, ""), (SYNC_RECEIVE_LOOP, BLOCK)],
+    ids=["async", "sync", "continues"],
+)
+def test_sigterm_lets_exit_handlers_finish_after_a_receive_loop(
+    shared_server: ServerProcess, tmp_path: Path, loop: str, ending: str
+) -> None:
+    """The program leaves its loop and closes its client. It ends also if it has more to do."""
+    flush = "import atexit; atexit.register(lambda: (time.sleep(0.3), print('flushed')))"
+    leave = "import signal; signal.raise_signal(signal.SIGTERM); break"
+    program = loop.format(wait="pass", after="").replace("print(message.text, flush=True)", leave)
+    with mq9.connect_sync(shared_server.url) as client:
+        mailbox = client.mailbox_create()
+        client.send(mailbox, "job")
+        worker = _worker(flush + program + ending, shared_server, mailbox, tmp_path)
+        assert worker.read_line() == "flushed\n"
+        assert worker.wait(DEADLINE_S) == 0
+        assert "Traceback" not in worker.log
+
+
 def test_second_sigterm_ends_a_receive_loop(shared_server: ServerProcess, tmp_path: Path) -> None:
     wait = f"""
             while not mq9.client.consumers.receive_termination.receive_loops.is_ending: time.sleep(0.01)

@@ -1,8 +1,9 @@
 """SIGTERM lets a loop with `receive` finish its message.
 
 After the signal, `receive` acknowledges the previous message, and returns no other one. The program
-then ends with SystemExit(0): as soon as each of its loops waits, after 20 s, or after a second
-signal. A program that neither waits for a message nor has one ends as it does without the client.
+then ends with SystemExit(0): as soon as each of its loops waits, 3 s after it has closed its
+clients, after 20 s, or after a second signal. A program that neither waits for a message nor has
+one ends as it does without the client.
 
 The client installs the handler when the main thread calls `receive`, and only if the program has
 none of its own.
@@ -79,6 +80,10 @@ class ReceiveLoops:
         end_s = time.monotonic() + termination.GRACE_S
         while not self._have_finished() and time.monotonic() < end_s:
             time.sleep(CHECK_S)  # the loops run in different threads, and share no event
+        if not self._open_inboxes():
+            # The program has closed its clients, so it may be exiting already. SystemExit would
+            # abort its cleanup and its `atexit` handlers.
+            time.sleep(termination.INTERRUPT_AFTER_S)
         if main_task is not None and not main_task.done():
             call_on(main_task.get_loop(), termination.exit_in, main_task)
             # the program may block its event loop
