@@ -431,17 +431,16 @@ class Matcher:
         return cause is None or cause.ended is None or cause.ended.at != record.began.after
 
     def _may_be_new_item(self, call: Call, record: Record) -> bool:
-        """Whether the call differs in an argument that nothing shows to be a token.
+        """Whether the call differs in an argument that nothing shows to be a token."""
+        differing = differing_arguments(call, record)
+        return not all(self._is_token(call, record, argument) for argument in differing)
 
-        A token has differed in an earlier call with this name. Or several records have its value,
-        and no such call was equal.
-        """
-        peers = self.index.peers(call)
-        return any(
-            (call.kind, call.name, name) not in self._varying_arguments
-            and (self._is_stable(call) or not peers.is_shared(record, name))
-            for name in differing_arguments(call, record)
-        )
+    def _is_token(self, call: Call, record: Record, argument: str) -> bool:
+        """Whether an argument varies between runs, and so names no item."""
+        if (call.kind, call.name, argument) in self._varying_arguments:
+            return True
+        # Several records have its value, and no call with this name was equal.
+        return not self._is_stable(call) and self.index.peers(call).is_shared(record, argument)
 
     def _fits_in_branch(
         self, call: Call, record: Record, peers: Peers, stall: Stall | None
