@@ -14,8 +14,9 @@ from collections.abc import Iterator
 from types import MethodType
 from typing import Any
 
+from mq9.client.inspection.source_blocks import is_in_long_timeout
 from mq9.client.inspection.stacks import awaiters_of, coroutines_of
-from mq9.client.inspection.timers import is_in_long_block, timer_around
+from mq9.client.inspection.timers import timer_around
 
 
 def deadlines_in(task: asyncio.Task[Any]) -> Iterator[float]:
@@ -33,7 +34,7 @@ def unseen_deadlines(
         for coroutine in coroutines_of(each):
             for deadline in _deadlines_of(coroutine):
                 is_durable = durable is not None and deadline == durable.when
-                if not (is_durable or is_in_long_block(coroutine.cr_frame)):
+                if not (is_durable or is_in_long_timeout(coroutine.cr_frame)):
                     yield deadline
 
 

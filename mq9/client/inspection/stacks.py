@@ -5,20 +5,19 @@ asyncio has no public interface for this before Python 3.14.
 
 from __future__ import annotations
 
-import ast
 import asyncio
 import gc
 import inspect
-import linecache
 import sys
 import traceback
 from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
-from functools import lru_cache
 from itertools import dropwhile, takewhile
 from pathlib import PurePath
 from types import AsyncGeneratorType, FrameType, MethodType
 from typing import Any, Final
+
+from mq9.client.inspection.source_blocks import may_have_cleanup
 
 _OWN: Final = ("mq9.client.runs.", "mq9.client.durable.")
 _RUN_MODULES: Final = ("mq9.client.runs.",)
@@ -177,7 +176,7 @@ class Survey:
         ]
         passive = {*_RUNTIME, *(package for each in named if all(named) for package in each)}
         frames = (each for each in self._frames if _package(each) not in passive)
-        return any(each.f_code.co_exceptiontable and _is_guarded(each) for each in frames)
+        return any(each.f_code.co_exceptiontable and may_have_cleanup(each) for each in frames)
 
 
 def survey_outside_calls() -> Survey:
@@ -227,27 +226,6 @@ def _module(frame: FrameType) -> str:
 
 def _package(frame: FrameType) -> str:
     return _module(frame).partition(".")[0]
-
-
-def _is_guarded(frame: FrameType) -> bool:
-    blocks, start = _guarded_lines(frame.f_code.co_filename), frame.f_code.co_firstlineno
-    return blocks is None or any(start <= first <= frame.f_lineno <= last for first, last in blocks)
-
-
-@lru_cache
-def _guarded_lines(filename: str) -> list[tuple[int, int]] | None:
-    """Return the line ranges of `with` and `try ... finally` blocks, or None without a source."""
-    try:
-        tree = ast.parse("".join(linecache.getlines(filename)))
-    except (SyntaxError, ValueError):
-        return None
-    statements = (each for each in ast.walk(tree) if isinstance(each, ast.stmt))
-    blocks = (
-        each
-        for each in statements
-        if isinstance(each, ast.With | ast.AsyncWith) or getattr(each, "finalbody", None)
-    )
-    return [(each.lineno, each.end_lineno or 0) for each in blocks] if tree.body else None
 
 
 def may_have_callbacks(

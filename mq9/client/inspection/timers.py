@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import ast
 import asyncio
 import gc
-import linecache
-from functools import lru_cache
-from types import FrameType
 from typing import Any, Final, NamedTuple
 
+from mq9.client.inspection.source_blocks import is_in_short_timeout
 from mq9.client.inspection.stacks import active_timeouts, awaiters_of, coroutines_of, is_raced
 
 _WAITS: Final = (
@@ -20,7 +17,6 @@ _WAITS: Final = (
     "RunningTask.call",
     "Subtask.result",
 )
-_LOOPS: Final = (ast.For, ast.While, ast.AsyncFor, ast.AsyncWith, ast.ListComp, ast.DictComp)
 
 
 class Timer(NamedTuple):
@@ -98,38 +94,4 @@ def _timer_in(coroutine: Any) -> Timer | None:
         for each in active_timeouts(gc.get_referents(coroutine))
         if (when := each.when()) is not None
     ]
-    return timers[-1] if timers and (is_asyncio or _is_in_short_block(frame)) else None
-
-
-def _is_in_short_block(frame: FrameType) -> bool:
-    blocks = _timeout_blocks(frame.f_code.co_filename)
-    return any(frame.f_lineno in lines for lines, awaits_once in blocks if awaits_once)
-
-
-def is_in_long_block(frame: FrameType) -> bool:
-    """Whether the source shows a timeout around more code than one `await`."""
-    blocks = _timeout_blocks(frame.f_code.co_filename)
-    return any(frame.f_lineno in lines for lines, awaits_once in blocks if not awaits_once)
-
-
-@lru_cache
-def _timeout_blocks(filename: str) -> list[tuple[range, bool]]:
-    """Return the lines of each block with a timeout, and whether it awaits only once."""
-    try:
-        nodes = ast.walk(ast.parse("".join(linecache.getlines(filename))))
-    except (SyntaxError, ValueError):
-        return []
-    blocks = (
-        each
-        for each in nodes
-        if isinstance(each, ast.AsyncWith) and "timeout" in ast.unparse(each.items[-1])
-    )
-    return [(range(each.lineno, (each.end_lineno or 0) + 1), _awaits_once(each)) for each in blocks]
-
-
-def _awaits_once(block: ast.AsyncWith) -> bool:
-    nodes = [node for statement in block.body for node in ast.walk(statement)]
-    awaits = [each for each in nodes if isinstance(each, ast.Await)]
-    return len(awaits) == 1 and not any(
-        isinstance(each, _LOOPS) and awaits[0] in ast.walk(each) for each in nodes
-    )
+    return timers[-1] if timers and (is_asyncio or is_in_short_timeout(frame)) else None

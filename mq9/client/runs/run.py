@@ -34,9 +34,9 @@ from typing import Any, Final, NamedTuple, NoReturn, Self
 
 from mq9.client.data.sealing import stored_name
 from mq9.client.data.spans import is_tracing
-from mq9.client.inspection.except_clauses import is_in_except_clause
 from mq9.client.inspection.joins import Joins
 from mq9.client.inspection.races import Races
+from mq9.client.inspection.source_blocks import is_in_except_clause
 from mq9.client.inspection.stacks import calling_line, has_finished_rival, is_raced
 from mq9.client.inspection.step_functions import Argument
 from mq9.client.inspection.timeouts import Timeouts
