@@ -2,7 +2,7 @@
 
 After the signal, `receive` acknowledges the previous message, and returns no other one. The program
 then ends with SystemExit(0): as soon as each of its loops waits, 3 s after it has closed its
-clients, after 20 s, or after a second signal. A program that neither waits for a message nor has
+inboxes, after 20 s, or after a second signal. A program that neither waits for a message nor has
 one ends as it does without the client.
 
 The client installs the handler when the main thread calls `receive`, and only if the program has
@@ -80,15 +80,21 @@ class ReceiveLoops:
         end_s = time.monotonic() + termination.GRACE_S
         while not self._have_finished() and time.monotonic() < end_s:
             time.sleep(CHECK_S)  # the loops run in different threads, and share no event
-        if not self._open_inboxes():
-            # The program has closed its clients, so it may be exiting already. SystemExit would
-            # abort its cleanup and its `atexit` handlers.
-            time.sleep(termination.INTERRUPT_AFTER_S)
+        # SystemExit would abort the cleanup and the `atexit` handlers of a program that exits.
+        exit_end_s = time.monotonic() + termination.INTERRUPT_AFTER_S
+        while self._may_be_exiting() and time.monotonic() < exit_end_s:
+            time.sleep(CHECK_S)
         if main_task is not None and not main_task.done():
             call_on(main_task.get_loop(), termination.exit_in, main_task)
             # the program may block its event loop
             time.sleep(max(0, end_s - time.monotonic()) + termination.INTERRUPT_AFTER_S)
         termination.interrupt_main_thread(signal.SIGTERM)
+
+    def _may_be_exiting(self) -> bool:
+        """Return whether the program has closed its inboxes, or its main thread has returned."""
+        if signal.getsignal(signal.SIGTERM) != self._on_signal:
+            return False  # A worker has started, and must not keep taking messages.
+        return not self._open_inboxes() or not threading.main_thread().is_alive()
 
     def _have_finished(self) -> bool:
         """Return whether the program can end without interrupting the work on a message.
