@@ -332,13 +332,54 @@ def test_sigterm_lets_exit_handlers_finish_after_a_receive_loop(
     flush = "import atexit; atexit.register(lambda: (time.sleep(0.3), print('flushed')))"
     leave = "import signal; signal.raise_signal(signal.SIGTERM); break"
     program = loop.format(wait="pass", after="").replace("print(message.text, flush=True)", leave)
-    with mq9.connect_sync(shared_server.url) as client:
+    _assert_flushes(flush + program + ending, shared_server, tmp_path)
+
+
+@pytest.mark.slow
+def test_exit_handlers_finish_beside_a_waiting_thread(
+    shared_server: ServerProcess, tmp_path: Path
+) -> None:
+    """The main thread returns without closing the client, and an exit handler acknowledges."""
+    program = """
+import atexit, signal, sys, threading, time, mq9
+client = mq9.connect_sync(sys.argv[1])
+message = client.receive(sys.argv[2])
+threading.Thread(target=client.receive, args=[client.mailbox_create()], daemon=True).start()
+atexit.register(lambda: (message.ack(), time.sleep(0.3), print("flushed")))
+signal.raise_signal(signal.SIGTERM)
+"""
+    _assert_flushes(program, shared_server, tmp_path)
+
+
+def _assert_flushes(program: str, server: ServerProcess, tmp_path: Path) -> None:
+    with mq9.connect_sync(server.url) as client:
         mailbox = client.mailbox_create()
         client.send(mailbox, "job")
-        worker = _worker(flush + program + ending, shared_server, mailbox, tmp_path)
+        worker = _worker(program, server, mailbox, tmp_path)
         assert worker.read_line() == "flushed\n"
         assert worker.wait(DEADLINE_S) == 0
         assert "Traceback" not in worker.log
+
+
+@pytest.mark.slow
+def test_sigterm_ends_a_worker_that_starts_after_a_receive_loop(
+    shared_server: ServerProcess, tmp_path: Path
+) -> None:
+    """The worker does not get the time for exiting, which outlasts the test here."""
+    program = """
+import asyncio, atexit, signal, sys, mq9
+from mq9.client.consumers import termination
+termination.INTERRUPT_AFTER_S = 600
+atexit.register(print, "flushed")
+async def main():
+    async with mq9.connect(sys.argv[1]) as client:
+        await client.receive(sys.argv[2])
+        signal.raise_signal(signal.SIGTERM)
+    async with mq9.connect(sys.argv[1]) as client:
+        await client.work(sys.argv[2], lambda text: text)
+asyncio.run(main())
+"""
+    _assert_flushes(program, shared_server, tmp_path)
 
 
 def test_second_sigterm_ends_a_receive_loop(shared_server: ServerProcess, tmp_path: Path) -> None:

@@ -1,9 +1,11 @@
 """SIGTERM lets a loop with `receive` finish its message.
 
 After the signal, `receive` acknowledges the previous message, and returns no other one. The program
-then ends with SystemExit(0): as soon as each of its loops waits, 3 s after it has closed its
-inboxes, after 20 s, or after a second signal. A program that neither waits for a message nor has
-one ends as it does without the client.
+then ends with SystemExit(0): as soon as each of its loops waits or its inboxes are closed, or after
+20 s. If they are closed, or its main thread has returned, it first has 3 s to exit by itself,
+unless it starts a worker. A second signal ends it at once.
+
+A program that neither waits for a message nor has one ends as it does without the client.
 
 The client installs the handler when the main thread calls `receive`, and only if the program has
 none of its own.
