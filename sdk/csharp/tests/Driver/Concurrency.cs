@@ -26,6 +26,8 @@ internal static class Concurrency
         await EqualStepsAsync();
         await OtherWinnerInWhenEachAsync();
         await OrderAfterWhenEachAsync();
+        await NewItemInWhenEachAsync();
+        await WhenEachInBranchAsync();
         await TokenAfterWhenEachAsync();
         await NoStallInRaceAsync();
         await StepBeforeEqualStepAsync();
@@ -232,27 +234,58 @@ internal static class Concurrency
             return await StepAsync("book", winner, new { winner });
         });
 
-    /// <summary>Waits outside steps reverse the order, which a step after the loop uses.</summary>
     private static Task OrderAfterWhenEachAsync() =>
+        CheckPauseAsync("the input of a call has changed", BookWinnerAsync);
+
+    /// <summary>The equal call beside it must not make the new winner another item.</summary>
+    private static Task WhenEachInBranchAsync() =>
         CheckPauseAsync("the input of a call has changed", async run =>
         {
-            var turns = Items.ToDictionary(item => item, _ => new TaskCompletionSource());
-            var offerCount = 0;
-            var winner = await (await Task.WhenEach(Items.Select(OfferAsync)).ToListAsync())[0];
-            return await StepAsync("book", winner, new { winner });
+            var car = StepAsync("book", "car", new { winner = "car" });
+            return string.Concat(await Task.WhenAll(car, BookWinnerAsync(run)));
+        });
 
-            async Task<string> OfferAsync(string item)
+    /// <summary>Waits outside steps reverse the order, which a step after the loop uses.</summary>
+    private static async Task<string> BookWinnerAsync(int run)
+    {
+        var turns = Items.ToDictionary(item => item, _ => new TaskCompletionSource());
+        var offerCount = 0;
+        var winner = await (await Task.WhenEach(Items.Select(OfferAsync)).ToListAsync())[0];
+        return await StepAsync("book", winner, new { winner });
+
+        async Task<string> OfferAsync(string item)
+        {
+            await StepAsync("offer", item, item);
+            if (++offerCount == Items.Length)
             {
-                await StepAsync("offer", item, item);
-                if (++offerCount == Items.Length)
-                {
-                    var order = run == 1 ? Items.Order() : Items.OrderDescending();
-                    order.ToList().ForEach(each => turns[each].SetResult());
-                }
-                await turns[item].Task;
-                return item;
+                var order = run == 1 ? Items.Order() : Items.OrderDescending();
+                order.ToList().ForEach(each => turns[each].SetResult());
+            }
+            await turns[item].Task;
+            return item;
+        }
+    }
+
+    /// <summary>A semaphore admits an item without a record, which cannot be the loop.</summary>
+    private static Task NewItemInWhenEachAsync()
+    {
+        var runs = 0;
+        return CheckReplayAsync(true, async _ =>
+        {
+            using var permit = new SemaphoreSlim(1);
+            string[] admitted = ++runs == 1 ? ["a", "b"] : ["a", "c", "b"];
+            var ended = await Task.WhenEach(admitted.Select(GetsOwnOfferAsync)).ToListAsync();
+            return ended.TrueForAll(each => each.Result);
+
+            async Task<bool> GetsOwnOfferAsync(string item)
+            {
+                await permit.WaitAsync();
+                var offer = await StepAsync("offer", item, new { item });
+                permit.Release();
+                return offer == item;
             }
         });
+    }
 
     /// <summary>Only outcomes decide the order, so the new token is no other winner.</summary>
     private static Task TokenAfterWhenEachAsync() => CheckReplayAsync(4, async _ =>

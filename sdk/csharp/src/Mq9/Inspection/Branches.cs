@@ -15,6 +15,10 @@ internal sealed class Branches(Run run, Replay replay)
 
     // The branches that await others which have received an outcome. They have not just started.
     private readonly ConditionalWeakTable<Task, OpenCall> _parents = [];
+
+    // Each WhenEach whose branches have received an outcome in this phase of a replay. It hides
+    // their parent, so any branch outside it can be that parent.
+    private readonly HashSet<Queue<Task>> _whenEachQueues = [];
     private readonly Dictionary<string, OpenCall> _owners = []; // a call of each scope's owner
     private readonly Rounds _rounds = new(run, replay);
     private OpenCall? _latest; // that was delivered or dropped
@@ -36,6 +40,7 @@ internal sealed class Branches(Run run, Replay replay)
         call.Main = isFunction && opened.Path is null;
         call.Cause = opened.Path is null ? last?.Call.Id ?? 0 : run.NumberFor(opened.Path);
         call.Forked = last is null && !isFunction && !_parents.TryGetValue(stack[^1], out _);
+        call.MayFollowChildren = _whenEachQueues.Any(queue => queue != WhenEachAround(opened));
         var hasScopeOfPath = opened.Path is not null && call.Scope == call.Cause;
         call.Ordered = hasScopeOfPath && OwnsScope(opened, stack);
         if (!run.Owner.IsCleanup) // its next step is no reaction to a failed one, which a retry must repeat
@@ -53,6 +58,7 @@ internal sealed class Branches(Run run, Replay replay)
         if (call.Main)
         {
             call.Captured = "";
+            _whenEachQueues.Clear();
         }
         else if (call is { IsBare: true, Captured: "", Kind: not Kind.Answer })
         {
@@ -79,13 +85,24 @@ internal sealed class Branches(Run run, Replay replay)
         {
             _parents.AddOrUpdate(parent, opened);
         }
+        if (replay.Index.UnclaimedCount > 0 && WhenEachAround(opened) is { } queue)
+        {
+            _whenEachQueues.Add(queue);
+        }
     }
+
+    private Queue<Task>? WhenEachAround(OpenCall opened) =>
+        Awaiters
+            .Lineage(opened.Result, Function)
+            .Select(Awaiters.WhenEachQueue)
+            .FirstOrDefault(queue => queue is not null);
 
     /// <summary>Forgets all branches, as in a run that starts from the snapshot.</summary>
     public void Forget()
     {
         _received.Clear();
         _parents.Clear();
+        _whenEachQueues.Clear();
         _owners.Clear();
         _rounds.Forget();
         _latest = null;

@@ -57,6 +57,9 @@ internal sealed class Call(string kind, string name, string input)
     /// <summary>Whether the call's branch has received no outcome itself.</summary>
     public bool Forked { get; set; }
 
+    /// <summary>Its branch can be the loop over other branches that have received outcomes.</summary>
+    public bool MayFollowChildren { get; set; }
+
     /// <summary>The order of a collection can have given it the input of another item.</summary>
     public bool Shuffled { get; set; }
 

@@ -654,7 +654,8 @@ internal sealed class Matcher
 
         // Another item. Its arguments prove this only if they are known to be the same in each run.
         var hasRecordedCause = peers.HasUnclaimedCause(Index.CauseOf(call));
-        var repeatsBranch = hasRecordedCause && !call.Forked; // it has made another call here
+        var hasJustStarted = call.Forked && !call.MayFollowChildren;
+        var repeatsBranch = hasRecordedCause && !hasJustStarted; // it has made another call here
         var isBehindLimiter = Lockstep.HasLimiter && !call.InSequence && !repeatsBranch;
         var hasPassedAll = peers.Unclaimed.Max!.Id < call.Passed;
         var isReordered = call.Shuffled && !MayCorrectUnclaimed(call, peers);
