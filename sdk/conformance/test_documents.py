@@ -252,6 +252,7 @@ def test_rust_package(rust_package: Path) -> None:
     assert [path.name for path in rust_package.glob("*.crate")] == [f"mq9-{VERSION}.crate"]
 
 
+@pytest.mark.timeout(600, func_only=True)  # It compiles and runs all tests of the crate.
 def test_rust_canceled_calls(rust: Path, start_server: MakeServer) -> None:
     """They lose no message. This also compiles the examples in the documentation of the crate."""
     env = {**os.environ, "MQ9_URL": start_server().url}
