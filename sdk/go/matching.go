@@ -656,7 +656,8 @@ func (m *matcher) isOtherCall(call *runCall, peers *peers) bool {
 	hasRecordedCause := peers.unclaimedCauses[m.index.causeOf(call)] > 0
 	repeatsBranch := hasRecordedCause && !call.Forked // it has made another call here
 	isBehindLimiter := m.lockstep.hasLimiter && !call.inSequence() && !repeatsBranch
-	hasPassedAll := lastOf(peers.remaining).began.ID < call.passed
+	isAfterAll := lastOf(peers.remaining).began.ID < call.passed
+	hasPassedAll := isAfterAll && (call.inSequence() || !repeatsBranch)
 	isReordered := call.Shuffled && !m.mayCorrectUnclaimed(call, peers)
 	hasOtherOrder := isBehindLimiter || hasPassedAll || isReordered
 	isStable := m.isStable[call.by("name")] || call.isOtherItem

@@ -563,7 +563,8 @@ class Matcher:
         """
         if self._may_own_overtaken(call, peers):
             return False
-        has_passed_all = next(reversed(peers.unclaimed)).began.id < call.passed
+        is_after_all = next(reversed(peers.unclaimed)).began.id < call.passed
+        has_passed_all = is_after_all and not self._repeats_branch(call, peers)
         is_reordered = call.shuffled and not self._may_correct_unclaimed(call, peers)
         has_other_order = is_reordered or has_passed_all or self._is_behind_limiter(call, peers)
         return has_other_order and self._is_stable(call) and peers.differs_from_unclaimed(call)
@@ -599,8 +600,13 @@ class Matcher:
         """Whether a semaphore can have admitted this branch before the owners of these records."""
         if call.in_sequence or not self.lockstep.has_limiter:
             return False
-        # If its own last outcome has caused one of them, this very branch has made another call.
-        return call.forked or not peers.has_unclaimed_cause(self.index.cause_of(call))
+        return not self._repeats_branch(call, peers)
+
+    def _repeats_branch(self, call: Call, peers: Peers) -> bool:
+        """Whether this very branch has made another call here, after the same outcome."""
+        if call.in_sequence or call.forked:
+            return False
+        return peers.has_unclaimed_cause(self.index.cause_of(call))
 
     def _is_stable(self, call: Call) -> bool:
         """Whether a call with this name has had the same arguments as in the first run."""

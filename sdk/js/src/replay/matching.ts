@@ -461,7 +461,8 @@ export class Matcher {
     const hasRecordedCause = peers.hasUnclaimedCause(this.index.causeOf(call));
     const repeatsBranch = hasRecordedCause && !call.forked; // it has made another call here
     const isBehindLimiter = this.lockstep.hasLimiter && !(call.inSequence || repeatsBranch);
-    const hasPassedAll = (peers.lastUnclaimed as Recorded).began.id < call.passed;
+    const isAfterAll = (peers.lastUnclaimed as Recorded).began.id < call.passed;
+    const hasPassedAll = isAfterAll && (call.inSequence || !repeatsBranch);
     const isReordered = call.shuffled && !this.#mayCorrectUnclaimed(call, peers);
     const hasOtherOrder = isBehindLimiter || hasPassedAll || isReordered;
     const isOtherItem = hasOtherOrder && this.#isStable(call) && peers.differsFromUnclaimed(call);

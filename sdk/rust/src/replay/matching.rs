@@ -684,7 +684,8 @@ impl Matcher {
         let has_recorded_cause = peers.has_unclaimed_cause(self.index.cause_of(call));
         let repeats_branch = has_recorded_cause && !call.forked; // it has made another call here
         let is_behind_limiter = self.lockstep.has_limiter && !call.in_sequence() && !repeats_branch;
-        let has_passed_all = peers.last_unclaimed() < Some(call.passed);
+        let is_after_all = peers.last_unclaimed() < Some(call.passed);
+        let has_passed_all = is_after_all && (call.in_sequence() || !repeats_branch);
         let is_reordered = call.shuffled && !self.may_correct_unclaimed(call, peers);
         let has_other_order = is_behind_limiter || has_passed_all || is_reordered;
         let is_stable = self.is_stable(call) || call.other_item;

@@ -657,7 +657,8 @@ internal sealed class Matcher
         var hasJustStarted = call.Forked && !call.MayFollowChildren;
         var repeatsBranch = hasRecordedCause && !hasJustStarted; // it has made another call here
         var isBehindLimiter = Lockstep.HasLimiter && !call.InSequence && !repeatsBranch;
-        var hasPassedAll = peers.Unclaimed.Max!.Id < call.Passed;
+        var isAfterAll = peers.Unclaimed.Max!.Id < call.Passed;
+        var hasPassedAll = isAfterAll && (call.InSequence || !repeatsBranch);
         var isReordered = call.Shuffled && !MayCorrectUnclaimed(call, peers);
         var hasOtherOrder = isBehindLimiter || hasPassedAll || isReordered;
         var isStable = IsStable(call) || (call.NamesItem && !Lockstep.MayNameWinner(call));

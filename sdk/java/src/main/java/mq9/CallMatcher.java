@@ -599,7 +599,8 @@ final class CallMatcher {
         boolean hasRecordedCause = peers.hasUnclaimedCause(index.causeOf(call));
         boolean repeatsBranch = hasRecordedCause && !call.isForked; // it has made another call here
         boolean isBehindLimiter = lockstep.hasLimiter && !call.isInSequence() && !repeatsBranch;
-        boolean hasPassedAll = peers.unclaimed.lastKey() < call.passed;
+        boolean isAfterAll = peers.unclaimed.lastKey() < call.passed;
+        boolean hasPassedAll = isAfterAll && (call.isInSequence() || !repeatsBranch);
         boolean isReordered = call.isShuffled && !mayCorrectUnclaimed(call, peers);
         boolean hasOtherOrder = isBehindLimiter || hasPassedAll || isReordered;
         boolean isStable = isStable(call) || (call.namesItem && !lockstep.mayNameWinner(call));
