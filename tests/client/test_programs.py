@@ -329,6 +329,7 @@ def test_sigterm_lets_exit_handlers_finish_after_a_receive_loop(
     shared_server: ServerProcess, tmp_path: Path, loop: str, ending: str
 ) -> None:
     """The program leaves its loop and closes its client. It ends also if it has more to do."""
+    # The handler sleeps for longer than the client takes to see that the loop has ended.
     flush = "import atexit; atexit.register(lambda: (time.sleep(0.3), print('flushed')))"
     leave = "import signal; signal.raise_signal(signal.SIGTERM); break"
     program = loop.format(wait="pass", after="").replace("print(message.text, flush=True)", leave)
@@ -345,6 +346,7 @@ import atexit, signal, sys, threading, time, mq9
 client = mq9.connect_sync(sys.argv[1])
 message = client.receive(sys.argv[2])
 threading.Thread(target=client.receive, args=[client.mailbox_create()], daemon=True).start()
+# The handler sleeps for longer than the client takes to see the acknowledgement.
 atexit.register(lambda: (message.ack(), time.sleep(0.3), print("flushed")))
 signal.raise_signal(signal.SIGTERM)
 """

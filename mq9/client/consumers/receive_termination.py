@@ -85,7 +85,7 @@ class ReceiveLoops:
         # SystemExit would abort the cleanup and the `atexit` handlers of a program that exits.
         exit_end_s = time.monotonic() + termination.INTERRUPT_AFTER_S
         while self._may_be_exiting() and time.monotonic() < exit_end_s:
-            time.sleep(CHECK_S)
+            time.sleep(CHECK_S)  # poll, because closing and exiting share no event
         if main_task is not None and not main_task.done():
             call_on(main_task.get_loop(), termination.exit_in, main_task)
             # the program may block its event loop
