@@ -16,15 +16,13 @@ servers must exit with 0, without a traceback in their logs, and all its brokers
 
 from __future__ import annotations
 
-import asyncio
 import atexit
 import gc
 import os
 import signal
 from collections.abc import Callable, Generator, Iterator
-from contextvars import Context
 from pathlib import Path
-from typing import Any, TypeVarTuple
+from typing import Any
 
 import hypothesis
 import pytest
@@ -32,6 +30,7 @@ import pytest
 from mq9.testing.broker import InProcessBroker
 from tests.cluster.cluster_server import SERVER_FIXTURES, ClusterServer, skip_reason
 from tests.support import nats_server as reference
+from tests.support.event_loop import EventLoop
 from tests.support.file_times import pytest_terminal_summary  # noqa: F401  # a hook
 from tests.support.idle_fixture import (  # noqa: F401  # for every test
     idle_brokers,
@@ -46,7 +45,6 @@ from tests.support.server import AGENT_KEY, ServerProcess
 from tests.support.tenants import selected_settings
 
 MakeServer = Callable[..., ServerProcess]
-Ts = TypeVarTuple("Ts")
 
 TIMEOUT_REPEAT_S = 20
 REPORT_TIMEOUT_S = 120  # for the report of a failed test, and for its clean-up
@@ -149,21 +147,6 @@ def pytest_collection_finish() -> None:
 def _server(config: pytest.Config, directory: Path, **values: Any) -> ServerProcess:
     kind = ClusterServer if config.getoption("--cluster", default=False) else ServerProcess
     return kind(directory, **values)
-
-
-class EventLoop(asyncio.SelectorEventLoop):
-    """The event loop of async tests.
-
-    gRPC has one completion queue for all event loops of a process. It can report the end of a call after the test of the
-    call has closed its event loop. Then asyncio raises an error in the next test; this class ignores the report.
-    """
-
-    def call_soon_threadsafe(
-        self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
-    ) -> asyncio.Handle:
-        if self.is_closed():
-            return asyncio.Handle(callback, args, self)
-        return super().call_soon_threadsafe(callback, *args, context=context)
 
 
 @pytest.fixture(scope="session")

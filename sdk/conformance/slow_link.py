@@ -44,22 +44,22 @@ class SlowLink:
         if self.closes_next:
             self.closes_next -= 1
             writer.close()
-        else:
-            self._connections.add(asyncio.create_task(self._relay(reader, writer)))
+            return
+        relay = asyncio.create_task(self._relay(reader, writer))
+        # A task that is canceled before its first step runs no `finally`.
+        relay.add_done_callback(lambda _: writer.transport.abort())
+        self._connections.add(relay)
 
     async def _relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        writers = [writer]
-        try:
-            with suppress(OSError):
-                far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self._target)
-                writers.append(far_writer)
+        with suppress(OSError):
+            far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self._target)
+            try:
                 await asyncio.gather(
                     self._copy(reader, far_writer, is_up=True),
                     self._copy(far_reader, writer, is_up=False),
                 )
-        finally:
-            for each in writers:
-                each.transport.abort()
+            finally:
+                far_writer.transport.abort()
 
     async def _copy(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, is_up: bool

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from contextlib import suppress
+from contextlib import closing, suppress
 from types import TracebackType
 from typing import Any, Self
 
@@ -66,7 +66,7 @@ class ScriptedServer:
         self._writers.add(writer)
         writer.write(encoder.info(json.dumps(self.info).encode()))
         parser = Parser(1 << 20)
-        with suppress(ConnectionError):
+        with closing(writer), suppress(ConnectionError):
             while data := await reader.read(65536):
                 for frame in parser.feed(data):
                     # it has no reply
@@ -76,7 +76,6 @@ class ScriptedServer:
                     ):
                         self._answer(frame, writer)
         self._writers.discard(writer)
-        writer.close()
 
     def _answer(self, frame: object, writer: asyncio.StreamWriter) -> None:
         if writer.is_closing():
