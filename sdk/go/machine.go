@@ -428,13 +428,10 @@ func (m *machine) takeAtStall(position int64, isQueued bool) bool {
 	if position != 0 && m.isBlocked(position) && matcher.lockstep.isTimed {
 		return false
 	}
-	counts := map[recordKey]int{}
-	for _, call := range m.held {
-		counts[call.identity()]++
-	}
+	contested := matcher.contested(m.held)
 	inOrder, waits := matcher.claimedInOrder(m.held), matcher.newestWaits(m.open)
 	return m.takeEach(func(call *runCall) *callRecord {
-		return matcher.equalElsewhere(call, inOrder, waits, isQueued, counts[call.identity()] > 1)
+		return matcher.equalElsewhere(call, inOrder, waits, isQueued, contested[call])
 	})
 }
 

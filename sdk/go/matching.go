@@ -256,14 +256,8 @@ func (m *matcher) withFewerFields(call *runCall) *callRecord {
 // Equal calls start in their recorded order only if one outcome has caused all of them, and none is
 // missing. If each branch waits for its own added step, those steps decide the order.
 func (m *matcher) claimedInOrder(held []*runCall) map[*callRecord]bool {
-	claimants := map[*callRecord][]*runCall{}
-	for _, call := range held {
-		if first := firstOf(m.index.withArguments(call, 1)); first != nil {
-			claimants[first] = append(claimants[first], call)
-		}
-	}
 	inOrder := map[*callRecord]bool{}
-	for first, calls := range claimants {
+	for first, calls := range m.claimants(held) {
 		causes := map[int64]bool{}
 		for _, call := range calls {
 			if call.Scope == 0 {
@@ -281,6 +275,28 @@ func (m *matcher) claimedInOrder(held []*runCall) map[*callRecord]bool {
 		}
 	}
 	return inOrder
+}
+
+// contested returns the held calls that compete with another one for a record, in any scope.
+func (m *matcher) contested(held []*runCall) map[*runCall]bool {
+	contested := map[*runCall]bool{}
+	for _, calls := range m.claimants(held) {
+		for _, call := range calls {
+			contested[call] = len(calls) > 1
+		}
+	}
+	return contested
+}
+
+// claimants groups the held calls by the first record that has their name and arguments.
+func (m *matcher) claimants(held []*runCall) map[*callRecord][]*runCall {
+	claimants := map[*callRecord][]*runCall{}
+	for _, call := range held {
+		if first := firstOf(m.index.withArguments(call, 1)); first != nil {
+			claimants[first] = append(claimants[first], call)
+		}
+	}
+	return claimants
 }
 
 // newestWaits returns, for each scope, the latest attempt that has begun a wait which is still
@@ -304,7 +320,7 @@ func (m *matcher) newestWaits(open []*runCall) map[int64]int64 {
 //
 // A release has changed the code around the call, or a pool has given its item to another worker.
 // inOrder is the result of claimedInOrder, and waits that of newestWaits.
-// isContested says that another waiting call has the same name and arguments.
+// isContested says that another waiting call competes for the same record.
 func (m *matcher) equalElsewhere(
 	call *runCall,
 	inOrder map[*callRecord]bool,

@@ -29,7 +29,7 @@ scenarios that all clients share.
 from __future__ import annotations
 
 import heapq
-from collections import Counter, defaultdict, deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
@@ -48,7 +48,7 @@ from mq9.client.replay.calls import (
     differing_arguments,
     record_of,
 )
-from mq9.client.replay.index import Key, identity_of
+from mq9.client.replay.index import Key
 from mq9.client.replay.journal import (
     STEP,
     Began,
@@ -385,12 +385,12 @@ class Replay:
         # Out of lockstep, the other branches first get their outcomes, and claim their own records.
         if position is not None and self._is_blocked(position) and matcher.lockstep.is_timed:
             return False
-        counts = Counter(map(identity_of, self._held))
+        contested = matcher.contested(self._held)
         in_order = matcher.claimed_in_order(self._held)
         waits = matcher.newest_waits(self.open)
         return self._take_each(
             lambda call: matcher.equal_elsewhere(
-                call, in_order, waits, queued=queued, is_contested=counts[identity_of(call)] > 1
+                call, in_order, waits, queued=queued, is_contested=call in contested
             )
         )
 

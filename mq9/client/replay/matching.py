@@ -197,18 +197,27 @@ class Matcher:
         Equal calls start in their recorded order only if one outcome has caused all of them, and
         none is missing. If each branch waits for its own added step, those steps decide the order.
         """
-        claimants: defaultdict[Record, list[Call]] = defaultdict(list)
-        for call in held:
-            if (first := next(self.index.with_arguments(call), None)) is not None:
-                claimants[first].append(call)
         in_order: set[Record] = set()
-        for first, calls in claimants.items():
+        for first, calls in self._claimants(held).items():
             causes = {each.cause for each in calls if not each.scope}
             records = list(islice(self.index.with_arguments(calls[0]), len(calls) + 1))
             lacks_call = len(records) > len(calls) and records[-1].began.after == first.began.after
             if len(causes) <= 1 and not lacks_call:
                 in_order.update(records[: len(calls)])
         return in_order
+
+    def contested(self, held: Iterable[Call]) -> set[Call]:
+        """Return the held calls that compete with another one for a record, in any scope."""
+        groups = self._claimants(held).values()
+        return {call for calls in groups if len(calls) > 1 for call in calls}
+
+    def _claimants(self, held: Iterable[Call]) -> dict[Record, list[Call]]:
+        """Group the held calls by the first record that has their name and arguments."""
+        claimants: defaultdict[Record, list[Call]] = defaultdict(list)
+        for call in held:
+            if (first := next(self.index.with_arguments(call), None)) is not None:
+                claimants[first].append(call)
+        return claimants
 
     def newest_waits(self, open_calls: Iterable[Call]) -> dict[int, int]:
         """For each scope, return the latest attempt that has begun a wait which is still open."""
@@ -235,7 +244,7 @@ class Matcher:
 
         A release has changed the code around the call, or a pool has given its item to another
         worker. `in_order` is the result of `claimed_in_order`, and `waits` that of `newest_waits`.
-        `is_contested` says that another held call has the same name and arguments.
+        `is_contested` says that another held call competes for the same record.
         """
         records = list(islice(self.index.with_arguments(call), 2))
         if not records or self._may_be_of_branch(call):

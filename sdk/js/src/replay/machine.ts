@@ -7,7 +7,7 @@
 
 import type { Fields } from "../wire.js";
 import { type Call, differingArguments, hasArguments, keyOf, Mismatch, recordOf } from "./calls.js";
-import { Counter, entryOf, firstOf, RecordQueue } from "./collections.js";
+import { entryOf, firstOf, RecordQueue } from "./collections.js";
 import {
   type Dropped,
   Journal,
@@ -17,7 +17,6 @@ import {
   withoutDefaults,
 } from "./journal.js";
 import { Matcher, type Pair } from "./matching.js";
-import { identityOf } from "./record-index.js";
 import { Decisions, tokenFor } from "./repairs.js";
 import {
   canceledSiblings,
@@ -394,12 +393,11 @@ export class Replay {
     // Out of lockstep, the other branches first get their outcomes, and claim their own records.
     if (position !== undefined && this.#isBlocked(position) && matcher.lockstep.isTimed)
       return false;
-    const counts = new Counter<string>();
-    for (const call of this.#held) counts.add(identityOf(call));
+    const contested = matcher.contested(this.#held);
     const inOrder = matcher.claimedInOrder(this.#held);
     const waits = matcher.newestWaits(this.open);
     return this.#takeEach((call) =>
-      matcher.equalElsewhere(call, inOrder, waits, queued, counts.get(identityOf(call)) > 1),
+      matcher.equalElsewhere(call, inOrder, waits, queued, contested.has(call)),
     );
   }
 

@@ -169,13 +169,8 @@ export class Matcher {
    * is missing. If each branch waits for its own added step, those steps decide the order.
    */
   claimedInOrder(held: Iterable<Call>): Set<Recorded> {
-    const claimants = new Map<Recorded, Call[]>();
-    for (const call of held) {
-      const first = firstOf(this.index.withArguments(call));
-      if (first) entryOf(claimants, first, () => []).push(call);
-    }
     const inOrder = new Set<Recorded>();
-    for (const [first, calls] of claimants) {
+    for (const [first, calls] of this.#claimants(held)) {
       const records = () => this.index.withArguments(calls[0] as Call);
       const causes = new Set(calls.filter((each) => !each.scope).map((each) => each.cause));
       const lacksCall = itemAt(records(), calls.length)?.began.after === first.began.after;
@@ -183,6 +178,21 @@ export class Matcher {
       for (const [, record] of zip(calls, records())) inOrder.add(record);
     }
     return inOrder;
+  }
+
+  /** The held calls that compete with another one for a record, in any scope. */
+  contested(held: Iterable<Call>): Set<Call> {
+    return new Set([...this.#claimants(held).values()].filter((calls) => calls.length > 1).flat());
+  }
+
+  /** Groups the held calls by the first record that has their name and arguments. */
+  #claimants(held: Iterable<Call>): Map<Recorded, Call[]> {
+    const claimants = new Map<Recorded, Call[]>();
+    for (const call of held) {
+      const first = firstOf(this.index.withArguments(call));
+      if (first) entryOf(claimants, first, () => []).push(call);
+    }
+    return claimants;
   }
 
   /** For each scope, the latest attempt that has begun a wait which is still open. */
@@ -203,7 +213,7 @@ export class Matcher {
    *
    * A release has changed the code around the call, or a pool has given its item to another worker.
    * `inOrder`: see `claimedInOrder`. `waits`: see `newestWaits`.
-   * `isContested`: another waiting call has the same name and arguments.
+   * `isContested`: another waiting call competes for the same record.
    */
   equalElsewhere(
     call: Call,

@@ -456,16 +456,13 @@ impl Machine {
         {
             return Ok(false);
         }
-        let mut counts = HashMap::<_, usize>::new();
-        for call in &self.held {
-            *counts.entry(self.calls[call].identity(None)).or_default() += 1;
-        }
         let held = Vec::from_iter(self.held.iter().map(|id| &self.calls[id]));
+        let contested = self.matcher.contested(&held);
         let in_order = self.matcher.claimed_in_order(&held);
         let open = self.open.iter().map(|id| &self.calls[id]);
         let waits = self.matcher.newest_waits(open);
         self.take_each(|matcher, call| {
-            let is_contested = counts[&call.identity(None)] > 1;
+            let is_contested = contested.contains(&call.identity(None));
             matcher.equal_elsewhere(call, &in_order, &waits, is_queued, is_contested)
         })
     }

@@ -230,14 +230,8 @@ impl Matcher {
     /// Equal calls start in their recorded order only if one outcome has caused all of them, and
     /// none is missing. If each branch waits for its own added step, those steps decide the order.
     pub fn claimed_in_order(&self, held: &[&Call]) -> HashSet<i64> {
-        let mut claimants = HashMap::<i64, Vec<&Call>>::new();
-        for &call in held {
-            if let Some(first) = self.index.with_arguments(call, 1).first() {
-                claimants.entry(first.began.id).or_default().push(call);
-            }
-        }
         let mut in_order = HashSet::new();
-        for calls in claimants.values() {
+        for calls in self.claimants(held).values() {
             let unscoped = calls.iter().filter(|call| call.began.scope == 0);
             let causes: HashSet<_> = unscoped.map(|call| call.began.cause).collect();
             let count = calls.len();
@@ -250,6 +244,24 @@ impl Matcher {
             }
         }
         in_order
+    }
+
+    /// The identities of the held calls that compete with another one for a record, in any scope.
+    pub fn contested(&self, held: &[&Call]) -> HashSet<Key> {
+        let groups = self.claimants(held).into_values();
+        let rivals = groups.filter(|calls| calls.len() > 1).flatten();
+        rivals.map(|call| call.identity(None)).collect()
+    }
+
+    /// Groups the held calls by the first record that has their name and arguments.
+    fn claimants<'a>(&self, held: &[&'a Call]) -> HashMap<i64, Vec<&'a Call>> {
+        let mut claimants = HashMap::<i64, Vec<&Call>>::new();
+        for &call in held {
+            if let Some(first) = self.index.with_arguments(call, 1).first() {
+                claimants.entry(first.began.id).or_default().push(call);
+            }
+        }
+        claimants
     }
 
     /// For each scope, the latest attempt that has begun a wait which is still open.
@@ -270,7 +282,7 @@ impl Matcher {
     /// At a stall: the record that differs only in its cause, its scope or its key.
     ///
     /// A release has changed the code around the call, or a pool has given its item to another
-    /// worker. `is_contested`: another waiting call has the same name and arguments.
+    /// worker. `is_contested`: another waiting call competes for the same record.
     /// `in_order`: see `claimed_in_order`. `waits`: see `newest_waits`.
     pub fn equal_elsewhere(
         &self,

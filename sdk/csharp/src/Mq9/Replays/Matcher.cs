@@ -166,12 +166,9 @@ internal sealed class Matcher
     public HashSet<Recorded> ClaimedInOrder(IEnumerable<Call> held)
     {
         HashSet<Recorded> inOrder = [];
-        foreach (var calls in held.GroupBy(call => Index.WithArguments(call).FirstOrDefault()))
+        foreach (var calls in Claimants(held))
         {
-            if (calls.Key is not { } first)
-            {
-                continue;
-            }
+            var first = calls.Key;
             var count = calls.Count();
             var records = Index.WithArguments(calls.First()).Take(count + 1).ToList();
             var causes = calls.Where(call => call.Scope == 0).Select(call => call.Cause);
@@ -183,6 +180,18 @@ internal sealed class Matcher
         }
         return inOrder;
     }
+
+    /// <summary>The held calls that compete with another one for a record, in any scope.</summary>
+    public HashSet<Call> Contested(IEnumerable<Call> held) =>
+        [.. Claimants(held).Where(calls => calls.Count() > 1).SelectMany(calls => calls)];
+
+    /// <summary>
+    /// Groups the held calls by the first record that has their name and arguments.
+    /// </summary>
+    private IEnumerable<IGrouping<Recorded, Call>> Claimants(IEnumerable<Call> held) =>
+        from call in held
+        from first in Index.WithArguments(call).Take(1)
+        group call by first;
 
     /// <summary>
     /// For each scope, the latest attempt that has begun a wait which is still open.
@@ -211,7 +220,7 @@ internal sealed class Matcher
     /// <param name="inOrder">See <see cref="ClaimedInOrder"/>.</param>
     /// <param name="waits">See <see cref="NewestWaits"/>.</param>
     /// <param name="isQueued">See <see cref="Replay.Stall"/>.</param>
-    /// <param name="isContested">Another waiting call has the same name and arguments.</param>
+    /// <param name="isContested">Another waiting call competes for the same record.</param>
     public Recorded? EqualElsewhere(
         Call call,
         HashSet<Recorded> inOrder,

@@ -448,13 +448,12 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
         {
             return false;
         }
-        var counts = _held.CountBy(call => call.Identity).ToDictionary();
+        var contested = Matcher.Contested(_held);
         var inOrder = Matcher.ClaimedInOrder(_held);
         var waits = Matcher.NewestWaits(_open);
         return TakeEach(
             _held,
-            call =>
-                Matcher.EqualElsewhere(call, inOrder, waits, isQueued, counts[call.Identity] > 1)
+            call => Matcher.EqualElsewhere(call, inOrder, waits, isQueued, contested.Contains(call))
         );
     }
 

@@ -227,14 +227,8 @@ final class CallMatcher {
      * missing. If each branch waits for its own added step, those steps decide the order.
      */
     Set<Recorded> claimedInOrder(Collection<Call> held) {
-        Map<Recorded, List<Call>> claimants = new HashMap<>();
-        for (Call call : held) {
-            for (Recorded first : index.withArguments(call, 1)) {
-                claimants.computeIfAbsent(first, key -> new ArrayList<>()).add(call);
-            }
-        }
         Set<Recorded> inOrder = new HashSet<>();
-        for (List<Call> calls : claimants.values()) {
+        for (List<Call> calls : claimants(held)) {
             Set<Long> causes = new HashSet<>();
             calls.stream().filter(call -> call.scope == 0).forEach(call -> causes.add(call.cause));
             int count = calls.size();
@@ -246,6 +240,24 @@ final class CallMatcher {
             }
         }
         return inOrder;
+    }
+
+    /** The held calls that compete with another one for a record, in any scope. */
+    Set<Call> contested(Collection<Call> held) {
+        Set<Call> contested = new HashSet<>();
+        claimants(held).stream().filter(calls -> calls.size() > 1).forEach(contested::addAll);
+        return contested;
+    }
+
+    /** Groups the held calls by the first record that has their name and arguments. */
+    private Collection<List<Call>> claimants(Collection<Call> held) {
+        Map<Recorded, List<Call>> claimants = new HashMap<>();
+        for (Call call : held) {
+            for (Recorded first : index.withArguments(call, 1)) {
+                claimants.computeIfAbsent(first, key -> new ArrayList<>()).add(call);
+            }
+        }
+        return claimants.values();
     }
 
     /** For each scope, the latest attempt that has begun a wait which is still open. */
@@ -268,7 +280,7 @@ final class CallMatcher {
      *
      * @param inOrder the result of {@link #claimedInOrder}
      * @param waits the result of {@link #newestWaits}
-     * @param isContested whether another waiting call has the same name and arguments
+     * @param isContested whether another waiting call competes for the same record
      */
     Recorded equalElsewhere(
             Call call,

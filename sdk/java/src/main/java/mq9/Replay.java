@@ -15,7 +15,6 @@ import java.util.Queue;
 import java.util.Set;
 import java.util.TreeMap;
 import java.util.function.Function;
-import java.util.stream.Collectors;
 import java.util.stream.Stream;
 import mq9.CallMatcher.Pair;
 import mq9.CallMatcher.Stall;
@@ -384,14 +383,13 @@ final class Replay {
         if (next != 0 && isBlocked(next) && matcher.lockstep.isTimed) {
             return false;
         }
-        Map<List<Object>, Long> counts =
-                held.stream().collect(Collectors.groupingBy(Call::identity, Collectors.counting()));
+        Set<Call> contested = matcher.contested(held);
         Set<Recorded> inOrder = matcher.claimedInOrder(held);
         Map<Long, Long> waits = matcher.newestWaits(open);
         return takeEach(
                 held,
                 call -> {
-                    boolean isContested = counts.get(call.identity()) > 1;
+                    boolean isContested = contested.contains(call);
                     return matcher.equalElsewhere(call, inOrder, waits, isQueued, isContested);
                 });
     }
