@@ -621,6 +621,40 @@ async def first_of_wait(branches):
     return done.pop().result()
 
 
+async def first_in_list(branches):
+    await asyncio.wait(branches)
+    return branches[0].result()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_scoped", [False, True])
+@pytest.mark.parametrize("first_of", [first_of_as_completed, first_of_wait, first_in_list])
+async def test_added_step_gives_no_receipt_to_another_winner(first_of, is_scoped):
+    """A release delays the winner, and all branches end before the function acts on the race."""
+    bank, hotels, runs = Bank(), Bank(), count()
+
+    async def function(_, task):
+        is_released = next(runs) > 0
+
+        async def quote(hotel):
+            with task.branch(hotel) if is_scoped else nullcontext():
+                if is_released and hotel == "a":
+                    await task.step("check", len, hotel)
+                await task.step("quote", hotels.charge, hotel)
+                if hotel == "b":
+                    await task.step("confirm", repr, hotel)
+            return hotel
+
+        winner = await first_of([asyncio.create_task(quote(each)) for each in "ab"])
+        assert await task.step("book", bank.pay, new_api(), winner) == winner
+        await task.sleep("night", DAY_S)
+
+    is_race = first_of is not first_in_list
+    with pytest.raises(ScriptError, match="differs in") if is_race else nullcontext():
+        await simulate(function)
+    assert bank.paid == ["a"]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("first_of", [first_of_as_completed, first_of_wait])
 async def test_other_winner_in_a_branch_is_no_other_item(first_of):

@@ -2,6 +2,7 @@
 
 That is so if it makes a call after one of its branches has ended, while others still run. If I/O
 has chosen the winner, a changed argument may then name another winner, and not merely a new token.
+A release that delays a branch has the same effect, also after all branches have ended.
 
 A branch can act on a race of its own branches too. Its changed argument must not count as a new item.
 """
@@ -17,7 +18,8 @@ from typing import Any
 
 from mq9.client.inspection.stacks import Waiters, can_win, current_job
 from mq9.client.replay.calls import Call
-from mq9.client.replay.journal import STEP, Record
+from mq9.client.replay.journal import STEP
+from mq9.client.replay.machine import Replay
 
 
 @dataclass(slots=True)
@@ -27,6 +29,7 @@ class _Branches:
     tasks: set[asyncio.Task[Any]] = field(default_factory=set)
     jobs: set[Future[Any]] = field(default_factory=set)  # The jobs of thread pools.
     has_winner: bool = False  # A branch has ended since the last outcome of the sequence.
+    has_race: bool = False  # Such a branch has ended in a native race.
     has_late_winner: bool = False  # A branch has ended after I/O, in `wait` or `as_completed`.
     records_races: bool = False  # The sequence uses `task.first` or another explicit form.
 
@@ -50,6 +53,7 @@ class Races:
         self._waiters = Waiters()
         # The tasks that can learn the winner of a race which the first run has already begun.
         self._readers: set[asyncio.Task[Any]] = set()
+        self._has_added_call = False  # A branch has made a new call before a recorded one.
 
     def on_recorded_branch_call(self) -> None:
         """Note that a call of the current task has a record: the first run has come this far."""
@@ -93,31 +97,44 @@ class Races:
             sequences.append(sequence)
         return sequences
 
-    def on_branch_ended(self, task: asyncio.Task[Any], *, is_late_winner: bool) -> None:
+    def on_branch_ended(
+        self, task: asyncio.Task[Any], *, is_in_race: bool, is_late_winner: bool
+    ) -> None:
         parents, has_scope = self._parents.pop(task, ([], False))
         for parent in parents:
             parent.tasks.remove(task)
             parent.has_winner = True
+            parent.has_race |= is_in_race
             parent.has_late_winner |= is_late_winner and not has_scope
 
-    def on_outcome(self, scope: str) -> None:
-        """A sequence has received an outcome of its own, so no branch has woken it."""
-        if (branches := self._branches.get(scope)) is not None:
+    def on_outcome(self, call: Call, scope: str) -> None:
+        """A call has received its outcome. If it is in a sequence, no branch has woken that."""
+        self._has_added_call |= _follows_newer_call(call)
+        if call.in_sequence and (branches := self._branches.get(scope)) is not None:
             branches.poll_jobs()
-            branches.has_winner = branches.has_late_winner = False
+            branches.has_winner = branches.has_race = branches.has_late_winner = False
 
-    def follows_race(self, call: Call, scope: str, missing: Record | None) -> bool:
-        """Whether a call of a sequence acts on a race of its branches.
-
-        `missing` is the first recorded call that has not come.
-        """
+    def follows_race(self, call: Call, scope: str, replay: Replay) -> bool:
+        """Whether a call of a sequence acts on a race of its branches."""
         branches = self._branches[scope]
         if call.kind == STEP and not call.work:  # Only an explicit form has no function.
             self._branches[scope] = _Branches(records_races=True)
             return False
         branches.poll_jobs()
+        has_changed_code = self._has_added_call or replay.matcher.has_abandoned_records
+        if branches.has_race and has_changed_code:
+            return True
+        missing = replay.missing()
         is_of_branch = missing is not None and not (
             missing.in_sequence and missing.scope == call.scope
         )
         has_losers = bool(branches.tasks or branches.jobs) or is_of_branch
         return branches.has_late_winner or (branches.has_winner and has_losers)
+
+
+def _follows_newer_call(call: Call) -> bool:
+    """Whether the previous call of this branch was recorded later than this one."""
+    previous = call.follows.record if call.follows else None
+    if call.record is None or previous is None:
+        return False
+    return previous.began.id > call.record.began.id

@@ -37,7 +37,7 @@ from mq9.client.data.spans import is_tracing
 from mq9.client.inspection.joins import Joins
 from mq9.client.inspection.races import Races
 from mq9.client.inspection.source_blocks import is_in_except_clause
-from mq9.client.inspection.stacks import calling_line, has_finished_rival, is_raced
+from mq9.client.inspection.stacks import calling_line, can_win, has_finished_rival, is_raced
 from mq9.client.inspection.step_functions import Argument
 from mq9.client.inspection.timeouts import Timeouts
 from mq9.client.replay.journal import (
@@ -413,7 +413,7 @@ class Run:
             if not is_function:
                 self._races.on_branch_call(call, scope)
             if call.in_sequence:
-                call.raced = self._races.follows_race(call, scope, replay.missing())
+                call.raced = self._races.follows_race(call, scope, replay)
             elif self._races.may_name_winner(call):
                 call.forked = False  # Its race has received outcomes, so it has not just started.
 
@@ -448,9 +448,13 @@ class Run:
         self.timeouts.calls[task] = call
         if task is not self.link.function and task not in self.waits.branches:
             self.waits.branches.add(task)
-            task.add_done_callback(partial(self._on_branch_ended, has_rivals=is_raced(task)))
+            task.add_done_callback(
+                partial(self._on_branch_ended, has_rivals=is_raced(task), is_in_race=can_win(task))
+            )
 
-    def _on_branch_ended(self, task: asyncio.Task[Any], *, has_rivals: bool) -> None:
+    def _on_branch_ended(
+        self, task: asyncio.Task[Any], *, has_rivals: bool, is_in_race: bool
+    ) -> None:
         self.waits.branches.remove(task)
         del self.timeouts.calls[task]
         # A branch that ends long after the latest outcome has waited for something else. Beside
@@ -458,15 +462,16 @@ class Run:
         is_late = not (self.dispatcher.is_prompt or task.cancelled() or self.link.function_thread)
         if is_late and (has_rivals or self.waits.branches):
             self.replay.on_timing()
-        self._races.on_branch_ended(task, is_late_winner=is_late and has_rivals)
+        self._races.on_branch_ended(
+            task, is_in_race=is_in_race, is_late_winner=is_late and has_rivals
+        )
         if self.dispatcher.has_got_set or self.has_new_work:
             return
         if self.link.function is not None:
             self.dispatcher.has_got_set = has_finished_rival(task, self.link.function)
 
     def on_received(self, call: Call, branch: Branch) -> None:
-        if call.in_sequence:
-            self._races.on_outcome(branch.scope)
+        self._races.on_outcome(call, branch.scope)
 
     def locate(self, call: Call) -> None:
         """Note the line of the program that is making this call. A sealed task shows none."""
