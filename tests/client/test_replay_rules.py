@@ -650,7 +650,7 @@ async def test_added_step_gives_no_receipt_to_another_winner(first_of, is_scoped
         await task.sleep("night", DAY_S)
 
     is_race = first_of is not first_in_list
-    with pytest.raises(ScriptError, match="differs in") if is_race else nullcontext():
+    with pytest.raises(ScriptError, match="`invoice`") if is_race else nullcontext():
         await simulate(function)
     assert bank.paid == ["a"]
 

@@ -50,7 +50,7 @@ class Call:
     ordered: bool = False  # The branch that owns the scope makes the call.
     forked: bool = False  # The branch has inherited the cause, and has received no outcome.
     shuffled: bool = False  # The order of a set can have given the call another item.
-    raced: bool = False  # One branch of the sequence has just ended, and others still run.
+    raced: bool = False  # An argument can name the branch of its sequence that has ended first.
     # If something other than an outcome has woken the branch, this is how long that took.
     late_ms: int = 0
     site: str = ""  # The file and the line, for people.
