@@ -657,7 +657,8 @@ async def test_added_step_gives_no_receipt_to_another_winner(first_of, is_scoped
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first_of", [first_of_as_completed, first_of_wait])
-async def test_other_winner_in_a_branch_is_no_other_item(first_of):
+@pytest.mark.parametrize("make_api", [str, new_api], ids=["equal", "token"])
+async def test_other_winner_in_a_branch_is_no_other_item(first_of, make_api):
     """A queued branch elsewhere must not let a second booking pass the gate."""
     bank, runs = Bank(), count()
 
@@ -666,7 +667,7 @@ async def test_other_winner_in_a_branch_is_no_other_item(first_of):
         has_winner, limit = asyncio.Event(), asyncio.Semaphore(1)
 
         async def quote(hotel):
-            await task.step("quote", str, hotel)
+            await task.step("quote", Bank().pay, make_api(), hotel)
             if hotel != fastest:
                 await has_winner.wait()
                 await asyncio.to_thread(str)

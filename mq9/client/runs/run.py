@@ -472,6 +472,10 @@ class Run:
 
     def on_received(self, call: Call, branch: Branch) -> None:
         self._races.on_outcome(call, branch.scope)
+        is_replayed = record_of(call).began.id <= self.replay.journal.last
+        if is_replayed and not call.main:
+            # The call can have got its record after `begin`: by position, or at a stall.
+            self._races.on_recorded_branch_call()
 
     def locate(self, call: Call) -> None:
         """Note the line of the program that is making this call. A sealed task shows none."""
