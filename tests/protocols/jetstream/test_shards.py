@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.streams import Streams
 from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
 from tests.cluster.shard_layouts import ALL
@@ -83,6 +84,43 @@ def test_one_of_two_slots_of_a_shard_gets_a_subject(cluster: Moves) -> None:
     ]
     cluster.advance(1)
     assert sorted(body(each).get("error", {}).get("err_code", 0) for each in replies) == [0, 10065]
+
+
+def close_slot_during(cluster: Moves, call: str, name: str, config: Any = b"") -> dict[str, Any]:
+    """Return the reply to a change whose shard closes between its staging and its commit."""
+    slot = cluster.slot(f"$js.{name}")
+    replies = cluster.clients["b"].begin(f"$JS.API.STREAM.{call}.{name}", config)
+
+    def close_if_staged() -> None:
+        assert not replies
+        if cluster["a"].commits[slot].staged_bytes:
+            cluster.remove_leader(slot)
+        else:
+            cluster.loop.call_soon(close_if_staged)
+
+    close_if_staged()
+    cluster.run()
+    return body(replies)
+
+
+@pytest.mark.parametrize("next_leader", ["a", "c"])
+def test_stream_of_a_closing_shard_gets_publications(cluster: Moves, next_leader: str) -> None:
+    name = cluster.name_at("a", "T")
+    assert close_slot_during(cluster, "CREATE", name, {"name": name})["did_create"]
+    stored = [cluster.clients[node].begin(name, b"m") for node in "abc"]
+    cluster.run()
+    assert stored == [[], [], []]
+    cluster.elect(cluster.slot(f"$js.{name}"), next_leader)
+    cluster.advance(1)
+    assert sorted(body(each)["seq"] for each in stored) == [1, 2, 3]
+    assert create(cluster, "other", subjects=[name])["error"]["err_code"] == 10065
+
+
+def test_stream_deleted_in_a_closing_shard_frees_its_subject(cluster: Moves) -> None:
+    assert close_slot_during(cluster, "DELETE", cluster.name)["success"]
+    assert not cluster["b"].broker.parts[Directory].stream_of(b"x")
+    cluster.elect(cluster.stream_slot, "c")
+    assert create(cluster, "other", subjects=["x"])["did_create"]
 
 
 def test_a_request_loads_its_stream(cluster: Moves) -> None:

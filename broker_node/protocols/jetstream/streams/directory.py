@@ -276,21 +276,27 @@ class SlotDirectory:
 
     def set(self, name: str, subjects: Sequence[bytes], account: str = "") -> None:
         """Record the subjects of a stream whose creation or change is durable."""
-        if not self._is_closed:
-            self._own.streams[name] = tuple(subjects)
-            self._own.accounts[name] = account
-        if self._is_open:
+        self._own.streams[name] = tuple(subjects)
+        self._own.accounts[name] = account
+        if self._is_current():
             self._directory.route(name, tuple(subjects), account)
             self._on_changed()
 
     def remove(self, name: str) -> None:
         """Remove a stream whose deletion is durable."""
-        if not self._is_closed:
-            self._own.streams.pop(name, None)
-            self._own.accounts.pop(name, None)
-        if self._is_open:
+        self._own.streams.pop(name, None)
+        self._own.accounts.pop(name, None)
+        if self._is_current():
             self._directory.route(name, None)
             self._on_changed()
+
+    def _is_current(self) -> bool:
+        """Whether the directory uses this copy: from `open` until it has that of a successor.
+
+        A hand-over or a split closes the slot before its last commit. Clients get the confirmations
+        of that commit, so its changes must still reach the directory.
+        """
+        return self._directory.slots.get(self._own.slot) is self._own
 
     def describe(
         self,
