@@ -86,8 +86,8 @@ def test_one_of_two_slots_of_a_shard_gets_a_subject(cluster: Moves) -> None:
     assert sorted(body(each).get("error", {}).get("err_code", 0) for each in replies) == [0, 10065]
 
 
-def close_slot_during(cluster: Moves, call: str, name: str, config: Any = b"") -> dict[str, Any]:
-    """Return the reply to a change whose shard closes between its staging and its commit."""
+def close_slot_during(cluster: Moves, call: str, name: str, config: Any = b"") -> list[Any]:
+    """Return the replies to a change whose shard closes between its staging and its commit."""
     slot = cluster.slot(f"$js.{name}")
     replies = cluster.clients["b"].begin(f"$JS.API.STREAM.{call}.{name}", config)
 
@@ -100,13 +100,13 @@ def close_slot_during(cluster: Moves, call: str, name: str, config: Any = b"") -
 
     close_if_staged()
     cluster.run()
-    return body(replies)
+    return replies
 
 
 @pytest.mark.parametrize("next_leader", ["a", "c"])
 def test_stream_of_a_closing_shard_gets_publications(cluster: Moves, next_leader: str) -> None:
     name = cluster.name_at("a", "T")
-    assert close_slot_during(cluster, "CREATE", name, {"name": name})["did_create"]
+    assert body(close_slot_during(cluster, "CREATE", name, {"name": name}))["did_create"]
     stored = [cluster.clients[node].begin(name, b"m") for node in "abc"]
     cluster.run()
     assert stored == [[], [], []]
@@ -116,8 +116,18 @@ def test_stream_of_a_closing_shard_gets_publications(cluster: Moves, next_leader
     assert create(cluster, "other", subjects=[name])["error"]["err_code"] == 10065
 
 
+def test_stream_updated_in_a_closing_shard_gets_its_new_subject(cluster: Moves) -> None:
+    config = {"name": cluster.name, "subjects": ["new"]}
+    replies = close_slot_during(cluster, "UPDATE", cluster.name, config)
+    cluster.elect(cluster.stream_slot, "c")
+    cluster.advance(1)
+    assert body(replies)["config"]["subjects"] == ["new"]
+    assert cluster.clients["b"].put("new", b"m")["stream"] == cluster.name
+    assert create(cluster, "other", subjects=["x"])["did_create"]
+
+
 def test_stream_deleted_in_a_closing_shard_frees_its_subject(cluster: Moves) -> None:
-    assert close_slot_during(cluster, "DELETE", cluster.name)["success"]
+    assert body(close_slot_during(cluster, "DELETE", cluster.name))["success"]
     assert not cluster["b"].broker.parts[Directory].stream_of(b"x")
     cluster.elect(cluster.stream_slot, "c")
     assert create(cluster, "other", subjects=["x"])["did_create"]
