@@ -38,7 +38,10 @@ class Checkout:
         except ConnectionError as failure:
             raise mq9.RetryLater(1) from failure
         finally:
-            value, key = (token, "once") if self._argument == "token" else (status, status)
+            if self._argument == "token":
+                value, key = token, "once"
+            else:
+                value, key = status, status
             self.requested.append(value)
             step = mq9.StepOptions("report", key=key) if self._has_key else "report"
             receipt = await task.step(step, self.report, value)
@@ -48,7 +51,7 @@ class Checkout:
 @pytest.mark.parametrize("argument", ["token", "status"])
 async def test_new_token_and_new_status_both_pause(argument):
     checkout = Checkout(argument, has_key=False)
-    with pytest.raises(ScriptError, match="differs in `value`"):
+    with pytest.raises(ScriptError, match=r"paused.*differs in `value`"):
         await simulate(checkout.function)
     assert (checkout.requested, checkout.reported) == (["a", "b"], ["a"])
 
