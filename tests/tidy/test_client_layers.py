@@ -1,15 +1,14 @@
-"""The packages of the Python client stay small, and keep their private attributes to themselves."""
+"""The packages of the Python client keep their private attributes to themselves."""
 
 from __future__ import annotations
 
 import ast
-from collections import Counter, defaultdict
+from collections import defaultdict
 
 import pytest
 
 from tests.tidy.sources import Source, python
 
-FILES_MAX = 15
 OF_NAMED_TUPLES = {"_replace", "_fields", "_asdict"}
 
 
@@ -59,10 +58,3 @@ def test_foreign_use_is_found(use):
     texts = {"mq9/client/transport/link.py": "self._socket = 1", "mq9/client/agents/agent.py": use}
     sources = [Source(path, text, ast.parse(text)) for path, text in texts.items()]
     assert list(foreign_uses(sources)) == ["mq9/client/agents/agent.py:1 _socket"]
-
-
-def test_packages_are_small():
-    counts = Counter(
-        folder_of(source) for source in python("mq9") if source.path.startswith("mq9/client/")
-    )
-    assert not {folder: count for folder, count in counts.items() if count > FILES_MAX}

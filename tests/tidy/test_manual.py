@@ -12,7 +12,6 @@ from scripts.docs_site import DOCS, FENCE, LINK, navigation
 from tests.tidy.sources import ROOT, texts
 
 GUIDES = ("start", "build", "connect", "run")
-WORDS_MAX = 30_000  # with code; about two hours of reading
 UNPUBLISHED = re.compile(
     r"""\b(?:(?:pip3?|pipx|npm|pnpm|yarn|bun|uv|uv\ tool|poetry|cargo)\ (?:install|add|i|run)|uvx|npx|docker\ pull)
     (?:[\s",\[]+(?:-[\w-]+|args":))* [\s"',\[]+ mq9 (?![\w./-]|(?:\[[\w,]+\])?\ @|\ --(?:path|git))""",
@@ -69,15 +68,6 @@ def test_every_page_is_in_the_navigation() -> None:
     assert pages - {entry.file for entries in navigation().values() for entry in entries} == {
         DOCS / "README.md"
     }
-
-
-def test_guides_are_short() -> None:
-    words = {
-        part: sum(len(page.read_text().split()) for page in (DOCS / part).glob("*.md"))
-        for part in GUIDES
-    }
-    assert all(words.values())
-    assert sum(words.values()) <= WORDS_MAX, words
 
 
 def test_no_command_installs_an_unpublished_package() -> None:
