@@ -106,13 +106,14 @@ Add the level to the list below, and compare the level of the cluster with it wh
    of level 8 would reject the document.
    MEMBER_COMMANDS: meta nodes store and send a roster. Those of level 8 would drop it, and return
    to their --members.
+10. The level of release 0.9.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-FEATURE_LEVEL: Final = 9  # of this release
+FEATURE_LEVEL: Final = 10  # of this release
 OWNER_TOKENS: Final = 2
 ACCESS_DOCUMENT: Final = 2
 ACCOUNTS: Final = 2
