@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from mq9.bounds import internal_bound
+
 # --- Client connections ---------------------------------------------------------------------------
 #: same as nats-server; a longer line is an attack or a bug
 CONTROL_LINE_BYTES_MAX: Final = 4096
@@ -77,7 +79,7 @@ DESCRIPTORS_RESERVED: Final = 128
 # connections that wait until the broker accepts them; Linux permits no more by default
 ACCEPT_BACKLOG: Final = 4096
 # one for each connection; the broker empties a full cache
-ROUTE_CACHE_ENTRIES_MAX: Final = 65_536
+ROUTE_CACHE_ENTRIES_MAX: Final = internal_bound("route_cache_entries", 65_536)
 # the broker does not cache longer subjects, so that they cannot fill the memory
 ROUTE_CACHE_KEY_BYTES_MAX: Final = 128
 # enough for metric scrapers and a few people; clients need the file descriptors
@@ -164,7 +166,7 @@ GRANT_CHARS_MAX: Final = 2048
 # a broker tells the others at once when an account has used this part of its remaining quota
 QUOTA_REPORT_PARTS: Final = 16
 # things of a tenant that one request removes, so that its reply comes in time
-TENANT_REMOVALS_MAX: Final = 256
+TENANT_REMOVALS_MAX: Final = internal_bound("reply.tenant_removals", 256)
 
 # --- Content policy -------------------------------------------------------------------------------
 #: lines with different kinds have an expression each, with up to 8 MiB of memory
@@ -206,7 +208,7 @@ FETCH_MESSAGES_MAX: Final = 1000
 # same as the published protocol
 FETCH_MESSAGES_DEFAULT: Final = 100
 #: stored payload in one reply
-FETCH_BYTES_MAX: Final = 4 * 1024 * 1024
+FETCH_BYTES_MAX: Final = internal_bound("reply.fetch_bytes", 4 * 1024 * 1024, least=1024)
 # same as the published protocol
 FETCH_WAIT_MS_DEFAULT: Final = 500
 #: a client that wants to wait longer sends a new request
@@ -224,7 +226,7 @@ PATTERN_SCAN_MAX: Final = 4096
 # until a consumer looks for new mailboxes of its pattern; as long as a FETCH waits by default
 PATTERN_AGAIN_MS: Final = 500
 #: records that one QUERY examines; then it replies with the matches found so far
-QUERY_SCAN_MAX: Final = 100_000
+QUERY_SCAN_MAX: Final = internal_bound("reply.query_scan", 100_000, least=4)
 #: each new message is compared with all waiting requests; more readers can share a group
 WAITERS_PER_MAILBOX_MAX: Final = 1000
 #: so that one client cannot use all of the next limit
@@ -240,7 +242,7 @@ POSTPONED_WINDOW_BYTES_MAX: Final = 2048
 #: requests that wait for tasks, about 2 kB each: three for each of 60,000 callers of one user
 TASK_WAITERS_MAX: Final = 200_000
 # replies to such requests before the other clients have their turn: 3 to 5 ms
-TASK_REPLIES_PER_TURN: Final = 200
+TASK_REPLIES_PER_TURN: Final = internal_bound("task_replies_per_turn", 200)
 # the same for idle MQTT clients, each with a queue and a mailbox; others ask once a second
 FEEDS_MAX: Final = 1_000_000
 # MQTT clients that wait for one mailbox; each new message is compared with all
@@ -255,7 +257,7 @@ MQTT_QUEUE_WINDOW: Final = 1024
 # a message with QoS 0 waits this long for an earlier one that does not reach the queue
 MQTT_ORDER_WAIT_S: Final = 2.0
 # rows that all scans together read before the other clients have their turn: 3 to 5 ms
-SCAN_ROWS: Final = 1000
+SCAN_ROWS: Final = internal_bound("scan_rows", 1000, least=2)
 # and how long they may take, because rows with many headers take longer
 SCANS_S: Final = 0.003
 # a longer row counts as several, because its checksum takes longer
@@ -265,7 +267,7 @@ SCANS_PER_CONNECTION_MAX: Final = 1000
 # the same of all connections: 100 MB
 SCANS_MAX: Final = 100_000
 # pushed to one subscriber before the next subscriber is served
-PUSH_WINDOW_MESSAGES: Final = 128
+PUSH_WINDOW_MESSAGES: Final = internal_bound("push_window_messages", 128)
 # time until the broker claims messages for a group again after a disk error
 PUSH_RETRY_S: Final = 1.0
 # about as much as a healthy socket accepts at once
@@ -277,9 +279,9 @@ PUBLIC_ANNOUNCED_MAX: Final = 200_000
 #: waiting AGENT.WATCH and MAILBOX.WATCH requests on one broker; a change can wake them all
 WATCHERS_MAX: Final = 10_000
 #: agents or mailboxes in one reply to a watch; a leader reads them in about 5 ms
-WATCH_PAGE_ITEMS: Final = 128
+WATCH_PAGE_ITEMS: Final = internal_bound("reply.watch_page_items", 128)
 # a reply ends with the agent that reaches this size
-WATCH_PAGE_BYTES: Final = 1024 * 1024
+WATCH_PAGE_BYTES: Final = internal_bound("reply.watch_page_bytes", 1024 * 1024, least=64)
 #: changes that a broker keeps for watches, 10 MB; a watch that is further behind gets a snapshot
 WATCH_CHANGES_MAX: Final = 50_000
 #: agents on one page
@@ -341,9 +343,9 @@ GROUP_NAME_BYTES_MAX: Final = 256
 # a group that only waits for messages writes this rarely that it is in use
 GROUP_USE_STEP_S: Final = 3600
 # the broker stops counting the lag of a group here; a higher number has no further use
-GROUP_LAG_COUNT_MAX: Final = 10_000
+GROUP_LAG_COUNT_MAX: Final = internal_bound("reply.group_lag_count", 10_000, least=4)
 #: leased messages without an ACK; FETCH returns no more until the group acknowledges some
-UNACKED_PER_GROUP_MAX: Final = 100_000
+UNACKED_PER_GROUP_MAX: Final = internal_bound("reply.unacked_per_group", 100_000, least=8)
 #: a key is an identifier, and the broker stores it with every message
 KEY_BYTES_MAX: Final = 256
 #: a filter compares every tag of every message
@@ -391,17 +393,17 @@ TASK_GROUP_PAGE_MAX: Final = 1000
 #: messages that one ACK or TASK.UPDATE sends
 SENDS_MAX: Final = 100
 # of up to 128 tasks that one TASK.LIST examines: 100,000, as for a QUERY
-TASK_LIST_CHUNKS: Final = 782
+TASK_LIST_CHUNKS: Final = internal_bound("reply.task_list_chunks", 782)
 # the same for TASK.COUNT and TASK.BULK, which must reply in time also on a busy broker
-TASK_SEARCH_CHUNKS: Final = 64
+TASK_SEARCH_CHUNKS: Final = internal_bound("reply.task_search_chunks", 64)
 #: of the input of a task in a list: one line
 INPUT_PREVIEW_CHARS: Final = 120
 #: the largest groups of failed tasks that TASK.COUNT reports
 ERROR_GROUPS_MAX: Final = 50
 # that one TASK.BULK changes
-BULK_BATCH_TASKS: Final = 200
+BULK_BATCH_TASKS: Final = internal_bound("reply.bulk_batch_tasks", 200)
 # that the cursor of an ordered TASK.BULK carries, in about 110 KiB
-BULK_QUEUE_TASKS: Final = 2000
+BULK_QUEUE_TASKS: Final = internal_bound("reply.bulk_queue_tasks", 2000, least=2)
 #: tasks for which a bulk operation says why it has failed; it counts the others
 BULK_FAILURES_SHOWN: Final = 20
 #: names that a task shows as its running steps
@@ -445,7 +447,7 @@ SUBTASK_CHECK_S: Final = 3600
 # changes of the state of each task in a tree: about ten attempts or questions
 TREE_TIMES_KEPT: Final = 32
 # then a reply with nodes or questions ends; it has room for 1000 usual nodes
-TREE_PAGE_BYTES: Final = 512 * 1024
+TREE_PAGE_BYTES: Final = internal_bound("reply.tree_page_bytes", 512 * 1024, least=64)
 #: stored steps of one task; each later run reads all of them
 TASK_STEPS_MAX: Final = 50_000
 # items of one fan-out that run in threads at the same time; systems limit the threads of a process
@@ -465,7 +467,7 @@ STEP_OVERDRAFT_BYTES: Final = 1024 * 1024
 # steps or signals in one reply
 STEP_PAGE_MAX: Final = 1000
 # then such a reply ends
-STEP_PAGE_BYTES: Final = 512 * 1024
+STEP_PAGE_BYTES: Final = internal_bound("reply.step_page_bytes", 512 * 1024, least=64)
 #: signals of one task; each later run reads all of them
 TASK_SIGNALS_MAX: Final = 10_000
 #: names of signals that a task waits for at once; the record of the task contains them
@@ -585,13 +587,13 @@ STREAM_DESCRIPTION_BYTES_MAX: Final = 4096
 #: headers of one message; same as nats-server
 STREAM_HEADER_BYTES_MAX: Final = 65_535
 # messages that one step of a stream reads or removes: about 3 ms
-STREAM_STEP_ROWS: Final = 250
+STREAM_STEP_ROWS: Final = internal_bound("stream_step_rows", 250, least=2)
 # the same for large messages
-STREAM_STEP_BYTES: Final = 4 * 1024 * 1024
+STREAM_STEP_BYTES: Final = internal_bound("stream_step_bytes", 4 * 1024 * 1024, least=64)
 # subjects or deleted sequences in one STREAM.INFO; same as nats-server for subjects
 STREAM_INFO_ENTRIES_MAX: Final = 100_000
 # messages that one publication or one step removes: about 8 ms
-STREAM_REMOVED_ROWS: Final = 500
+STREAM_REMOVED_ROWS: Final = internal_bound("stream_removed_rows", 500, least=2)
 # a condition with wildcards that needs more steps takes turns: 5,000 subjects, 10 ms
 STREAM_CONDITION_STEPS_MAX: Final = 20
 # subjects in one STREAM.INFO; the client asks again for the rest
@@ -603,13 +605,13 @@ STREAM_POSITIONS_MAX: Final = 1024
 #: times that sources, or `republish`, pass one message on to another stream
 STREAM_COPY_HOPS_MAX: Final = 8
 # messages that a mirror or a source reads at once; the last one can exceed this
-STREAM_COPY_BYTES: Final = 256 * 1024
+STREAM_COPY_BYTES: Final = internal_bound("stream_copy_bytes", 256 * 1024, least=64)
 # a request of a mirror or a source waits this long for a new message
 STREAM_COPY_WAIT_S: Final = 2.0
 # pause of a mirror or a source whose origin is missing, or whose stream is full
 STREAM_COPY_RETRY_S: Final = 0.5
 # messages that one step of a purge only counts: 2 ms, or 10 ms if all subjects differ
-STREAM_CUT_ROWS: Final = 2000
+STREAM_CUT_ROWS: Final = internal_bound("stream_cut_rows", 2000, least=2)
 #: of one atomic batch; same as nats-server
 STREAM_BATCH_MESSAGES_MAX: Final = 1000
 #: of one atomic batch, which is one commit
@@ -829,7 +831,7 @@ JOURNAL_BYTES: Final = 32 * 1024 * 1024
 # of commits that are not in LMDB yet; the more there are, the more rows share a page
 RECENT_BYTES_MAX: Final = 2 * 1024 * 1024
 # the same in rows; limits how long LMDB needs for them
-RECENT_ROWS_MAX: Final = 8192
+RECENT_ROWS_MAX: Final = internal_bound("recent_rows", 8192, least=16)
 # replaces RECENT_BYTES_MAX while the disk has little free space
 RECENT_BYTES_MIN: Final = 256 * 1024
 # "little", besides the reserve: LMDB may need a new page for each row
@@ -903,7 +905,7 @@ AUDIT_BYTES_MAX: Final = 1024 * 1024 * 1024
 # a reader decodes a row in 1 ms
 AUDIT_EVENTS_PER_ROW: Final = 1000
 # in one request of a broker without storage: about 1 MB with the longest subjects
-AUDIT_EVENTS_PER_RELAY: Final = 250
+AUDIT_EVENTS_PER_RELAY: Final = internal_bound("audit_events_per_relay", 250)
 # wait on a broker without storage, usually 5 MB; the log gets the number of others
 AUDIT_EVENTS_RELAYED_MAX: Final = 20_000
 # events without a change wait this long for the commit of a change
@@ -1004,7 +1006,7 @@ META_CLIENTS_REMEMBERED_MAX: Final = 4096
 # the meta node applies this many floors in one step of 16 ms
 META_FLOORS_PER_COMMAND_MAX: Final = 10_000
 # floors in one GetOffsets message
-META_FLOORS_PER_CHUNK: Final = 2_000
+META_FLOORS_PER_CHUNK: Final = internal_bound("meta_floors_per_chunk", 2_000)
 # changes of the leading meta process that a view lists; a broker that has missed more counts as
 # behind
 META_RUNS_MAX: Final = 64
@@ -1039,7 +1041,7 @@ SLOT_LOG_ENTRIES_MAX: Final = 20_000
 # values sent in one step to a replica that is behind; more are sent in parts
 REPAIR_BYTES_MAX: Final = 16 * 1024 * 1024
 # rows in one part of a snapshot; the leader reads them in one step
-COPY_ROWS: Final = 1000
+COPY_ROWS: Final = internal_bound("copy_rows", 1000)
 # the same in bytes
 COPY_BYTES: Final = 1024 * 1024
 #: a copy, move, split, merge or hand-over without progress for so long is reported as a problem
@@ -1065,7 +1067,7 @@ BACKUP_PAUSE_S_MAX: Final = 1.5
 # after this time without enough replicas, waiting clients receive an error and can retry
 UNCOMMITTED_S_MAX: Final = 5.0
 # envelopes in one batch; the receiver processes them in a few milliseconds
-PEER_BATCH_ENVELOPES_MAX: Final = 1000
+PEER_BATCH_ENVELOPES_MAX: Final = internal_bound("peer_batch_envelopes", 1000)
 # the same for large envelopes
 PEER_BATCH_BYTES_MAX: Final = 1024 * 1024
 # unsent bytes to a peer that does not read; with more, the link is closed
@@ -1102,9 +1104,9 @@ FORWARD_WAITING_BYTES_MAX: Final = 8 * 1024 * 1024
 # requests in progress at other brokers, including those that wait
 FORWARDS_MAX: Final = WAITERS_MAX + TASK_WAITERS_MAX
 # messages that a slot sends to another slot in one request
-TRANSFER_MESSAGES_MAX: Final = 256
+TRANSFER_MESSAGES_MAX: Final = internal_bound("transfer_messages", 256)
 # the same in bytes: requests of many slots may wait for the same new leader
-TRANSFER_BYTES_MAX: Final = 64 * 1024
+TRANSFER_BYTES_MAX: Final = internal_bound("transfer_bytes", 64 * 1024, least=64)
 # messages of a slot on their way to another; with more, clients must retry
 TRANSFERS_WAITING_MAX: Final = 10_000
 # pushed across brokers and not known to be flushed: one round trip of data
@@ -1167,7 +1169,7 @@ MQTT_PACKET_ITEMS_MAX: Final = 1024
 # each subscription adds so many to SUBSCRIPTION_TOKENS_MAX; Home Assistant needs 3 to 5
 MQTT_LEVELS_PER_FILTER: Final = 8
 # consecutive publications that are processed together: about one turn of a connection
-MQTT_RUN_MAX: Final = 256
+MQTT_RUN_MAX: Final = internal_bound("mqtt_run", 256)
 #: the specification demands 23; clients use UUIDs and host names
 MQTT_CLIENT_ID_BYTES_MAX: Final = 256
 #: publications of one client that wait for their confirmation; a commit serves hundreds
@@ -1187,7 +1189,7 @@ MQTT_FILTER_LEVELS_MAX: Final = 128_000
 #: on disk, of all users: ten million small messages; they need no memory
 MQTT_RETAINED_BYTES_MAX: Final = 4 * 1024**3
 # retained messages that are read for a client at once; the last one can exceed this
-MQTT_RETAINED_PAGE_BYTES: Final = 256 * 1024
+MQTT_RETAINED_PAGE_BYTES: Final = internal_bound("mqtt_retained_page_bytes", 256 * 1024, least=64)
 # first pause if the retained messages cannot be read, for example without a leader
 MQTT_RETAINED_RETRY_S: Final = 1.0
 
@@ -1225,7 +1227,7 @@ AMQP_CHANNELS_MAX: Final = 2047
 # publications and acknowledgements of one connection in progress; then it is not read
 AMQP_UNCONFIRMED_MAX: Final = 4096
 # messages that are stored or fetched together: about one turn of a connection
-AMQP_RUN_MAX: Final = 256
+AMQP_RUN_MAX: Final = internal_bound("amqp_run", 256)
 # pause before a fetch or an acknowledgement is tried again, for example without a leader
 AMQP_RETRY_S: Final = 0.5
 #: of one exchange, whose leader has them in memory
@@ -1267,7 +1269,7 @@ KAFKA_BATCHES_BYTES_MAX: Final = 128 * 1024 * 1024
 #: more would hardly fit into the headers of a message
 KAFKA_RECORD_HEADERS_MAX: Final = 1000
 # of a batch, before other clients have their turn
-KAFKA_STEP_RECORDS: Final = 500
+KAFKA_STEP_RECORDS: Final = internal_bound("kafka_step_records", 500)
 #: a mailbox knows the next sequence of a silent producer; same as Kafka
 KAFKA_PRODUCER_KEPT_S: Final = 86_400
 #: batches wait for a missing one; clients repeat a request after 30 s, and give up after 120 s

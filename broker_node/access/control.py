@@ -28,6 +28,7 @@ from mq9.access.policy import ANONYMOUS, OPERATOR, Policy
 from mq9.access.principal import NO_ACCOUNT, Author, Credentials, Identity, Principal
 from mq9.access.quotas import NO_QUOTA, Quota, Terms
 from mq9.access.tenants import ACCOUNT_PREFIX, GROUP_PREFIX, NO_TENANT, Names, first_word
+from mq9.bounds import internal_bound
 from mq9.clock import Clock
 from mq9.disk import sync_file
 from mq9.errors import RETRY_AFTER, Mq9Error, error
@@ -42,8 +43,10 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("mq9.access")
 
-_DECISIONS_MAX: Final = 1024  # of one client; more are rare, and the first ones are then forgotten
-_SHAPES_MAX: Final = 64  # of one client: see `Grants.shape`
+# of one client; more are rare, and the first ones are then forgotten
+_DECISIONS_MAX: Final = internal_bound("access.control.decisions", 1024)
+# of one client: see `Grants.shape`
+_SHAPES_MAX: Final = internal_bound("access.control.shapes", 64)
 
 # Among the groups of an `Author` that has a `user` line. Without it, a removed user would look like a user of OAuth.
 _IN_DOCUMENT: Final = "$document"

@@ -21,13 +21,15 @@ from typing import Final, NamedTuple
 from broker_node.access.control import AccessControl, Need
 from broker_node.base.timers import RUN_MAX, Timer, TimerHeap
 from mq9.access.principal import Author
+from mq9.bounds import internal_bound
 from mq9.clock import Clock
 from mq9.protocol.address import HIDDEN
 
 log = logging.getLogger("mq9.access")
 
 SHOWN_MAX: Final = 100  # in one reply
-_CHECKS_PER_TURN: Final = 20  # each can resume its activity
+# each can resume its activity
+_CHECKS_PER_TURN: Final = internal_bound("access.stops.checks_per_turn", 20)
 _LOG_PAUSE_S: Final = 1.0  # one change of the grants can stop thousands of consumers
 # the log contains no address
 _MAILBOX: Final = re.compile(r"( may not (?:send|receive|manage) )(?!\$js\.)\S+")

@@ -27,6 +27,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from broker_node.base.loops import read_mixed, read_publications
+from mq9.bounds import internal_bound
 from mq9.limits import CONNECT_BYTES_MAX, CONTROL_LINE_BYTES_MAX, HEADERS_BYTES_MAX
 from mq9.nats.frames import (
     CONNECT_FIRST,
@@ -58,7 +59,7 @@ WRONG_PORT: Final = (
     "this port is for NATS clients: start the broker with --amqp-port, and connect AMQP clients "
     "there"
 )
-BURST_MAX: Final = 256  # publications in one list
+BURST_MAX: Final = internal_bound("clients.parser.burst", 256, least=2)  # publications in one list
 _PING: Final = Ping()
 _PONG: Final = Pong()
 

@@ -22,6 +22,7 @@ from broker_node.base.scans import Scan, ScanQueue
 from broker_node.commands.cursors import decode_cursor, encode_cursor
 from broker_node.commands.gate import authorize
 from broker_node.commands.request import Broker, Request
+from mq9.bounds import internal_bound
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error
 from mq9.limits import FETCH_WAIT_MS_MAX, WATCH_PAGE_ITEMS, WATCHERS_MAX
@@ -29,7 +30,8 @@ from mq9.protocol.replies import success
 from mq9.protocol.requests import bounded, decode
 from mq9.shares import Shares
 
-_CHANGES_PER_STEP: Final = 1000  # A request examines this many before others have their turn.
+# A request examines this many before others have their turn.
+_CHANGES_PER_STEP: Final = internal_bound("commands.watches.changes_per_step", 1000)
 _ROWS_PER_STEP: Final = 16  # A step counts as this many rows in the queue of scans.
 
 # It gets an error, or the members of a page and the position of the next one, empty at the end.

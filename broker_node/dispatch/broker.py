@@ -97,6 +97,7 @@ from broker_node.storage.s3_archive import S3Objects
 from broker_node.storage.timekeeper import open_timekeeper
 from broker_node.v1.directory import PublicDirectory
 from mq9.access.principal import Author
+from mq9.bounds import internal_bound
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, NotLoaded, error
 from mq9.features import AGENT_INSTANCES, AGENT_LEASES, HELD_NAMES
@@ -114,7 +115,8 @@ from mq9.settings import Settings
 log = logging.getLogger("mq9.broker")
 
 _subject_of: Final = attrgetter("subject")
-_ROUTES_MAX: Final = 65_536  # subjects whose route is cached
+# subjects whose route is cached
+_ROUTES_MAX: Final = internal_bound("dispatch.broker.routes", 65_536)
 # Each request tests its scope, and a global is faster to look up than a member of an enum.
 _ADDRESS_AND_ID, _BROKER = Scope.ADDRESS_AND_ID, Scope.BROKER
 _NO_SLOT: Final = -1  # for a burst whose messages belong to different slots

@@ -34,6 +34,7 @@ from broker_node.registry.requests import DiscoverParams, status_matches
 from broker_node.registry.roster import HEARTBEATS_MISSED_MAX, SILENT_MS, Roster, instance_of
 from broker_node.registry.roster import UNAVAILABLE as UNAVAILABLE  # noqa: PLC0414  # with the other statuses
 from broker_node.registry.visibility import Rule, Visibility
+from mq9.bounds import internal_bound
 from mq9.limits import AGENT_GONE_S, AGENT_RECONNECT_S
 from mq9.shares import Shares
 
@@ -43,7 +44,7 @@ UNKNOWN: Final = "unknown"
 OFFLINE: Final = "offline"
 DEADLINES_MIN: Final = 1024
 # sets of visible agents that the table keeps up to date; each costs about 1 µs for each REGISTER
-SELECTIONS_MAX: Final = 32
+SELECTIONS_MAX: Final = internal_bound("registry.agents.selections", 32)
 SELECTION_KEPT_MIN: Final = 500  # it keeps only the sets for which it had to examine so many agents
 # the low bits of `Agent.order`, which distinguish agents of the same millisecond
 ORDER_BITS: Final = 20

@@ -40,6 +40,7 @@ from broker_node.registry.vector_records import (
     vectors_of,
 )
 from broker_node.storage.interface import Store
+from mq9.bounds import internal_bound
 
 # texts embedded between two checks for new jobs: about a quarter of a second
 TEXTS_PER_STEP: Final = 64
@@ -48,7 +49,7 @@ TEXTS_AT_ONCE: Final = 32
 # texts beyond those, for which a whole group of registrations waits: about a second
 FURTHER_TEXTS_MAX: Final = 192
 # agents that a load adds between two checks for new jobs: 50 ms, or 0.4 s without stored terms
-LOAD_PER_STEP: Final = 2000
+LOAD_PER_STEP: Final = internal_bound("registry.indexer.load_per_step", 2000)
 # cards whose terms are stored between two checks for new jobs: about 20 ms
 TERMS_PER_STEP: Final = 64
 # if a load leaves at most this many agents without vectors, searches wait for them: 1 s

@@ -28,10 +28,11 @@ from broker_node.registry.pulses import GAP_MS_MIN, NEVER_MS, Lease, Pulse, Rene
 from broker_node.registry.records import PulseRow, Registration, Report, pulse_key
 from broker_node.registry.roster import HEARTBEATS_MISSED_MAX, instance_of
 from mq9.access.principal import Author
+from mq9.bounds import internal_bound
 from mq9.clock import Clock
 from mq9.errors import Mq9Error
 
-_VISITS_PER_TURN: Final = 200
+_VISITS_PER_TURN: Final = internal_bound("registry.liveness.visits_per_turn", 200)
 # After this time, a loaded agent without a sign of life is silent, however rare its heartbeats.
 _RESUMED_MS_MAX: Final = 600_000
 

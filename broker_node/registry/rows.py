@@ -47,12 +47,13 @@ from broker_node.registry.requests import AgentBody
 from broker_node.registry.roster import Instance, Roster
 from broker_node.storage.interface import Batch, Store, Table
 from mq9 import limits
+from mq9.bounds import internal_bound
 from mq9.errors import StorageError, error
 
 log = logging.getLogger("mq9.registry")
 
-ROWS_PER_SCAN = 1000
-BYTES_PER_SCAN = 16 * 1024 * 1024
+ROWS_PER_SCAN: Final = internal_bound("registry.rows.rows_per_scan", 1000)
+BYTES_PER_SCAN: Final = internal_bound("registry.rows.bytes_per_scan", 16 * 1024 * 1024, least=64)
 
 _encode: Final = msgspec.json.Encoder().encode
 

@@ -27,6 +27,7 @@ from broker_node.storage.downloads import Downloads, OnLoaded
 from broker_node.storage.interface import Row, Store, Table
 from broker_node.storage.layout import TIERS, archive_content_key, tier_range, unpack_message_key
 from broker_node.storage.records import VERSION, seal, unpack_message, unseal
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, NotLoaded, StorageError, error
 from mq9.limits import ARCHIVE_CACHE_BYTES, ARCHIVE_CONTENT_BYTES_MAX
 
@@ -35,7 +36,7 @@ log = logging.getLogger("mq9.archive")
 _DIGEST_BYTES: Final = 16
 # The memory of one cached message in addition to its record: its id, and the end of its record.
 _ID_BYTES: Final = 100
-_BLOCKS_PER_READ: Final = 4
+_BLOCKS_PER_READ: Final = internal_bound("storage.archive.blocks_per_read", 4)
 _ID: Final = struct.Struct(">Q")
 
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from mq9.bounds import internal_bound
 from mq9.cli import exits, output
 from mq9.cli.agent_files import DefinitionReader, FoundDefinition, Problem
 from mq9.cli.pipeline import async_iterator, pipelined
@@ -22,7 +23,8 @@ if TYPE_CHECKING:
     from mq9.cli.command import Session
     from mq9.client.client import Client
 
-WINDOW: Final = 64  # registrations that run at the same time
+# registrations that run at the same time
+WINDOW: Final = internal_bound("cli.agent_load.window", 64)
 # times --timeout: the broker replies when its language model has read all agents that arrived
 # before
 PATIENCE: Final = 12

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import click
 
+from mq9.bounds import internal_bound
 from mq9.cli import output
 from mq9.cli.command import Session, command
 from mq9.cli.fetch import FromTime
@@ -18,7 +19,8 @@ if TYPE_CHECKING:
 app = click.Group()
 
 POLL_S: Final = 1.0
-CONCURRENT_MAX: Final = 16  # requests at the same time: a cluster has 256 partitions
+# requests at the same time: a cluster has 256 partitions
+CONCURRENT_MAX: Final = internal_bound("cli.audit.concurrent", 16)
 
 
 @command(app, "audit")

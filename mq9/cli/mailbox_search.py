@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
+from mq9.bounds import internal_bound
 from mq9.cli.parameters import argument
 from mq9.errors import error
 
 if TYPE_CHECKING:
     from mq9.client.client import Client
 
-PAGE: Final = 100
+PAGE: Final = internal_bound("cli.mailbox_search.page", 100)
 
 AddressOrAll = Annotated[
     str | None, argument("Mailbox address; default: all mailboxes, for operators and tenants.")

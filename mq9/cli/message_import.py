@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Final
 
+from mq9.bounds import internal_bound
 from mq9.cli import output
 from mq9.cli.message_files import with_own_file
 from mq9.cli.message_lines import OPTION_HEADERS, parse_message
@@ -26,7 +27,7 @@ from mq9.client.requests.commands import EncodedMessage
 from mq9.errors import Mq9Error, RequestError, error
 from mq9.limits import DEDUP_WINDOW_S_DEFAULT
 
-SCHEDULE_LINES: Final = 1000
+SCHEDULE_LINES: Final = internal_bound("cli.message_import.schedule_lines", 1000)
 # enough for a slow disk, and few enough for the deadline of the requests
 WAITING_LINES_MAX: Final = 4000
 BEGINNING_BYTES: Final = 65_536  # files with the same beginning are versions of one file

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from typing import TypeVar
+from typing import Final, TypeVar
+
+from mq9.bounds import internal_bound
 
 Item = TypeVar("Item")
 
-WINDOW = 256  # lines that are sent at the same time
+WINDOW: Final = internal_bound("cli.pipeline.window", 256)  # lines that are sent at the same time
 
 
 async def pipelined(

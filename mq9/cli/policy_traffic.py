@@ -12,6 +12,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from mq9.bounds import internal_bound
 from mq9.cli import output
 from mq9.cli.policy_trial import Item
 from mq9.cli.task_steps import ARRIVAL, StepReader
@@ -23,7 +24,7 @@ from mq9.client.tasks.task import Task
 from mq9.errors import Mq9Error, UnavailableError
 from mq9.limits import POLICY_SEARCH_BYTES_MAX
 
-_EVENTS_PER_REQUEST: Final = 100
+_EVENTS_PER_REQUEST: Final = internal_bound("cli.policy_traffic.events_per_request", 100)
 
 
 async def stored_items(client: Client, address: str) -> AsyncIterator[Item]:

@@ -11,12 +11,13 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from mq9.bounds import internal_bound
 from mq9.errors import error
 
 if TYPE_CHECKING:
     from asyncio import Future
 
-READ_BYTES: Final = 262_144
+READ_BYTES: Final = internal_bound("cli.standard_input.read_bytes", 262_144, least=3)
 ENCODING_BYTES: Final = 4  # the first characters of a text show its encoding
 BEGINNING_S: Final = 1.0  # a program may write one line now, and the next one tomorrow
 

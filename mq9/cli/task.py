@@ -7,10 +7,11 @@ import sys
 import time
 from collections.abc import AsyncIterator
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import click
 
+from mq9.bounds import internal_bound
 from mq9.cli import (
     output,
     task_repair,
@@ -83,7 +84,7 @@ groups = Verbs("group", help="Follow, answer or cancel a task group from `mq9 ta
 app.add_command(groups)
 
 INPUT_CHARS = 40  # in a row
-PAGE = 1000  # tasks in one reply
+PAGE: Final = internal_bound("cli.task.page", 1000)  # tasks in one reply
 
 GroupId = Annotated[str, argument("The id from `mq9 task submit-many`: ADDRESS/GROUP.")]
 Tags = Annotated[tuple[str, ...], option("--tag", "-t", help="Searchable tag; can be repeated.")]

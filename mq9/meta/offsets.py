@@ -12,13 +12,15 @@ from typing import Final
 
 import msgspec
 
+from mq9.bounds import internal_bound
 from mq9.meta.client import MetaClient
 from mq9.protocol.address import HIDDEN
 from mq9.protocol.priority import NAMES
 from mq9.v1 import meta_pb2 as meta
 
 SLOTS_PER_READ: Final = 32  # at the same time; each one is a request to the meta service
-MAILBOXES_PER_LOOKUP: Final = 200  # their ids must fit into a URL
+# their ids must fit into a URL
+MAILBOXES_PER_LOOKUP: Final = internal_bound("meta.offsets.mailboxes_per_lookup", 200)
 
 
 class MailboxNames(msgspec.Struct):

@@ -44,12 +44,13 @@ from broker_node.storage.layout import (
 )
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.records import seal, unpack_state, unseal
+from mq9.bounds import internal_bound
 from mq9.errors import StorageError, error
 from mq9.limits import SLOTS
 
 log = logging.getLogger("mq9.cluster")
 
-_ROWS: Final = 10_000  # in one batch
+_ROWS: Final = internal_bound("cluster.conversion.rows", 10_000)  # in one batch
 _BYTES: Final = 16 * 1024 * 1024
 _FIRST_OFFSET: Final = 1  # of the logs
 _ALL_MAILBOXES: Final = pack_u64(ids_scope(None))  # begins the IDS rows that all mailboxes share

@@ -24,6 +24,7 @@ from broker_node.cluster.replication.host import Changes
 from broker_node.mailbox.model import GroupRow
 from broker_node.storage.layout import SEQUENCE_BITS, unpack_u64
 from broker_node.storage.records import unseal
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error
 from mq9.limits import META_FLOORS_PER_COMMAND_MAX
 from mq9.v1 import meta_pb2 as meta
@@ -37,7 +38,7 @@ REPORT_INTERVAL_S: Final = 2.0
 # Further changes are dropped. The next change of a group replaces the dropped one.
 _WAITING_MAX: Final = 8 * META_FLOORS_PER_COMMAND_MAX
 # The groups in one request. Decoding them holds the event loop for about two milliseconds.
-_PER_REQUEST: Final = 500
+_PER_REQUEST: Final = internal_bound("cluster.offset_reporter.per_request", 500)
 # Each key begins with the id of a mailbox, and this id begins with the slot.
 _MAILBOX_ID_BYTES: Final = 8
 _SLOT_BYTES: Final = 2

@@ -50,12 +50,13 @@ from broker_node.cluster.replication.spans import (
 from broker_node.cluster.view import PeerLink
 from broker_node.storage.interface import TABLE_COUNT, Table
 from broker_node.storage.layout import sequence_key, shard_range
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, StorageError
 from mq9.v1 import peer_pb2 as peer
 
 log = logging.getLogger("mq9.cluster")
 
-_DELETED_ROWS_MAX: Final = 5000  # in one commit
+_DELETED_ROWS_MAX: Final = internal_bound("cluster.follower.deleted_rows", 5000)  # in one commit
 _ACCEPTED: Final = peer.AppendAck.ACCEPTED
 _KNOWN_TABLES: Final = frozenset(range(TABLE_COUNT))
 _WIPED_TABLES: Final = (*SLOT_TABLES, Table.SLOT_LOG)

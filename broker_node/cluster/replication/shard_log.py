@@ -38,6 +38,7 @@ from broker_node.base.loops import pack_slot_row, stage_entry
 from broker_node.storage.interface import Batch, Changes, Store, Table
 from broker_node.storage.layout import pack_u64, shard_range, slot_range, unpack_u64
 from broker_node.storage.records import seal, unseal
+from mq9.bounds import internal_bound
 from mq9.errors import StorageError
 from mq9.limits import (
     SHARD_LOG_BYTES_MAX,
@@ -54,7 +55,8 @@ History = list[tuple[int, int]]  # (epoch, its first offset), ascending
 _LOG: Final = struct.Struct(">HQ")  # the key of a SLOT_LOG row: slot, offset
 _HISTORY_MAX: Final = 64  # No replica is so far behind that it needs older epochs.
 _CHUNK_ROWS, _CHUNK_BYTES = 1000, 64 * 1024  # of the log, in one read
-_WINDOW_OFFSETS: Final = 64  # A start reads the log backwards in steps of this size.
+# A start reads the log backwards in steps of this size.
+_WINDOW_OFFSETS: Final = internal_bound("cluster.shard_log.window_offsets", 64)
 # One new entry removes at most so many surplus entries, so that their number falls in small steps.
 _DROPS_MAX: Final = 100
 _SLOT: Final = Table.SLOT  # Reading a member of an enum is slow.

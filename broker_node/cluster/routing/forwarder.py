@@ -75,6 +75,7 @@ from broker_node.commands.handlers.msg_send import MixedSendBurst, SendBurst
 from broker_node.commands.request import Request
 from broker_node.pubsub.client import Client
 from broker_node.registry.clients import Presence
+from mq9.bounds import internal_bound
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, error
 from mq9.features import ENDED_FORWARDS, FORWARDED_RUNS, SHARDS, SILENT_WORKERS
@@ -90,7 +91,7 @@ INTERNAL_WAIT_S: Final = 1.0
 # From this many consecutive SENDs to one mailbox, a row of their own costs less than a mixed row.
 _SAME_MAILBOX_MIN: Final = 8
 # More bursts in one row would save nothing, and a rejected message is searched among them.
-_ROW_BURSTS_MAX: Final = 64
+_ROW_BURSTS_MAX: Final = internal_bound("cluster.forwarder.row_bursts", 64)
 # An ordinary long poll is smaller than this, even with the longest address.
 _LONG_POLL_BYTES: Final = 1024
 _NO_INBOX: Final = b"$mq9.IN.DONE"  # a reply subject whose replies no client gets

@@ -15,10 +15,12 @@ from typing import Any, Final, NamedTuple
 from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.cluster.view import PeerLink
+from mq9.bounds import internal_bound
 from mq9.clock import Clock
 
 TURN_S: Final = 0.05  # the time for rows in one iteration of the event loop
-ROWS_AT_ONCE: Final = 256  # between two readings of the clock
+# between two readings of the clock
+ROWS_AT_ONCE: Final = internal_bound("cluster.link_backlog.rows_at_once", 256)
 # The used time is reset only when it exceeds this. A smaller amount is carried over to the next
 # iteration, which saves a callback in each iteration.
 _CARRIED_OVER_S_MAX: Final = 0.005

@@ -15,11 +15,13 @@ from broker_node.base.loop_hooks import LoopHooks
 from broker_node.cluster.routing.envelopes import Reply
 from broker_node.cluster.view import ClusterView, PeerLink
 from broker_node.mailbox.quota_use import QuotaReport, QuotaUse
+from mq9.bounds import internal_bound
 from mq9.features import CLUSTER_QUOTAS
 
 QUOTA_USE: Final = b"$mq9.IN.QUOTA.USE"
 
-_REPORTS_PER_NOTICE: Final = 500  # names and groups can be long
+# names and groups can be long
+_REPORTS_PER_NOTICE: Final = internal_bound("cluster.quota_reports.reports_per_notice", 500)
 
 
 class _Notice(msgspec.Struct, array_like=True):

@@ -53,6 +53,7 @@ from broker_node.mailbox.writing.mixed_sends import BurstSender
 from broker_node.partitions.partition import Partition
 from broker_node.registry.clients import Presence
 from mq9.access.principal import NO_ACTOR, Actor, Author, Principal
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, UnavailableError, error
 from mq9.features import OPEN_WINDOWS, SHARDS, SILENT_WORKERS
 from mq9.nats.frames import Publish
@@ -65,7 +66,7 @@ if TYPE_CHECKING:
 
 _SEND: Final = COMMANDS[b"MSG", b"SEND"]
 # The rows in one call of `MixedSends.send`. The list is copied again after each rejected row.
-_BURST_MAX: Final = 64
+_BURST_MAX: Final = internal_bound("cluster.remote_requests.burst", 64)
 _STORED_BYTES: Final = Reply(0, payload=SEND_REPLY % (1 << 64)).size  # the largest reply to a SEND
 _ID_BYTES: Final = 9  # of a message id in a row
 # No client waits for the replies to acknowledgements, so all within this time share one batch.

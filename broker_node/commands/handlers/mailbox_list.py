@@ -10,12 +10,14 @@ import msgspec
 from broker_node.base.dialect import PRIORITY_NAMES, Dialect
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request
+from mq9.bounds import internal_bound
 from mq9.clock import shown_ms
 from mq9.errors import NotLoaded
 from mq9.limits import LISTED_MESSAGES_MAX, SCAN_ROW_BYTES
 from mq9.protocol.priority import NAMES
 
-_CHUNK: Final = 128  # The scan reads this many rows before other requests have their turn.
+# The scan reads this many rows before other requests have their turn.
+_CHUNK: Final = internal_bound("commands.mailbox_list.chunk", 128)
 
 
 def handle(request: Request) -> None:

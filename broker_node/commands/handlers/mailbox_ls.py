@@ -8,19 +8,21 @@ from __future__ import annotations
 
 import base64
 import binascii
-from typing import Any
+from typing import Any, Final
 
 from broker_node.commands.request import Permission, Request
 from broker_node.mailbox.reports.having import TABLES
 from broker_node.mailbox.reports.listing import MailboxFilter, Page
 from broker_node.mailbox.reports.task_search import parse_states
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, error
 from mq9.protocol.replies import success
 from mq9.protocol.requests import ListRequest, bounded, decode, list_decoder
 
 _PAGE_DEFAULT = 100
 _PAGE_MAX = 1000
-_HAVING_PAGE_MAX = 25  # This many mailboxes fit into a reply together with their schedules.
+# This many mailboxes fit into a reply together with their schedules.
+_HAVING_PAGE_MAX: Final = internal_bound("reply.mailbox_ls.having_page", 25)
 _ANY_ID = "0"  # A grant for the mailbox with this id is taken as a grant for all ids.
 
 

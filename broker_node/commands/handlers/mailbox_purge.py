@@ -24,13 +24,15 @@ from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, pack_u64, tier_range, unpack_u64
 from broker_node.storage.object_rows import ObjectRow
 from broker_node.storage.records import unpack_head
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, NotFound, NotLoaded, error
 from mq9.features import EVICTED_TASKS
 from mq9.protocol.headers import TASK_START, task_in
 from mq9.protocol.replies import success
 from mq9.protocol.requests import decode
 
-_PAGE: Final = 1000  # One request examines this many items.
+# One request examines this many items.
+_PAGE: Final = internal_bound("reply.mailbox_purge.page", 1000)
 _ROWS_PER_REMOVAL: Final = 20  # A scan reads this many rows in the time of one removal.
 _is_position: Final = re.compile(r"(?:[0-9a-f]{2}){0,80}").fullmatch
 

@@ -27,6 +27,7 @@ from broker_node.mailbox.tasks.tree import (
     question_fields,
     read_nodes,
 )
+from mq9.bounds import internal_bound
 from mq9.clock import shown_ms
 from mq9.errors import error
 from mq9.limits import SCAN_ROW_BYTES, TREE_PAGE_BYTES
@@ -34,7 +35,8 @@ from mq9.protocol.replies import success
 from mq9.protocol.requests import decode
 
 _is_node: Final = re.compile(r"[0-7][0-9a-f]{15}").fullmatch
-_ROWS: Final = 32  # One read from the store returns up to this many nodes or events.
+# One read from the store returns up to this many nodes or events.
+_ROWS: Final = internal_bound("commands.task_tree.rows", 32)
 
 
 class TaskTreeRequest(msgspec.Struct):

@@ -25,6 +25,7 @@ from broker_node.partitions.tenant_state import (
 from broker_node.registry.clients import Registrant
 from broker_node.storage.layout import slot_of
 from mq9.access.tenants import check_name, tenant_with_mail_of
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, error
 from mq9.features import TENANT_STATE
 from mq9.limits import TENANT_REMOVALS_MAX
@@ -33,7 +34,7 @@ from mq9.protocol.replies import success
 from mq9.protocol.requests import decode
 
 _WORK: Final = 8  # One item counts as this many rows in the queue of scans.
-_AGENTS_PER_STEP: Final = 256
+_AGENTS_PER_STEP: Final = internal_bound("commands.tenant_state.agents_per_step", 256)
 
 
 class StateRequest(msgspec.Struct):

@@ -13,6 +13,7 @@ import msgspec
 
 from broker_node.core import ignore_result
 from broker_node.features.agent_protocols.proxy import CoroutineQueue, Json, Proxy, once
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error
 from mq9.protocol.task_states import ENDED
 
@@ -24,7 +25,7 @@ GROUP: Final = "default"
 LEASE_MS: Final = 15_000
 WAIT_MS: Final = 60_000
 _PART_CHARS: Final = 10_000  # fits into a part of live output also if JSON needs six bytes for each
-_PARTS_PER_REQUEST: Final = 100
+_PARTS_PER_REQUEST: Final = internal_bound("agent_protocols.attempt.parts_per_request", 100)
 _PASS_ON_S: Final = 0.25
 _NOT_TEXT: Final = frozenset(("mq9-object", "mq9-files", "mq9-sealed"))
 

@@ -52,15 +52,17 @@ from broker_node.features.federation.wire import (
     read,
 )
 from mq9.access.principal import Actor, Author
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, NotLoaded, RequestError, StorageError, error
 from mq9.limits import PEER_MARK_KEEP_S, PEER_MARKS_BYTES_MAX
 from mq9.peers import ClusterNames
 
 log = logging.getLogger("mq9.peers")
 
-_LETTERS_PER_TURN: Final = 128  # then other clients have their turn
+# then other clients have their turn
+_LETTERS_PER_TURN: Final = internal_bound("federation.inbox.letters_per_turn", 128)
 _SWEEP_S: Final = 3600.0
-_SWEEP_ROWS: Final = 1000
+_SWEEP_ROWS: Final = internal_bound("federation.inbox.sweep_rows", 1000)
 _SWEEP_PAUSE_S: Final = 0.05
 _COMMAND: Final = "PEER.STORE"  # in the audit log
 _batches: Final = msgspec.msgpack.Decoder(MessageBatch)

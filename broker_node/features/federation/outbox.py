@@ -72,6 +72,7 @@ from broker_node.features.federation.wire import (
 )
 from mq9.access.policy import ANONYMOUS
 from mq9.backoff import pause_after
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.features import FEDERATION
 from mq9.limits import PARCEL_BYTES, PARCEL_MESSAGES_MAX, PEER_QUEUE_BYTES, PEER_RETRY_S_MAX
@@ -84,9 +85,10 @@ log = logging.getLogger("mq9.peers")
 BATCHES: Final = Activity("messages for a peer")
 _FEW: Final = 16  # messages in a batch after the peer has taken none
 _FORMER_S: Final = 0.2  # between two looks whether the former queues of a mailbox have ended
-_ROWS: Final = 1000  # in one read of many
+_ROWS: Final = internal_bound("federation.outbox.rows", 1000)  # in one read of many
 _EXPIRED: Final = "TIMEOUT: the peer has not confirmed the message within --peer-keep-s"
-_REFUSED_TOGETHER: Final = 100  # in one commit
+# in one commit
+_REFUSED_TOGETHER: Final = internal_bound("federation.outbox.refused_together", 100)
 _ADDRESS: Final = re.compile(r"\$peers\.\S+")  # the status of a peer names no mailbox
 _queues: Final = msgspec.msgpack.Decoder(QueueRow)
 _messages: Final = msgspec.msgpack.Decoder(Waiting)

@@ -48,6 +48,7 @@ from broker_node.features.schedules.store import (
     unpack_entry,
 )
 from mq9.access.principal import NO_ACTOR, Actor, Author
+from mq9.bounds import internal_bound
 from mq9.clock import shown_ms
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.limits import (
@@ -68,7 +69,7 @@ _RETRY_MS: Final = 1000
 _OVERTAKE_MS: Final = 250  # a schedule with a timer of its own waits so long for its round
 # the timer uses the monotonic clock, and somebody may correct the other clocks meanwhile
 _WAIT_MS_MAX: Final = 1000
-_ENTRIES_PER_QUEUE: Final = 64  # in one round
+_ENTRIES_PER_QUEUE: Final = internal_bound("schedules.entries_per_queue", 64)  # in one round
 _ROUND_BYTES_MAX: Final = 4 * 1024 * 1024  # no further run is staged before the commit
 # a run counts as so many bytes more than its message, so a round has at most 1,024 runs
 _BURST_BYTES: Final = 4096

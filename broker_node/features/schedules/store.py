@@ -38,6 +38,7 @@ from broker_node.core import (
     unseal,
 )
 from mq9.access.principal import Author
+from mq9.bounds import internal_bound
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.protocol.headers import is_for_archive
@@ -47,7 +48,7 @@ Missed = Literal["once", "all", "skip"]
 
 _COUNT, _SCHEDULE, _MESSAGE, _ACCOUNT = b"\0", b"\1", b"\2", b"\3"
 _PREFIX_BYTES: Final = 9  # of all keys
-_STEP_ROWS: Final = 100
+_STEP_ROWS: Final = internal_bound("schedules.store.step_rows", 100)
 _ENTRY: Final = struct.Struct(">QQ")  # time_ms and mailbox in the key of a queue
 
 

@@ -47,6 +47,7 @@ from broker_node.features.webhooks.calls import WebhookCall, WebhookCalls
 from broker_node.features.webhooks.signature import new_key, secret_of, signed_headers
 from mq9.access.principal import Author
 from mq9.backoff import next_pause
+from mq9.bounds import internal_bound
 from mq9.clock import shown_ms
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.limits import WEBHOOK_GAP_S, WEBHOOK_PAUSE_S, WEBHOOK_PAUSE_S_MAX, WEBHOOKS_MAX
@@ -64,7 +65,8 @@ OBSERVE_S: Final = 1.0  # between the examinations of a mailbox whose workers ar
 # the pauses are at least so long for each group or observed mailbox, which limits the work
 _EXAMINE_S: Final = 0.001
 _EXAMINE_WORK: Final = 10  # an examination takes as long as a timer for this many messages
-_LOADED_TOGETHER: Final = 100  # when the partition opens
+# when the partition opens
+_LOADED_TOGETHER: Final = internal_bound("webhooks.loaded_together", 100)
 _GROUPS_NAMED: Final = 20  # in one call
 # a pause is up to this share longer, so that the calls of many mailboxes spread
 _JITTER: Final = 0.1

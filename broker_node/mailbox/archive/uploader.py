@@ -27,10 +27,12 @@ from broker_node.storage.layout import (
     unused_objects_range,
 )
 from broker_node.storage.records import unpack_state, unseal
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, StorageError
 
 _LAST_ID: Final = (1 << 63) - 1
-_DELETED_TOGETHER: Final = 100  # This many unused objects are deleted at a time.
+# This many unused objects are deleted at a time.
+_DELETED_TOGETHER: Final = internal_bound("mailbox.uploader.deleted_together", 100)
 
 
 class Uploader:

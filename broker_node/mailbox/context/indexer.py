@@ -21,13 +21,14 @@ from broker_node.mailbox.reading.reader import MessageReader
 from broker_node.registry.passage import Passage
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, tier_range
+from mq9.bounds import internal_bound
 from mq9.clock import Clock, shown_ms
 from mq9.errors import NotLoaded
 from mq9.limits import CONTEXT_INDEX_BYTES_MAX, SCAN_ROW_BYTES
 from mq9.protocol.message import StoredMessage
 
 # A batch ends at this number of messages, or after the message that reaches as many passages.
-_BATCH: Final = 512
+_BATCH: Final = internal_bound("mailbox.indexer.batch", 512)
 _TEXTS_PER_JOB: Final = 16  # the model needs about 0.1 s for them, and other requests wait
 _ROWS_PER_TEXT: Final = 5  # reading or analysing a text takes as long as reading so many rows
 _KEYS_PER_ROW: Final = 10  # and so many keys are listed in the time of one row

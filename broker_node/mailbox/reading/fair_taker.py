@@ -27,11 +27,13 @@ from broker_node.mailbox.reading.key_turns import KeyTurns, reach_in_order
 from broker_node.mailbox.reading.leases import Leases
 from broker_node.mailbox.reading.pace import UNSTORED_S, Pace
 from broker_node.storage.layout import TIERS
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, NotLoaded, StorageError
 from mq9.limits import FAIR_GAPS_MAX, RATE_TOLERANCE_S, UNACKED_PER_GROUP_MAX
 from mq9.protocol.headers import with_lines
 
-_TAGS_CHUNK: Final = 128  # A request with tags reaches this many messages at a time.
+# A request with tags reaches this many messages at a time.
+_TAGS_CHUNK: Final = internal_bound("mailbox.fair_taker.tags_chunk", 128)
 
 Examined = list[int] | None  # See `LongPoll.examined`.
 TakeTier = Callable[[Mailbox, Group, int, FetchBatch, Examined], None]

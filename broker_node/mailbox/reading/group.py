@@ -107,6 +107,7 @@ from broker_node.mailbox.reading.delivery import (
     ranges_of,
 )
 from broker_node.mailbox.reading.reserved import ReservedDeliveries, WorkerRequirements
+from mq9.bounds import internal_bound
 from mq9.errors import error
 from mq9.protocol.message import Fetched
 
@@ -119,7 +120,7 @@ _floor: Final = attrgetter("floor")
 _maybe_delivered_id: Final = attrgetter("last_maybe_delivered_id")
 # Obsolete entries stay in the heaps and in `TierCursor.order`, because removing one from the middle
 # is slow. A collection is rebuilt when it exceeds a multiple of its live entries by this number.
-_OBSOLETE_SLACK: Final = 1024
+_OBSOLETE_SLACK: Final = internal_bound("mailbox.group.obsolete_slack", 1024)
 # Few cursors ever have an unread range, and a SortedList is the most expensive part of a cursor.
 # So they share this one, which must stay empty: `add_ahead` replaces it.
 _NO_RANGES: Final[SortedList] = SortedList()

@@ -22,8 +22,10 @@ from broker_node.mailbox.reading.delivery import CLAIMED, LEASED, Delivery
 from broker_node.mailbox.reading.fair_index import digest_of
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.held_places import HeldPlaces
+from mq9.bounds import internal_bound
 
-_SLACK: Final = 16  # A heap may keep this many more obsolete entries before it is rebuilt.
+# A heap may keep this many more obsolete entries before it is rebuilt.
+_SLACK: Final = internal_bound("mailbox.key_places.slack", 16)
 _position: Final = attrgetter("tier", "msg_id")
 
 

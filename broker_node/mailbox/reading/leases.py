@@ -97,6 +97,7 @@ from broker_node.mailbox.writing.replaced import end_replaced
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import TIERS, delivery_key, tier_range, unpack_delivery_key
 from broker_node.storage.records import seal, unseal
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, error
 from mq9.limits import ATTEMPTS_KEPT, RECONNECT_S, RENEWED_S, UNACKED_PER_GROUP_MAX
 from mq9.protocol.attempts import NO_ATTEMPTS, Attempts
@@ -109,7 +110,7 @@ STORE_AFTER_S: Final = 1.0
 
 # One ACK moves this many dead letters at once, and one timer ends this many attempts. The rest
 # follow in later turns of the event loop.
-FAILURES_PER_TURN: Final = 200
+FAILURES_PER_TURN: Final = internal_bound("mailbox.leases.failures_per_turn", 200)
 # Times that are closer than this count as equal: the wall clock and the monotonic clock are read a
 # moment apart, and one of them is rounded.
 _SAME_TIME_S: Final = 0.01

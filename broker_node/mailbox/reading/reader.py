@@ -16,6 +16,7 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, message_key, tier_range
 from broker_node.storage.records import unpack_message
+from mq9.bounds import internal_bound
 from mq9.errors import NotLoaded, StorageError
 from mq9.limits import FETCH_BYTES_MAX, QUERY_SCAN_MAX, SCAN_ROW_BYTES, SCAN_ROWS
 from mq9.protocol.headers import without_tokens
@@ -24,7 +25,7 @@ from mq9.protocol.message import Fetched, StoredMessage
 if TYPE_CHECKING:
     from broker_node.mailbox.reading.group_store import FetchParams
 
-_CHUNK: Final = 128  # How many rows are read at a time.
+_CHUNK: Final = internal_bound("mailbox.reader.chunk", 128)  # How many rows are read at a time.
 
 
 def has_tags(message: StoredMessage, tags: tuple[bytes, ...]) -> bool:

@@ -32,13 +32,15 @@ from broker_node.mailbox.reading.reader import has_tags
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, tier_range
 from broker_node.storage.records import message_size
+from mq9.bounds import internal_bound
 from mq9.errors import NotLoaded, StorageError
 from mq9.limits import SCAN_ROW_BYTES, UNACKED_PER_GROUP_MAX
 from mq9.protocol.headers import TASK_START
 from mq9.protocol.message import Fetched, StoredMessage
 
 MAX_DELIVER: Final = "max_deliver"  # The reason in a dead letter that has used up its attempts.
-_CHUNK: Final = 128  # A request with tags examines this many deliveries at a time.
+# A request with tags examines this many deliveries at a time.
+_CHUNK: Final = internal_bound("mailbox.taker.chunk", 128)
 _DEAD_LETTER_ROWS: Final = 20  # Moving a dead letter takes as long as reading this many rows.
 _STAGED_RETRY_S: Final = 0.05  # Most commits take less time than this.
 

@@ -18,6 +18,7 @@ from broker_node.mailbox.model import Definition, Mailbox
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import SEQUENCE_BITS, shard_range
 from broker_node.storage.records import unseal
+from mq9.bounds import internal_bound
 from mq9.errors import StorageError
 
 if TYPE_CHECKING:
@@ -32,7 +33,7 @@ ROUND_S: Final = 2.0  # The minimum time from the beginning of one round to the 
 REST: Final = 100  # After a round, the walk rests this many times as long as it has worked.
 _ROWS_PER_TICK: Final = 500
 _MAILBOX_ROWS: Final = 20  # Computing the needed bytes of a mailbox takes as long as these rows.
-_CHUNK: Final = 100
+_CHUNK: Final = internal_bound("mailbox.fullness.chunk", 100)
 _decode_definition: Final = msgspec.msgpack.Decoder(Definition).decode
 
 

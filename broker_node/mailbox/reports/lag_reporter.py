@@ -61,6 +61,7 @@ from broker_node.storage.layout import (
 )
 from broker_node.storage.purged import read_purged
 from broker_node.storage.records import MailboxState, unpack_state, unseal
+from mq9.bounds import internal_bound
 from mq9.errors import StorageError
 from mq9.limits import GROUP_LAG_COUNT_MAX, SLOTS
 from mq9.protocol.task_states import ASKING, ENDED, TaskState
@@ -96,7 +97,7 @@ REREAD_S: Final = 60.0  # Without commits, rows are read again only at this inte
 REREAD_MAILBOXES: Final = 250  # So many idle mailboxes are then read too, to find damage.
 REST: Final = 50  # After a round, the reporter rests this many times as long as it has worked.
 _ROWS_PER_TICK: Final = 1000  # This takes less than a millisecond, ten times a second.
-_CHUNK: Final = 250
+_CHUNK: Final = internal_bound("mailbox.lag_reporter.chunk", 250)
 _RANGES_MAX: Final = 1000  # Messages in further ranges of a group count as unacknowledged.
 # The dead letters of further failed tasks of a mailbox count as ordinary dead letters.
 _FAILED_MAX: Final = 1000

@@ -23,8 +23,9 @@ from broker_node.mailbox.reports.patterns import find_matches
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import slot_range, unpack_u64
 from broker_node.storage.records import unpack_state, unseal
+from mq9.bounds import internal_bound
 
-_CHUNK: Final = 128
+_CHUNK: Final = internal_bound("mailbox.search.chunk", 128)
 _ID_BYTES: Final = 8
 _POSITION_BYTES_MAX: Final = 256  # The client sends the position, and the store rejects long keys.
 _AFTER_ALL_ROWS: Final = b"\xff" * 9  # Appended to a mailbox id, this sorts after all its rows.

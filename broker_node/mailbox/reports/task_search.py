@@ -30,6 +30,7 @@ from broker_node.mailbox.tasks.task_store import Labels, Task, TaskHead, task_id
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import pack_u64, task_order_key, unpack_task_order_key
 from broker_node.storage.records import unseal
+from mq9.bounds import internal_bound
 from mq9.clock import stored_ms
 from mq9.errors import error
 from mq9.features import REPAIRS, TASK_LABELS
@@ -37,8 +38,9 @@ from mq9.protocol.requests import TaskFilter, milliseconds_since, tag_list
 from mq9.protocol.task_states import ENDED, TaskState
 
 CHUNK_ROWS: Final = 256  # The most work of one `TaskSearch.next_tasks`, in rows.
-_CHUNK: Final = 128
-_CHUNK_WITH_INPUTS: Final = 16  # Fewer tasks if their fair keys must be read from their messages.
+_CHUNK: Final = internal_bound("mailbox.task_search.chunk", 128)
+# Fewer tasks if their fair keys must be read from their messages.
+_CHUNK_WITH_INPUTS: Final = internal_bound("mailbox.task_search.chunk_with_inputs", 16)
 _POSITION_BYTES_MAX: Final = 400  # The client sends the position, and the store rejects long keys.
 _LAST: Final = b"\xff" * 9  # This sorts after every position.
 _GROUP_CHARS: Final = 200

@@ -14,10 +14,11 @@ from typing import Final
 
 from broker_node.storage.interface import Batch, Row, Store, Table
 from broker_node.storage.layout import mailbox_range, slot_range
+from mq9.bounds import internal_bound
 
 MAILBOXES_MAX: Final = 10_000  # Sorting more mailboxes for one round would delay the clients.
 SEEK_ROWS: Final = 5  # One lookup in the store takes as long as reading this many rows.
-_CHUNK: Final = 250
+_CHUNK: Final = internal_bound("mailbox.watchlist.chunk", 250)
 _mailbox_of: Final = itemgetter(slice(8))
 # Each commit tests these tables, and a global is faster to look up than a member of an enum.
 _STATE, _GROUP, _TASK_ORDER, _MAILBOX = Table.STATE, Table.GROUP, Table.TASK_ORDER, Table.MAILBOX

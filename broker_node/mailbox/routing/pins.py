@@ -35,6 +35,7 @@ from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, pin_key, slot_of
 from broker_node.storage.records import seal, unseal
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error
 from mq9.limits import CONVERSATION_AGENTS_MAX, CONVERSATION_PIN_S
 
@@ -47,7 +48,7 @@ _RECHECK_MS: Final = 60_000  # Ask again after this time if the mailbox of a tas
 # The time from a claim until its mailbox knows the task. It exceeds _RECHECK_MS, so that a claim
 # changes the pin, which voids a running check.
 _ARRIVAL_MS: Final = 2 * _RECHECK_MS
-_CHUNK: Final = 64
+_CHUNK: Final = internal_bound("mailbox.pins.chunk", 64)
 
 
 class Pin(msgspec.Struct, array_like=True, frozen=True):

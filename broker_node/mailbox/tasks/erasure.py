@@ -26,13 +26,14 @@ from broker_node.mailbox.tasks.tree import read_nodes
 from broker_node.mailbox.writing.opened_tasks import remember_task
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
+from mq9.bounds import internal_bound
 from mq9.errors import NotFound
 from mq9.limits import FETCH_BYTES_MAX, TASK_EVENTS_MAX
 from mq9.protocol.headers import value
 from mq9.protocol.task_states import TaskState
 
 STEP_ROWS: Final = 100  # The estimated work of one step, as the reclaimer counts it.
-_STEP_NODES: Final = 32
+_STEP_NODES: Final = internal_bound("mailbox.erasure.step_nodes", 32)
 _CLEANUP_POLL_MS: Final = 5000
 # The margin for the clocks of two brokers, and for a dead letter on its way.
 _SKEW_MS: Final = 60_000

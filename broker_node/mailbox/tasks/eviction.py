@@ -29,6 +29,7 @@ from broker_node.mailbox.tasks.task_store import Task, keep_ms
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import mailbox_range, unpack_task_order_key
+from mq9.bounds import internal_bound
 from mq9.errors import StorageError
 from mq9.limits import RECLAIM_PER_TICK, RESULT_GRACE_S
 
@@ -36,7 +37,8 @@ _TASK_ROWS: Final = 8  # The work for one task, as the reclaimer counts it.
 # Results in their grace period, and tombstones, each get a sixteenth of the limit.
 _SMALL_SHARE: Final = 16
 _NO_TARGET: Final = -1  # No mailbox shrinks to this size, so only the work limits a stage.
-_COUNTED_TASKS: Final = 32  # So many tasks are counted in one step.
+# So many tasks are counted in one step.
+_COUNTED_TASKS: Final = internal_bound("mailbox.eviction.counted_tasks", 32)
 
 
 class Goal(NamedTuple):

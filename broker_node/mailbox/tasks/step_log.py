@@ -29,12 +29,14 @@ from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, StepRow, pack_u64, step_key, unpack_u64
 from broker_node.storage.object_rows import step_link_key
+from mq9.bounds import internal_bound
 from mq9.limits import RECLAIM_PER_TICK, STEP_PAGE_BYTES
 from mq9.protocol.usage import Usage
 
 JOURNAL_FORMAT: Final = 2  # The newest format: see docs/design/replay.md#journal.
 NUMBER_MAX: Final = (1 << 63) - 1  # The highest number of a row.
-_DELETED_TOGETHER: Final = 500  # Deleting so many rows takes about 2 ms.
+# Deleting so many rows takes about 2 ms.
+_DELETED_TOGETHER: Final = internal_bound("mailbox.step_log.deleted_together", 500)
 _BYTES_PER_ROW: Final = 16 * 1024  # Reading so many bytes takes as long as deleting a row.
 _SAMPLE_ROWS: Final = 16
 

@@ -49,6 +49,7 @@ from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import StepRow, TaskRow, step_key
 from broker_node.storage.records import seal
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.features import STEPS
 from mq9.limits import SUBTASK_CHECK_S, SUBTASK_DEPTH_MAX, SUBTASKS_MAX
@@ -57,7 +58,7 @@ from mq9.protocol.task_states import ENDED, TaskState
 from mq9.protocol.usage import Usage
 
 # A step of a cancellation is small, because each child can change all its ancestors in this turn.
-_STEP_NODES: Final = 16
+_STEP_NODES: Final = internal_bound("mailbox.subtasks.step_nodes", 16)
 # After this time, the reclaimer continues a cancellation whose process has ended.
 _STEP_RETRY_MS: Final = 1000
 _TOO_MANY: Final = f"{SUBTASKS_MAX} subtasks below one task"

@@ -37,6 +37,7 @@ from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, TaskGroupRow, pack_u64, task_key
 from broker_node.storage.records import seal, unseal
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.features import GROUP_QUESTIONS, STEPS
 from mq9.limits import RECLAIM_PER_TICK, TASK_DEDUP_WINDOW_S
@@ -48,7 +49,8 @@ _HEAD_BYTES: Final = 512  # The estimated size of the rows of an empty group.
 _MEMBER_BYTES: Final = 160  # The estimated size of the MEMBER and END rows of a task.
 _END_BYTES: Final = 80  # The estimated size of a further END row.
 _ROWS_PER_TASK: Final = 4  # The work for one member, as the reclaimer counts it.
-_STEP_TASKS: Final = 100  # So many changes delay other requests for some milliseconds.
+# So many changes delay other requests for some milliseconds.
+_STEP_TASKS: Final = internal_bound("mailbox.task_groups.step_tasks", 100)
 
 
 class GroupHead(msgspec.Struct, array_like=True):

@@ -61,6 +61,7 @@ from broker_node.storage.layout import (
 )
 from broker_node.storage.object_rows import ObjectLink, ObjectRow, link_key
 from broker_node.storage.records import seal, unseal
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error
 from mq9.features import EVICTED_TASKS
 from mq9.limits import (
@@ -77,8 +78,10 @@ from mq9.protocol.usage import Usage
 OWN_NODE: Final = 0  # The node id of a task in its own tree.
 _ROWS_BYTES: Final = 256  # The estimated size of a head with its EXPIRY and TASK_ORDER rows.
 _CLEANUPS_KEPT: Final = 100
-_RECENT_MAX: Final = 4096  # The size of the cache of tasks on a single server.
-_RECENT_IN_SLOT_MAX: Final = 128  # The size of this cache in a cluster, for each slot.
+# The size of the cache of tasks on a single server.
+_RECENT_MAX: Final = internal_bound("mailbox.task_store.recent", 4096)
+# The size of this cache in a cluster, for each slot.
+_RECENT_IN_SLOT_MAX: Final = internal_bound("mailbox.task_store.recent_in_slot", 128)
 # So many staged bytes may wait for the commit of another request.
 _LAZY_BYTES_MAX: Final = 32 * 1024
 # Each access to a member of an enum takes as long as a call, so the hot path uses constants.

@@ -44,12 +44,14 @@ from broker_node.storage.layout import (
     unpack_delayed_key,
 )
 from broker_node.storage.records import pack_message, seal, unpack_message, unseal
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.protocol.headers import task_in
 from mq9.protocol.message import StoredMessage
 from mq9.protocol.options import is_task_id
 
-_PROMOTE_MAX: Final = 256  # messages of one mailbox that are promoted in one step
+# messages of one mailbox that are promoted in one step
+_PROMOTE_MAX: Final = internal_bound("mailbox.delay_queue.promote", 256)
 _RETRY_MS: Final = 1000
 # A negated delay id fits into the entry of an idempotency id, and differs from DELAYED_ID.
 _DELAY_IDS: Final = range(2, 1 << 63)

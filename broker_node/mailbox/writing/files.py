@@ -55,6 +55,7 @@ from broker_node.storage.object_rows import (
     part_key,
 )
 from broker_node.storage.records import seal, unseal
+from mq9.bounds import internal_bound
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.limits import OBJECT_PARTS_MAX, OBJECT_UNUSED_S, POLICY_SEARCH_BYTES_MAX, RECLAIM_PER_TICK
@@ -64,7 +65,8 @@ HOLD_BEGINS: Final = 1
 HOLD_ENDS: Final = -1
 
 ROWS_PER_LINK: Final = 8  # rows that the end of a link changes
-_PARTS_PER_STEP: Final = 64  # parts that the reclaimer deletes with one commit: 32 MiB
+# parts that the reclaimer deletes with one commit: 32 MiB
+_PARTS_PER_STEP: Final = internal_bound("mailbox.files.parts_per_step", 64)
 _SEARCHED_PARTS_MAX: Final = 256  # parts that are read for the content policy
 _encode: Final = msgspec.msgpack.Encoder().encode
 

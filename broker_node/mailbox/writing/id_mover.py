@@ -17,12 +17,14 @@ from typing import Final
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import OF_SHARD, ids_range, ids_scope
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, StorageError
 
 # Ids stay in their slots for this time, which exceeds the pause between two tries of a hand-over.
 WANTED_S: Final = 15.0
 _OF_SLOT: Final = 0  # the other value of `StorageBackend.ids_kind`, besides OF_SHARD
-_STEP: Final = 256  # rows and entries in one commit, which take about 3 ms
+# rows and entries in one commit, which take about 3 ms
+_STEP: Final = internal_bound("mailbox.id_mover.step", 256)
 _SEPARATE_PAUSE_S: Final = 0.005  # between two steps, so that the clients have most of the time
 _GATHER_PAUSE_S: Final = 0.05  # nobody waits for this direction, and most ids end by themselves
 _RETRY_S: Final = 1.0

@@ -51,6 +51,7 @@ from broker_node.storage.layout import (
     without_owner,
 )
 from broker_node.storage.records import seal, unseal
+from mq9.bounds import internal_bound
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, StorageError
 from mq9.features import DELAY_IDS, OWNED_IDS, SLOT_IDS
@@ -66,8 +67,10 @@ _FULL_STEP_MS: Final = 3_600_000  # is added to that time, so that the entry rar
 # A row stays this much longer than its ids, so that its next ids need no new EXPIRY row.
 _EXPIRY_STEP_MS: Final = 60_000
 _IDS, _OF_IDS = Table.IDS, ExpiryKind.IDS  # reading a member of an enum is slow
-_RECENT_MAX: Final = 8_192  # unchanged rows that a single server caches
-_RECENT_IN_SLOT_MAX: Final = 256  # unchanged rows that a shard caches for each of its slots
+# unchanged rows that a single server caches
+_RECENT_MAX: Final = internal_bound("mailbox.idempotency.recent", 8_192)
+# unchanged rows that a shard caches for each of its slots
+_RECENT_IN_SLOT_MAX: Final = internal_bound("mailbox.idempotency.recent_in_slot", 256)
 _RECENT_STEP: Final = 32  # a full cache drops the oldest 1/32 of its rows
 
 

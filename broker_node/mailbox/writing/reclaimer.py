@@ -47,6 +47,7 @@ from broker_node.storage.layout import (
     unpack_u64,
 )
 from broker_node.storage.records import MessageHead, unpack_head, unseal
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, StorageError
 from mq9.limits import RECLAIM_PER_TICK
 
@@ -88,10 +89,12 @@ _OF_MAILBOX: Final = (
     ExpiryKind.SWEEP,
 )
 
-_TURN: Final = 100  # rows that are examined between two checks of the time
+# rows that are examined between two checks of the time
+_TURN: Final = internal_bound("mailbox.reclaimer.turn", 100)
 _ROWS_PER_EXPIRED: Final = 2  # a scan reads this many rows in the time in which one is deleted
 _KEYS_PER_ROW: Final = 4  # a key is deleted this much faster than an expired message
-_TRASH_PER_RUN: Final = 16  # removed mailboxes that one run works on
+# removed mailboxes that one run works on
+_TRASH_PER_RUN: Final = internal_bound("mailbox.reclaimer.trash_per_run", 16)
 # The pause after a search of a shard has found nothing, because a broker has up to 256 shards.
 _SHARD_REST_S: Final = 1.0
 

@@ -50,14 +50,16 @@ from broker_node.mailbox.writing.unused import read_unused, unused_of
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import TIERS, mailbox_range, shard_range, tier_range, unpack_u64
 from broker_node.storage.records import MessageHead, unpack_head
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.features import COUNTED_USERS
 from mq9.limits import ACCOUNT_SHARE, RECLAIM_PER_TICK, TRIM_FRACTION
 from mq9.protocol.headers import TASK_START, is_for_archive, task_in
 
 _SPARE: Final = 16  # the reclaimer keeps a sixteenth of a mailbox free
-_STEP: Final = 250  # messages that one step examines
-_STEP_BYTES: Final = 1024 * 1024  # records that one step reads, because messages can be large
+_STEP: Final = internal_bound("mailbox.retention.step", 250)  # messages that one step examines
+# records that one step reads, because messages can be large
+_STEP_BYTES: Final = internal_bound("mailbox.retention.step_bytes", 1024 * 1024, least=64)
 _STEPS_MAX: Final = 256  # of one SEND that needs the room of many small messages
 _REST: Final = 9  # a pause of this many times the work limits a search to a tenth of the time
 _FRUITLESS_MAX: Final = 2  # steps of one SEND that may find nothing; then the client must retry

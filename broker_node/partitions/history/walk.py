@@ -17,6 +17,7 @@ from broker_node.partitions.partition import Partition
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import mailbox_range, shard_range, unpack_u64
 from broker_node.storage.records import unpack_state
+from mq9.bounds import internal_bound
 from mq9.clock import Clock
 from mq9.errors import StorageError
 from mq9.limits import DISK_UNREAD_FRACTION
@@ -27,7 +28,7 @@ DELETING_OWNER: Final = COUNTING_OWNER - 1
 MAILBOX_ROWS: Final = 10  # Loading a mailbox takes as long as reading this many rows.
 
 _REST_FACTOR: Final = 19  # Work that frees nothing takes a twentieth of the time.
-_STATE_ROWS: Final = 100  # the STATE rows in one read
+_STATE_ROWS: Final = internal_bound("partitions.walk.state_rows", 100)  # the STATE rows in one read
 
 
 class HistoryHost(NamedTuple):

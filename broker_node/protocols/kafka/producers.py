@@ -49,6 +49,7 @@ from broker_node.protocols.kafka.screening import Screening
 from broker_node.protocols.kafka.sequences import ID_BYTES_MAX, Sequence, SequenceGaps, new_producer
 from broker_node.protocols.kafka.topics import AUDIT
 from mq9.access.principal import Author
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, RequestError, UnavailableError, error
 from mq9.limits import (
     HEADERS_BYTES_MAX,
@@ -74,7 +75,8 @@ _FINAL_CODES: Final = (
 )
 # by whether the topic is a stream
 _ID_LINES: Final = {False: b"mq9-msg-id: %b\r\n", True: b"Nats-Msg-Id: %b\r\n"}
-_TOPICS_AT_ONCE: Final = 16  # of one request; they share commits
+# of one request; they share commits
+_TOPICS_AT_ONCE: Final = internal_bound("kafka.producers.topics_at_once", 16)
 _RECORD_BYTES: Final = 256  # more than a message needs beside its content, in memory or on disk
 _TEXT_CHARS_MAX: Final = 1000  # an error can quote the client, and the protocol limits texts
 _PAUSE_S: Final = 0.01

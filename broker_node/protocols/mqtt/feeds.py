@@ -41,6 +41,7 @@ from broker_node.protocols.mqtt.pacing import MqttSteps
 from broker_node.protocols.mqtt.subscriptions import Subscriptions
 from broker_node.protocols.mqtt.wire.messages import packet_of, with_checked_response, with_delivery
 from broker_node.protocols.mqtt.wire.packets import Filter, Publish, Reason
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, error
 from mq9.limits import MQTT_MAILBOXES_PER_CLIENT_MAX, MQTT_QUEUE_WINDOW, MQTT_WINDOW
 from mq9.protocol.message import Fetched
@@ -53,7 +54,8 @@ _QUEUE: Final = ""  # in place of a pattern
 _INBOX: Final = INBOX_PREFIX.rstrip(b".")
 # most clients repeat their filters after the CONNACK, and expect topics that match them
 _SUBSCRIBE_WAIT_S: Final = 1.0
-_ROUND_MAX: Final = 256  # messages of one feed in a round: about 3 ms
+# messages of one feed in a round: about 3 ms
+_ROUND_MAX: Final = internal_bound("mqtt.feeds.round", 256)
 _OF_BROKER: Final = ("mq9-msg-id", "mq9-priority")
 
 

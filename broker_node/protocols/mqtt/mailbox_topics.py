@@ -19,6 +19,7 @@ from broker_node.core import ALL_TIERS, Done, Need, Port, Result, Sent
 from broker_node.protocols.mqtt.pacing import longer
 from broker_node.protocols.mqtt.wire.packets import MqttError
 from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, split_share, to_topic
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, error
 from mq9.limits import GROUP_NAME_BYTES_MAX
 from mq9.nats.frames import Publish as Message
@@ -30,7 +31,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("mq9.mqtt")
 
-_FOUND_MAX: Final = 256  # addresses that a connection remembers
+# addresses that a connection remembers
+_FOUND_MAX: Final = internal_bound("mqtt.mailbox_topics.found", 256)
 _RETRY_S: Final = 5.0
 _ATTEMPTS: Final = 16  # to remove a group whose mailbox has no leader
 

@@ -17,6 +17,7 @@ from broker_node.protocols.mqtt.interfaces import Session
 from broker_node.protocols.mqtt.outbox import Outbox, size_of
 from broker_node.protocols.mqtt.pacing import MqttSteps
 from broker_node.protocols.mqtt.wire.packets import Publish
+from mq9.bounds import internal_bound
 from mq9.limits import MQTT_ORDER_WAIT_S, MQTT_WAITING_BYTES_MAX
 from mq9.protocol.message import Fetched
 from mq9.protocol.priority import NORMAL
@@ -29,7 +30,7 @@ _BYTES_MAX: Final = MQTT_WAITING_BYTES_MAX // 2
 _PLACE_BYTES: Final = 400
 # the line reserves its memory in blocks, and the timer returns what is unused
 _BLOCK_BYTES: Final = 2048
-_STEP: Final = 256  # entries that leave together
+_STEP: Final = internal_bound("mqtt.order.step", 256)  # entries that leave together
 
 _Key = int | str  # of a place: the hash of its message. Of a live message: its topic
 # also the time of its arrival, its size, and the live message

@@ -41,6 +41,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypedDict, TypeVar
 
 import anyio
 
+from mq9.bounds import internal_bound
 from mq9.client.consumers.acks import AckSender
 from mq9.client.consumers.inflight import STALLED_S, InflightMessages, Returned
 from mq9.client.consumers.leases import Lease
@@ -67,7 +68,7 @@ GROUP_DEFAULT: Final = "default"
 WAIT_S: Final = 5.0  # of a FETCH; after it, an idle consumer waits with a window
 EMPTY_WAIT_S: Final = 0.5  # the same with `until_empty`
 # With a limit of 100, each message costs the broker and the client a fifth more time.
-FETCH_AHEAD_MAX: Final = 250
+FETCH_AHEAD_MAX: Final = internal_bound("client.consumer.fetch_ahead", 250)
 # Messages that `close` returns are delayed by this time, so that the connection is closed before
 # its waiting FETCH could get them again.
 CLOSE_DELAY_S: Final = 0.1

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
+from mq9.bounds import internal_bound
 from mq9.client.data.content import Download
 from mq9.client.data.files import File, is_stored
 from mq9.client.data.message import Capability
@@ -49,7 +50,7 @@ if TYPE_CHECKING:
     from mq9.client.requests.commands import CommandClient
 
 PART_BYTES_MAX: Final = 512 * 1024  # in base64, it still fits into a reply of the usual size
-PARTS_IN_FLIGHT: Final = 4  # they share a commit
+PARTS_IN_FLIGHT: Final = internal_bound("client.objects.parts_in_flight", 4)  # they share a commit
 # The least timeout of a part. It needs longer than other requests, and a failure loses the whole
 # upload.
 PART_TIMEOUT_S: Final = 30.0

@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from mq9.bounds import internal_bound
 from mq9.client.consumers.leases import Lease
 from mq9.client.requests.commands import CommandClient
 from mq9.client.runtime import green
@@ -30,7 +31,8 @@ from mq9.errors import DeliveryLost, Mq9Error, TaskEnded, UnavailableError
 log = logging.getLogger("mq9.client")
 
 PART_BYTES_MAX: Final = 64 * 1024  # The broker's limit for the JSON of one part.
-REQUEST_PARTS_MAX: Final = 1000  # The broker's limit.
+# The broker's limit.
+REQUEST_PARTS_MAX: Final = internal_bound("client.live_output.request_parts", 1000)
 REQUEST_BYTES_MAX: Final = 128 * 1024  # This is well below the maximum payload.
 UNSENT_BYTES_MAX: Final = 1024 * 1024  # Beyond this, the client drops the oldest parts.
 

@@ -19,6 +19,7 @@ from typing import Any, Final
 
 import msgspec
 
+from mq9.bounds import internal_bound
 from mq9.client.replay.journal import CALLS, FORMAT, WARNING, Ended, Event, Row, Wrote
 from mq9.client.replay.unordered_journal import take_marker_rows
 from mq9.client.runs.step_store import INLINE_BYTES_MAX, StepStore
@@ -27,7 +28,8 @@ from mq9.client.runs.waits import Waits
 from mq9.client.tasks.task import TaskFailed
 from mq9.errors import Mq9Error
 
-ROWS_MAX: Final = 100  # The broker's limit for one request.
+# The broker's limit for one request.
+ROWS_MAX: Final = internal_bound("client.row_writer.rows", 100)
 EVENTS_MAX: Final = 100  # A row carries about this many events; see `RowWriter.add`.
 RUNNING_AFTER_S: Final = 1.0  # The broker learns the name of a step that runs for this long.
 RUNNING_MAX: Final = 16

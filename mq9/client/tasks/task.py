@@ -19,6 +19,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from mq9.bounds import internal_bound
 from mq9.client.data.content import Content
 from mq9.client.data.sealing import (
     SEALED,
@@ -96,7 +97,7 @@ __all__ = [
     "task_status",
 ]
 
-EVENTS_MAX: Final = 1000
+EVENTS_MAX: Final = internal_bound("client.task.events", 1000)
 
 
 class Task:

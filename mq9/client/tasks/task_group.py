@@ -22,6 +22,7 @@ from typing import Any, Final
 
 import msgspec
 
+from mq9.bounds import internal_bound
 from mq9.client.data.capabilities import capability_headers
 from mq9.client.data.message import Capability
 from mq9.client.data.sealing import new_head, new_id
@@ -45,7 +46,8 @@ from mq9.protocol.routing import ROUTE_ID
 log = logging.getLogger("mq9.client")
 
 TASKS_MAX: Final = 100_000  # The broker's limit.
-BATCH_REQUESTS_MAX: Final = 100  # This many requests are in flight, and share a commit.
+# This many requests are in flight, and share a commit.
+BATCH_REQUESTS_MAX: Final = internal_bound("client.task_group.batch_requests", 100)
 # Their payloads are limited, so that the last request is answered before its deadline.
 BATCH_BYTES_MAX: Final = 4 * 1024 * 1024
 # A value with one of these attributes is one payload: a loop over a dict, a table or a pydantic

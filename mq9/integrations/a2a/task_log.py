@@ -20,6 +20,7 @@ from a2a.utils.task import (
     validate_page_size,
 )
 
+from mq9.bounds import internal_bound
 from mq9.client.requests.commands import CommandClient
 from mq9.client.tasks.task import ENDED
 from mq9.integrations.a2a.records import (
@@ -34,7 +35,7 @@ from mq9.integrations.a2a.records import (
 )
 
 WAIT_S: Final = 30.0  # one TASK.GET waits this long
-EVENTS_MAX: Final = 100  # in one reply
+EVENTS_MAX: Final = internal_bound("a2a.task_log.events", 100)  # in one reply
 SCAN_PAGES_MAX: Final = 10  # one page contains 1000 tasks; ListTasks does not find older ones
 
 

@@ -27,6 +27,7 @@ from celery.result import GroupResult, allow_join_result
 from kombu.utils.encoding import ensure_bytes
 
 from mq9.backoff import next_pause
+from mq9.bounds import internal_bound
 from mq9.client.data.wire import MailboxOptions
 from mq9.client.requests.objects import all_results
 from mq9.client.runtime.background import process_number
@@ -48,7 +49,7 @@ SHARDS: Final = 16
 # longer than a restart of the broker, so that a worker does not lose a result
 TIMEOUT_S: Final = 30.0
 PLAIN_KEY_CHARS_MAX: Final = 128  # a longer key is stored as its hash
-READS_AT_ONCE: Final = 200
+READS_AT_ONCE: Final = internal_bound("celery.backend.reads_at_once", 200)
 # for a larger state, an empty publication tells the program to read it
 PUBLISHED_BYTES_MAX: Final = 64 * 1024
 CHECK_S: Final = 0.5  # how often a program that waits looks whether it must read again

@@ -13,13 +13,14 @@ import msgspec
 from broker_node.core import LIVE_START, UNAVAILABLE, Broker, Client, Sublist, Subscription
 from broker_node.features.agent_protocols.a2a_mqtt import wire
 from broker_node.features.agent_protocols.proxy import CoroutineQueue, Json, Proxy
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error
 from mq9.limits import A2A_MQTT_CARDS_MAX
 from mq9.nats.frames import Publish
 
 CHANGED: Final = b"$offers.a2a"  # its messages are empty
 
-_PAGE: Final = 20
+_PAGE: Final = internal_bound("agent_protocols.cards.page", 20)
 _PAUSE_S: Final = 1
 _REFRESH_S: Final = 60  # for new grants, and for changes during a broken link
 _LINES: Final = b"mqtt-retain: 1\r\na2a-status: %b\r\na2a-status-source: broker\r\n\r\n"

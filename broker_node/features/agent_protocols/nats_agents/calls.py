@@ -17,10 +17,11 @@ from broker_node.features.agent_protocols.proxy import (
     hand_to,
     subscription_of,
 )
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, error
 from mq9.nats.frames import Publish
 
-_PAGE: Final = 100
+_PAGE: Final = internal_bound("agent_protocols.calls.page", 100)
 _CHUNK_CHARS: Final = 16_000
 _CODES: Final = {
     "INVALID_REQUEST": 400,

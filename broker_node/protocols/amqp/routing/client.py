@@ -39,6 +39,7 @@ from broker_node.protocols.amqp.routing.model import (
 from broker_node.protocols.amqp.routing.requests import RoutingExtension
 from broker_node.protocols.amqp.routing.routes import Envelope, find_queues
 from mq9.access.tenants import Names
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, error, from_reply
 from mq9.features import AMQP, AMQP_ROUTES
 from mq9.limits import (
@@ -55,7 +56,8 @@ T = TypeVar("T")
 Routed = Callable[[bool | Failure], None]
 
 _GENERATED: Final = "amq.gen-"
-_NAMES_MAX: Final = 1024  # whose address a connection remembers
+# whose address a connection remembers
+_NAMES_MAX: Final = internal_bound("amqp.client.names", 1024)
 _FLAGS: Final = ("durable", "exclusive", "auto_delete", "internal", "if_unused", "if_empty")
 
 

@@ -29,6 +29,7 @@ from broker_node.protocols.amqp.routing.deaths import record_death
 from broker_node.protocols.amqp.routing.exchanges import check_queues
 from broker_node.protocols.amqp.routing.model import Ask, Binding, Declared, need
 from broker_node.protocols.amqp.routing.routes import Envelope, find_queues
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, error
 from mq9.limits import AMQP_COPIES_BYTES_MAX, AMQP_COPIES_MAX
 from mq9.protocol.address import split_token
@@ -38,7 +39,7 @@ from mq9.protocol.options import SendOptions
 
 log = logging.getLogger("mq9.amqp")
 
-STEP: Final = 128  # messages that are removed in one turn
+STEP: Final = internal_bound("amqp.dead_letters.step", 128)  # messages that are removed in one turn
 _RETRY_S: Final = 1.0
 _REPLACED: Final = (
     "amqp-exchange",

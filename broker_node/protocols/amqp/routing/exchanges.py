@@ -42,6 +42,7 @@ from broker_node.protocols.amqp.routing.model import (
     refused,
     require,
 )
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, NotLoaded, error
 from mq9.limits import (
     AMQP_BINDINGS_MAX,
@@ -57,9 +58,10 @@ from mq9.protocol.priority import NORMAL
 COPY: Final = Origin(
     name="a message for several queues", permits=("delay",), grant="send", policy="request"
 )
-_REMOVED_MAX: Final = 256  # bindings in one commit, so that other clients wait only milliseconds
-_LOADED_MAX: Final = 500  # bindings in one turn
-_TABLES_MAX: Final = 1024  # of one partition in memory
+# bindings in one commit, so that other clients wait only milliseconds
+_REMOVED_MAX: Final = internal_bound("amqp.exchanges.removed", 256)
+_LOADED_MAX: Final = internal_bound("amqp.exchanges.loaded", 500)  # bindings in one turn
+_TABLES_MAX: Final = internal_bound("amqp.exchanges.tables", 1024)  # of one partition in memory
 _GONE: Final = "MAILBOX_NOT_FOUND"
 _FULL: Final = "MAILBOX_FULL"
 

@@ -10,9 +10,11 @@ from itertools import islice
 from typing import Final
 
 from broker_node.core import TIERS, Delivery, GroupQueue
+from mq9.bounds import internal_bound
 from mq9.protocol.message import StoredMessage
 
-_ROWS: Final = 1000  # of each tier in one call, for example after a restart
+# of each tier in one call, for example after a restart
+_ROWS: Final = internal_bound("amqp.sizes.rows", 1000)
 
 
 class BodySizes:

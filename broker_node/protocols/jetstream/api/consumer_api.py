@@ -31,12 +31,14 @@ from broker_node.protocols.jetstream.consumers.scheduling import Work, advance, 
 from broker_node.protocols.jetstream.streams.config import fields_in
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.streams import Streams
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error
 from mq9.limits import CONSUMER_WAITING_MAX
 
 _NAMES_PAGE: Final = 1024  # as in nats-server
 _LIST_PAGE: Final = 256
-_PAGE_BYTES: Final = 512 * 1024  # of configurations, so that a page fits into one message
+# of configurations, so that a page fits into one message
+_PAGE_BYTES: Final = internal_bound("reply.jetstream.consumer_api.page_bytes", 512 * 1024, least=64)
 _INFO_ROWS: Final = 10  # to describe a consumer takes as long as to read so many rows
 
 

@@ -29,6 +29,7 @@ from broker_node.protocols.jetstream.streams.stream_headers import with_place
 from broker_node.protocols.jetstream.streams.stream_writer import Entry
 from broker_node.protocols.jetstream.streams.streams import Streams
 from broker_node.protocols.jetstream.streams.subjects import Filter, is_literal, is_valid
+from mq9.bounds import internal_bound
 from mq9.clock import stored_ms
 from mq9.limits import (
     DIRECT_BATCH_BYTES_MAX,
@@ -47,7 +48,7 @@ _ONLY_PLACE: Final = (
     b"Nats-Time-Stamp: %%b.%%03d000Z\r\n\r\n"
 )
 # of the replies to a burst; then the session checks whether its client reads them
-_BURST_BYTES: Final = 256 * 1024
+_BURST_BYTES: Final = internal_bound("jetstream.stream_gets.burst_bytes", 256 * 1024, least=64)
 _LINES_BYTES: Final = 256  # about the headers that a reply adds to a message
 
 

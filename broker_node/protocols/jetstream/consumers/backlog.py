@@ -10,14 +10,16 @@ from broker_node.protocols.jetstream.consumers.scheduling import Work
 from broker_node.protocols.jetstream.consumers.sequences import Sequences
 from broker_node.protocols.jetstream.streams.stream_keys import subject_key
 from broker_node.protocols.jetstream.streams.subjects import Filter
+from mq9.bounds import internal_bound
 from mq9.protocol.priority import NORMAL
 
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.streams.stream import Stream
 
-_STEP_ROWS: Final = 500
+_STEP_ROWS: Final = internal_bound("jetstream.backlog.step_rows", 500)
 _KEYS_PER_MESSAGE: Final = 2  # rows of the index that take as long to read as one message
-_FEW_MESSAGES: Final = 200  # to read so many takes less time than a search in a large index
+# to read so many takes less time than a search in a large index
+_FEW_MESSAGES: Final = internal_bound("jetstream.backlog.few_messages", 200)
 _SEQ_BYTES: Final = 8
 _SUBJECT_AT: Final = 9  # where the subject begins in a SUBJECT key
 

@@ -17,6 +17,7 @@ from broker_node.protocols.jetstream.consumers.filter_tree import Node
 from broker_node.protocols.jetstream.consumers.scheduling import Work, finish_later
 from broker_node.protocols.jetstream.consumers.sequences import Sequences
 from broker_node.protocols.jetstream.streams.subjects import Filter
+from mq9.bounds import internal_bound
 
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.consumers.consumer import Consumer
@@ -24,7 +25,8 @@ if TYPE_CHECKING:
 
 FEW_CONSUMERS: Final = 4
 SUBJECTS_MAX: Final = 50_000  # whose search waits, in all streams of a broker: 50 MB
-_NODES_AT_ONCE: Final = 32  # a longer search waits for the round
+# a longer search waits for the round
+_NODES_AT_ONCE: Final = internal_bound("jetstream.changes.nodes_at_once", 32)
 # for these subjects among the items of consumers; no user has this name
 _ACCOUNT: Final = "$changes"
 _REPLY_ROWS: Final = 20

@@ -28,6 +28,7 @@ from broker_node.protocols.jetstream.consumers.unacked import Delivered, Unacked
 from broker_node.protocols.jetstream.streams.advisories import advise
 from broker_node.protocols.jetstream.streams.stream_headers import with_size
 from broker_node.protocols.jetstream.streams.subjects import Filter
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.limits import CONSUMER_SAVE_S, CONSUMER_UNACKED_MAX, CONSUMER_WAITING_MAX
 from mq9.protocol.message import StoredMessage
@@ -41,10 +42,11 @@ log = logging.getLogger("mq9.jetstream")
 TERMINATED: Final = "ADVISORY.CONSUMER.MSG_TERMINATED", "advisory.v1.terminated"
 
 _NO_TIME: Final = "0001-01-01T00:00:00Z"
-_STEP_MESSAGES: Final = 256
-_STEP_BYTES: Final = 1024 * 1024
-_STEP_DEADLINES: Final = 256
-_STEP_ACKS: Final = 1024  # more than the default of `max_ack_pending`
+_STEP_MESSAGES: Final = internal_bound("jetstream.consumer.step_messages", 256)
+_STEP_BYTES: Final = internal_bound("jetstream.consumer.step_bytes", 1024 * 1024, least=64)
+_STEP_DEADLINES: Final = internal_bound("jetstream.consumer.step_deadlines", 256)
+# more than the default of `max_ack_pending`
+_STEP_ACKS: Final = internal_bound("jetstream.consumer.step_acks", 1024)
 _STEP_ROWS: Final = 2048  # that wait to be written
 _FEW_ROWS: Final = 16  # they cost little beside their commit
 _REPLY_ROWS: Final = 20

@@ -28,6 +28,7 @@ from broker_node.core import (
 )
 from broker_node.core.streams import Parts
 from broker_node.protocols.jetstream.consumers.moved_pulls import MOVED, next_request
+from mq9.bounds import internal_bound
 from mq9.nats.frames import Publish
 from mq9.nats.subjects import has_wildcard
 
@@ -39,10 +40,12 @@ Sub = TypeVar("Sub", bound=Subscription)
 log = logging.getLogger("mq9.jetstream")
 
 _STATUS: Final = b"NATS/1.0 "
-_STEP_WATCHERS: Final = 256  # that are compared or called in one iteration of the event loop
+# that are compared or called in one iteration of the event loop
+_STEP_WATCHERS: Final = internal_bound("jetstream.outlet.step_watchers", 256)
 # after more changes of subscriptions with wildcards, all watchers are called
 _PREFIXES_MAX: Final = 256
-_MATCHES_MAX: Final = 4096  # cached results; all are dropped when a subscription changes
+# cached results; all are dropped when a subscription changes
+_MATCHES_MAX: Final = internal_bound("jetstream.outlet.matches", 4096)
 
 
 class Outgoing(NamedTuple):

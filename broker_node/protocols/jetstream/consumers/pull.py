@@ -22,6 +22,7 @@ from broker_node.protocols.jetstream.consumers.rights import PULL_REQUEST, Deliv
 from broker_node.protocols.jetstream.consumers.scheduling import Work
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from mq9.access.principal import Author
+from mq9.bounds import internal_bound
 from mq9.json_depth import shallow
 from mq9.limits import CONSUMER_WAITING_MAX
 
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
 _ENDED: Final = b"NATS/1.0 %b\r\nNats-Pending-Messages: %d\r\nNats-Pending-Bytes: %d\r\n\r\n"
 # requests of a consumer with priorities: each message may have to examine all
 _RANKED_MAX: Final = 512
-_STEP_REQUESTS: Final = 128  # that one step ends
+_STEP_REQUESTS: Final = internal_bound("jetstream.pull.step_requests", 128)  # that one step ends
 _REQUEST_ROWS: Final = 5  # to end a request takes as long as to read so many rows
 _LOOK_AGAIN_S: Final = 0.1  # if none of the first _RANKED_MAX requests can take a message
 _NO_ROOM: Final = "409 Exceeded MaxWaiting"

@@ -7,8 +7,9 @@ from typing import Final
 
 from broker_node.core import Sublist, Subscription
 from broker_node.protocols.jetstream.streams.subjects import PatternSet
+from mq9.bounds import internal_bound
 
-_STEP_NODES: Final = 1000  # about 1 ms
+_STEP_NODES: Final = internal_bound("jetstream.overlaps.step_nodes", 1000)  # about 1 ms
 
 
 def first_overlap(patterns: Sequence[bytes]) -> tuple[bytes, bytes] | None:

@@ -45,6 +45,7 @@ from broker_node.protocols.jetstream.streams.stream_writer import Entry
 from broker_node.protocols.jetstream.streams.subjects import is_literal, is_valid
 from mq9.access.principal import NO_ACTOR, Actor, Author
 from mq9.backoff import next_pause
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, error
 from mq9.limits import (
     SCANS_S,
@@ -68,7 +69,8 @@ _ORDER_LINES: Final = re.compile(
 )
 _RUN_LINES: Final = re.compile(rb"(?i)[\r\n][^!-~\r\n]*+Nats-Schedule(?:r|-Next)[^!-~\r\n]*+:")
 _WAIT_S_MAX: Final = 10.0  # the real time can jump meanwhile
-_STEP_RUNS: Final = 50  # then other clients have their turn
+# then other clients have their turn
+_STEP_RUNS: Final = internal_bound("jetstream.scheduler.step_runs", 50)
 _RUN_WORK: Final = 40  # of a run, for the timers
 
 SCHEDULE: Final = Activity("stream schedule")

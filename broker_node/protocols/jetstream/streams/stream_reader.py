@@ -22,17 +22,19 @@ from broker_node.protocols.jetstream.streams.stream_writer import (
     StreamWriter,
 )
 from broker_node.protocols.jetstream.streams.subjects import ALL, Filter, literal_start
+from mq9.bounds import internal_bound
 from mq9.limits import STREAM_STEP_BYTES, STREAM_STEP_ROWS, STREAM_SUBJECT_BYTES_MAX
 from mq9.protocol.message import StoredMessage
 from mq9.protocol.priority import NORMAL
 
 _SUBJECT_AT: Final = 9  # where the subject begins in a SUBJECT key
 # a filter that includes no more is faster with the index than with the messages
-_FEW_SUBJECTS: Final = 16
-_ROWS_AT_ONCE: Final = 32  # messages that are read before their size is known
+_FEW_SUBJECTS: Final = internal_bound("jetstream.stream_reader.few_subjects", 16)
+# messages that are read before their size is known
+_ROWS_AT_ONCE: Final = internal_bound("jetstream.stream_reader.rows_at_once", 32)
 _SHORT_ROWS: Final = 8
 # of messages that are read together, before it is known how many are needed
-_AHEAD_BYTES: Final = 256 * 1024
+_AHEAD_BYTES: Final = internal_bound("jetstream.stream_reader.ahead_bytes", 256 * 1024, least=64)
 _AFTER_ALL: Final = b"\xff" * 512  # greater than the rest of any key
 
 

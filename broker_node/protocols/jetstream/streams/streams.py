@@ -49,6 +49,7 @@ from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.subjects import Filter
 from mq9.access.principal import Author, Principal
 from mq9.access.tenants import stream_prefixes
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, StorageError
 from mq9.limits import SLOTS, STREAMS_MAX
 from mq9.shares import has_room
@@ -58,7 +59,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("mq9.streams")
 
-_LOADED_AT_ONCE: Final = 16  # streams of a shard: about 3 ms
+# streams of a shard: about 3 ms
+_LOADED_AT_ONCE: Final = internal_bound("jetstream.streams.loaded_at_once", 16)
 _definitions: Final = msgspec.msgpack.Decoder(Definition)
 
 

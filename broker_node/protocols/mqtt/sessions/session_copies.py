@@ -24,14 +24,17 @@ from broker_node.protocols.mqtt.sessions.session_host import SessionHost
 from broker_node.protocols.mqtt.sessions.session_queue import copy_of
 from broker_node.protocols.mqtt.sessions.session_rows import Copy, Result, Store
 from broker_node.protocols.mqtt.wire.topics import to_topic
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error
 from mq9.limits import MQTT_RUN_MAX
 from mq9.nats.frames import Publish as Message
 
 _COPY_BYTES: Final = 1024  # what a message counts besides its content
 _SLOT_BYTES: Final = 128  # and for each slot, or each session of a new `Targets`
-_BATCH_BYTES: Final = 1024 * 1024  # of all copies in a batch, except the last one
-_BATCH_COPIES: Final = 1024  # about 5 ms on the leader
+# of all copies in a batch, except the last one
+_BATCH_BYTES: Final = internal_bound("mqtt.session_copies.batch_bytes", 1024 * 1024, least=64)
+# about 5 ms on the leader
+_BATCH_COPIES: Final = internal_bound("mqtt.session_copies.batch_copies", 1024)
 _MESSAGE_COPIES: Final = 2  # each message of a batch needs the time of so many more
 _CLIENT_BYTES_MAX: Final = 4 * 1024 * 1024  # of all copies that wait for one client
 

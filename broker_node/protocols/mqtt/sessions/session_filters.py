@@ -21,8 +21,10 @@ from broker_node.protocols.mqtt.wire.topics import (
     starts_with_wildcard,
     to_subjects,
 )
+from mq9.bounds import internal_bound
 
-_CACHED_MAX: Final = 16  # results of `match`; each can name all sessions
+# results of `match`; each can name all sessions
+_CACHED_MAX: Final = internal_bound("mqtt.session_filters.cached", 16)
 
 Way = tuple[int, list[tuple[bytes, int]], str]  # a slot, and `queues` and `pattern` of its `Copy`
 

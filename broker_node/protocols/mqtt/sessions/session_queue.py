@@ -35,6 +35,7 @@ from broker_node.protocols.mqtt.sessions.session_host import SessionHost
 from broker_node.protocols.mqtt.sessions.session_rows import NO_RESULT, Copy, Head, Replied, Store
 from broker_node.protocols.mqtt.wire.messages import BARE_FLAGS, queue_options
 from mq9.access.principal import Author
+from mq9.bounds import internal_bound
 from mq9.errors import Forbidden, Mq9Error, StorageError
 from mq9.limits import (
     DEDUP_WINDOW_S_MIN,
@@ -54,8 +55,8 @@ if TYPE_CHECKING:
 _START: Final = b"NATS/1.0\r\nmqtt-copy: "
 _FILTER: Final = b"mqtt-filter: "
 _OPTION_LINES: Final = other_own_lines("priority", "ttl", "sealed")
-_STEP: Final = 250  # messages that are read together
-_STEP_BYTES: Final = 1024 * 1024
+_STEP: Final = internal_bound("mqtt.session_queue.step", 250)  # messages that are read together
+_STEP_BYTES: Final = internal_bound("mqtt.session_queue.step_bytes", 1024 * 1024, least=64)
 
 # The author is the user of the session, which is a subscriber. `copy_of` has cleaned the headers.
 QUEUE: Final = Origin(

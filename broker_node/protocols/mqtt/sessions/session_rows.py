@@ -19,6 +19,7 @@ import msgspec
 from broker_node.core import HIDDEN_PREFIX, Row, Table, seal, slot_of, slot_range, unseal
 from broker_node.protocols.mqtt.wire.packets import Filter, Publish
 from mq9.access.principal import Actor, Author, Principal
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, StorageError
 from mq9.limits import SLOTS
 
@@ -36,7 +37,7 @@ ID_RANGE: Final = 1 << 16
 _DIGEST_BYTES: Final = 16
 _START: Final = struct.Struct(">HB")
 _CONNECTION: Final = struct.Struct(">QQ")
-_PAGE_ROWS: Final = 256
+_PAGE_ROWS: Final = internal_bound("mqtt.session_rows.page_rows", 256)
 
 
 def address_of(user: str, client_id: str) -> bytes:

@@ -10,12 +10,14 @@ from typing import TYPE_CHECKING, Any, Final
 from broker_node.core import HIDDEN_PREFIX, Mailbox, OwningTenant, PartitionPart, TenantItems
 from broker_node.protocols.mqtt.sessions.session_host import SessionHost
 from broker_node.protocols.mqtt.sessions.session_store import SlotSessions
+from mq9.bounds import internal_bound
 from mq9.errors import StorageError
 
 if TYPE_CHECKING:
     from broker_node.core import Partition
 
-_LOAD_WORK: Final = 200  # rows, sessions or levels of filters in one step: about 2 ms
+# rows, sessions or levels of filters in one step: about 2 ms
+_LOAD_WORK: Final = internal_bound("mqtt.shard_sessions.load_work", 200)
 
 
 class ShardSessions(PartitionPart):

@@ -45,6 +45,7 @@ from broker_node.protocols.mqtt.wire.packets import (
     Unsubscribe,
 )
 from broker_node.protocols.mqtt.wire.topics import SHARE_PREFIX
+from mq9.bounds import internal_bound
 from mq9.limits import MQTT_CONNECT_BYTES_MAX, MQTT_FILTERS_MAX
 
 # The first byte of each packet: its type, and the flags that it must have. Only PUBLISH has flags with a meaning.
@@ -69,7 +70,7 @@ _ACK_BYTES: Final = {kind: first for first, kind in _ACKS.items()}
 _BRIDGE: Final = 0x80 | V3  # the protocol level of a bridge of mosquitto
 # of one packet: a client also repeats those that were refused
 _FILTERS_MAX: Final = 2 * MQTT_FILTERS_MAX
-_STEP_FILTERS: Final = 512  # that are read together
+_STEP_FILTERS: Final = internal_bound("mqtt.codec.step_filters", 512)  # that are read together
 _STRANGERS: Final = {  # by their first byte
     0x16: ": the client uses TLS, and this port does not",
     ord("C"): ": the client may speak NATS; see --port",
