@@ -36,6 +36,7 @@ VERSION: Final = 2
 STOPPED: Final = "stopped"  # the moment of a process that did not run
 # An object that shows whether missing objects can be told from forbidden ones.
 _PROBE: Final = "backup.probe"
+_SILENCE_S: Final = 60.0  # without a byte from or to the store, as in boto3
 
 
 class Manifest(msgspec.Struct):
@@ -110,37 +111,49 @@ class _DigestWriter:
 class S3Target:
     """A backup in a bucket. The usual AWS variables and files give credentials and endpoint."""
 
-    def __init__(self, url: str, folder: Path) -> None:
+    def __init__(self, url: str, folder: Path, silence_s: float = _SILENCE_S) -> None:
         try:
-            self._client = s3.create_client()
+            from broker_node.storage import s3_transfers  # noqa: PLC0415  # needs the extra `s3`
         except ImportError:
             raise error(
                 "INVALID_REQUEST", reason=f"s3:// needs more packages: `{install_command('s3')}`"
             ) from None
-        from boto3.exceptions import Boto3Error  # noqa: PLC0415  # of the extra `s3`
-        from botocore.exceptions import BotoCoreError, ClientError  # noqa: PLC0415
-
+        bucket, prefix = s3.split(url)
         self.folder = folder
         self._url = url
-        self._bucket, prefix = s3.split(url)
+        self._bucket = s3_transfers.Bucket(bucket, silence_s)
         self._prefix = f"{prefix.strip('/')}/" if prefix.strip("/") else ""
-        self._failures = (BotoCoreError, ClientError, Boto3Error)
+        self._failures = s3_transfers.FAILURES
+        self._sent_keys: list[str] = []
 
     def publish(self, name: str, file: File) -> None:
         """Upload a file, read what the store has saved, and only then delete the local copy."""
         path, key = self.folder / name, self._prefix + name
-        self._call(self._client.upload_file, str(path), self._bucket, key)
+        self._sent_keys.append(key)  # The store may save it even if its reply is lost.
+        self._call(self._bucket.upload, path, key)
         stored = _DigestWriter()
-        exists = self._call(self._client.download_fileobj, self._bucket, key, stored)
+        exists = self._call(self._bucket.download, key, stored.write)
         if not exists or stored.result() != file:
             raise error(
                 "UNAVAILABLE", reason=f"{self._url}: the store has not saved {name} as it was sent"
             )
         path.unlink()
 
+    def discard(self) -> None:
+        """Delete what `publish` has sent, as far as the store permits.
+
+        The manifest goes first, so it never names a file that is missing.
+        """
+        self._bucket.discard(reversed(self._sent_keys))
+
     def read(self, name: str, destination: Path) -> bool:
-        key = self._prefix + name
-        exists = self._call(self._client.download_file, self._bucket, key, str(destination))
+        exists = False
+        try:
+            with destination.open("wb") as sink:
+                exists = self._call(self._bucket.download, self._prefix + name, sink.write)
+        finally:
+            if not exists:
+                destination.unlink(missing_ok=True)
         if not exists:
             return False
         plain = destination.with_name(f"{destination.name}.plain")
@@ -152,17 +165,7 @@ class S3Target:
 
     def folders(self) -> list[str]:
         names: list[str] = []
-
-        def read_pages() -> None:
-            for page in self._client.get_paginator("list_objects_v2").paginate(
-                Bucket=self._bucket, Prefix=self._prefix, Delimiter="/"
-            ):
-                names.extend(
-                    each["Prefix"].removeprefix(self._prefix).rstrip("/")
-                    for each in page.get("CommonPrefixes", ())
-                )
-
-        self._call(read_pages)
+        self._call(lambda: names.extend(self._bucket.folders(self._prefix)))
         return names
 
     def check_empty(self) -> None:
@@ -181,10 +184,9 @@ class S3Target:
                 )
         except Forbidden:
             path.write_bytes(b"")
-            self._call(self._client.upload_file, str(path), self._bucket, self._prefix + _PROBE)
+            self._call(self._bucket.upload, path, self._prefix + _PROBE)
             self.read(_PROBE, path)
-            with suppress(*self._failures):  # Deleting objects may be forbidden.
-                self._client.delete_object(Bucket=self._bucket, Key=self._prefix + _PROBE)
+            self._bucket.discard([self._prefix + _PROBE])
         path.unlink(missing_ok=True)
 
     def _call(self, transfer: Callable[..., None], *arguments: Any) -> bool:
@@ -195,8 +197,8 @@ class S3Target:
         try:
             transfer(*arguments)
         except self._failures as failure:
-            code = getattr(failure, "response", {}).get("Error", {}).get("Code")
-            if code in {"404", "NoSuchKey"}:  # the reply to a HEAD request has only a status
+            code = (getattr(failure, "response", None) or {}).get("Error", {}).get("Code")
+            if code in {"404", "NoSuchKey"}:  # some stores reply only with a status
                 return False
             if code in {"403", "AccessDenied"}:
                 raise error(
@@ -228,7 +230,11 @@ def back_up(url: str, copy: Callable[[Path], int], moment: str = "") -> Manifest
         with TemporaryDirectory(prefix="mq9-backup-") as folder:
             target = S3Target(url, Path(folder))
             target.check_empty()
-            return _write_backup(target, copy, moment)
+            try:
+                return _write_backup(target, copy, moment)
+            except BaseException:  # An interrupted backup leaves nothing behind either.
+                target.discard()
+                raise
     path = Path(url).absolute()
     _make_empty(path)
     return _write_backup(DirectoryTarget(path), copy, moment)

@@ -24,6 +24,9 @@ from tests.support.s3 import BUCKET, CREDENTIALS
 
 HANG: Final = 0  # as a status: no reply
 CUT: Final = 1  # as a status: half of the content, and then nothing
+BREAK: Final = 2  # as a status: half of the content, and then the connection ends
+PASS: Final = 3  # as a status: no fault, so that a later request gets the next one
+LIST_PAGE: Final = 1000  # as in S3
 
 
 class AwkwardStore:
@@ -32,6 +35,7 @@ class AwkwardStore:
     def __init__(self) -> None:
         self.objects: dict[str, bytes] = {}  # by "BUCKET/KEY"
         self.requests: list[str] = []  # "METHOD BUCKET/KEY"
+        self.largest_body_bytes = 0
         self.may_list = True  # otherwise, a missing object is as forbidden as a secret one
         self.access_keys = {CREDENTIALS["AWS_ACCESS_KEY_ID"]}  # all others are rejected
         self.has_object_lock = False  # uploads need a checksum, and nothing can be deleted
@@ -42,7 +46,7 @@ class AwkwardStore:
         self.parts: defaultdict[str, dict[int, bytes]] = defaultdict(dict)  # of unfinished uploads
 
     def fail(self, method: str, status: int, code: str = "", times: int = 1) -> None:
-        """Reply to the next requests with an error, HANG or CUT."""
+        """Reply to the next requests with an error, HANG, CUT, BREAK or PASS."""
         self._faults[method] += [(status, code)] * times
 
     def next_fault(self, method: str) -> tuple[int, str] | None:
@@ -77,18 +81,38 @@ class _Handler(BaseHTTPRequestHandler):
         self._query = parse_qs(url.query, keep_blank_values=True)
         body = self._body()
         self.store.requests.append(f"{self.command} {self._name}")
+        self.store.largest_body_bytes = max(self.store.largest_body_bytes, len(body))
         fault = self.store.next_fault(self.command)
-        if fault is not None and fault[0] == HANG:
+        self._fault = PASS if fault is None else fault[0]
+        if self._fault == HANG:
             self.store.is_closing.wait()
             self.close_connection = True
-        elif fault is not None and fault[0] != CUT:
+        elif fault is not None and self._fault not in {CUT, BREAK, PASS}:
             self._error(*fault)
         elif self._access_key() not in self.store.access_keys:
             self._error(403, "InvalidAccessKeyId")
+        elif "list-type" in self._query:
+            self._list_folders()
         elif not self._name.startswith(f"{BUCKET}/"):
             self._error(404, "NoSuchBucket")
         else:
-            getattr(self, f"_on_{self.command.lower()}")(body, is_cut=fault is not None)
+            getattr(self, f"_on_{self.command.lower()}")(body, is_cut=self._fault != PASS)
+
+    def _list_folders(self) -> None:
+        prefix = self._query["prefix"][0]
+        keys = [name.removeprefix(f"{BUCKET}/") for name in self.store.objects]
+        pattern = re.compile(f"{re.escape(prefix)}[^/]*/")
+        folders = sorted({found[0] for key in keys if (found := pattern.match(key))})
+        start = int(self._query.get("continuation-token", ["0"])[0])
+        end = start + LIST_PAGE
+        page = "".join(
+            f"<CommonPrefixes><Prefix>{folder}</Prefix></CommonPrefixes>"
+            for folder in folders[start:end]
+        )
+        if end < len(folders):
+            page += "<IsTruncated>true</IsTruncated>"
+            page += f"<NextContinuationToken>{end}</NextContinuationToken>"
+        self._reply(200, f"<ListBucketResult>{page}</ListBucketResult>".encode())
 
     def _access_key(self) -> str:
         credential = self.headers.get("Authorization", "").partition("Credential=")[2]
@@ -147,6 +171,7 @@ class _Handler(BaseHTTPRequestHandler):
         self._reply(
             206,
             data[first : last + 1],
+            is_cut=is_cut,
             ETag='"etag"',
             Content_Range=f"bytes {first}-{last}/{len(data)}",
         )
@@ -154,7 +179,10 @@ class _Handler(BaseHTTPRequestHandler):
     _on_head = _on_get
 
     def _on_delete(self, _: bytes, **__: object) -> None:
-        if self.store.has_object_lock:
+        if "uploadId" in self._query:
+            self.store.parts.pop(self._name, None)
+            self._reply(204)
+        elif self.store.has_object_lock:
             self._error(403, "AccessDenied")
         elif self.store.objects.pop(self._name, None) is None:
             self._error(404, "NoSuchKey")
@@ -177,7 +205,8 @@ class _Handler(BaseHTTPRequestHandler):
             return
         self.wfile.write(body[: len(body) // 2] if is_cut else body)
         if is_cut:
-            self.store.is_closing.wait()
+            if self._fault == CUT:
+                self.store.is_closing.wait()
             self.close_connection = True
 
 

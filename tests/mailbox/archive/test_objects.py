@@ -12,6 +12,7 @@ import pytest
 from broker_node.storage.interface import Table
 from broker_node.storage.s3_archive import S3Objects
 from mq9.errors import Mq9Error
+from mq9.limits import ARCHIVE_CONTENT_BYTES_MAX
 from mq9.testing.clock import ManualClock, ManualLoop
 from tests.mailbox.archiving_broker import ArchivingBroker
 from tests.support.awkward_s3 import CUT, HANG, AwkwardStore, awkward_store
@@ -83,6 +84,12 @@ def test_store_gets_the_content_without_chunks(store: AwkwardStore, objects: Obj
     assert objects.write("a") is None
     assert store.objects == {f"{NAME}/a": DATA}
     assert objects.read("a") == DATA
+
+
+def test_largest_block_is_stored_and_read(objects: Objects) -> None:
+    data = DATA * (ARCHIVE_CONTENT_BYTES_MAX // len(DATA))
+    assert objects.write("a", data) is None
+    assert objects.read("a", len(data)) == data
 
 
 def test_object_with_the_chunks_of_earlier_releases_is_read(

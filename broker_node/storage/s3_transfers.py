@@ -1,0 +1,151 @@
+"""Moves the files of a backup to and from a bucket, in bounded memory and time.
+
+Uploads use the transfer manager of boto3, which enlarges the parts of a file that would need more
+than 10,000. Downloads do not, because s3transfer 0.19 deadlocks above 80 MiB if it writes to a
+stream and validates no checksums: the first range keeps its place in a window of ten ranges until
+it has scheduled all others.
+
+Importing this module raises ImportError without the extra `s3`.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any, Final
+
+from boto3.exceptions import Boto3Error
+from boto3.s3.transfer import TransferConfig
+from botocore.exceptions import (
+    BotoCoreError,
+    ClientError,
+    IncompleteReadError,
+    ReadTimeoutError,
+    ResponseStreamingError,
+)
+
+from mq9 import s3
+
+_RANGE_BYTES: Final = 8 << 20  # as in boto3
+_RANGES_MAX: Final = 8  # that are requested or in memory at the same time
+_RANGE_ATTEMPTS: Final = 5  # as in boto3
+_DISCARD_TIMEOUT_S: Final = 5.0  # short, because the report of a failed backup waits for it
+_STARTED: Final = "mq9_started_s"  # a key in botocore's context of a request
+_BROKEN_CONTENT: Final = (IncompleteReadError, ReadTimeoutError, ResponseStreamingError)
+
+
+class TransferError(Exception):
+    """The store has stopped answering, or has not sent the requested bytes."""
+
+
+FAILURES: Final = (BotoCoreError, ClientError, Boto3Error, TransferError)
+
+
+class Bucket:
+    """The objects of one bucket. The methods raise one of FAILURES, or OSError for a local file.
+
+    An attempt ends after `silence_s` without a byte. A request is repeated once after that, and
+    more often only after errors that come quickly.
+    """
+
+    def __init__(self, name: str, silence_s: float) -> None:
+        self._name = name
+        self._silence_s = silence_s
+        self._is_stalled = False
+        self._client = s3.create_client(connect_timeout=silence_s, read_timeout=silence_s)
+        self._client.meta.events.register("before-call.s3", self._on_request)
+        self._client.meta.events.register_first("needs-retry.s3", self._on_attempt_ended)
+
+    def upload(self, path: Path, key: str) -> None:
+        """Store a file. After a failure, boto3 asks the store to drop the parts that it has."""
+        # On some machines, boto3 prefers the AWS Common Runtime, which ignores our timeouts.
+        config = TransferConfig(preferred_transfer_client="classic")
+        self._client.upload_file(str(path), self._name, key, Config=config)
+
+    def download(self, key: str, write: Callable[[bytes], object]) -> None:
+        """Pass the content of an object to `write`, in order."""
+        content, size = self._read_range(key, 0)
+        write(content)
+        window: deque[Future[tuple[bytes, int]]] = deque()
+        with ThreadPoolExecutor(_RANGES_MAX, "mq9-download") as threads:
+            for start in range(_RANGE_BYTES, size, _RANGE_BYTES):
+                if len(window) == _RANGES_MAX:
+                    write(window.popleft().result()[0])
+                window.append(threads.submit(self._read_range, key, start))
+            while window:
+                write(window.popleft().result()[0])
+
+    def folders(self, prefix: str) -> list[str]:
+        """Return the names that follow `prefix` in keys, up to the next slash."""
+        pages = self._client.get_paginator("list_objects_v2").paginate(
+            Bucket=self._name, Prefix=prefix, Delimiter="/"
+        )
+        return [
+            folder["Prefix"].removeprefix(prefix).rstrip("/")
+            for page in pages
+            for folder in page.get("CommonPrefixes", ())
+        ]
+
+    def discard(self, keys: Iterable[str]) -> None:
+        """Delete objects in order, until the store refuses one or is silent. Raises nothing."""
+        with suppress(*FAILURES):
+            client = s3.create_client(
+                connect_timeout=_DISCARD_TIMEOUT_S,
+                read_timeout=_DISCARD_TIMEOUT_S,
+                retries={"total_max_attempts": 1},
+            )
+            for key in keys:
+                with suppress(client.exceptions.NoSuchKey):
+                    client.delete_object(Bucket=self._name, Key=key)
+
+    def _read_range(self, key: str, start: int) -> tuple[bytes, int]:
+        """Return the range of an object that begins at `start`, and the size of the reply.
+
+        boto3 repeats a request only until the headers of the reply have arrived.
+        """
+        started_s = time.monotonic()
+        for attempts in range(1, _RANGE_ATTEMPTS):
+            try:
+                return self._request_range(key, start)
+            except _BROKEN_CONTENT as failure:
+                self._check_progress(started_s, attempts, failure)
+        return self._request_range(key, start)
+
+    def _request_range(self, key: str, start: int) -> tuple[bytes, int]:
+        # The first request names no range, which would be an error for an empty object. So the
+        # size of its reply is that of the object.
+        span = {"Range": f"bytes={start}-{start + _RANGE_BYTES - 1}"} if start else {}
+        reply = self._client.get_object(Bucket=self._name, Key=key, **span)
+        with closing(reply["Body"]) as body:
+            size = reply.get("ContentLength")
+            if size is None or (span and size > _RANGE_BYTES):
+                raise TransferError(f"the store does not return byte ranges of {key}")
+            content, expected_bytes = body.read(_RANGE_BYTES), min(size, _RANGE_BYTES)
+        if len(content) < expected_bytes:
+            raise IncompleteReadError(actual_bytes=len(content), expected_bytes=expected_bytes)
+        return content, size
+
+    def _on_request(self, context: dict[str, Any], **_: Any) -> None:
+        context[_STARTED] = time.monotonic()
+
+    def _on_attempt_ended(
+        self,
+        request_dict: dict[str, Any],
+        attempts: int,
+        caught_exception: Exception | None,
+        **_: Any,
+    ) -> None:
+        if caught_exception is not None:
+            self._check_progress(request_dict["context"][_STARTED], attempts, caught_exception)
+
+    def _check_progress(self, started_s: float, attempts: int, failure: Exception) -> None:
+        """Raise TransferError if a failed request has had its time. No other is then repeated."""
+        limit_s = 2 * self._silence_s
+        if attempts > 1 and time.monotonic() - started_s >= limit_s:
+            self._is_stalled = True
+        if self._is_stalled:
+            raise TransferError(f"the transfer has made no progress for {limit_s:g} s: {failure}")

@@ -1,0 +1,108 @@
+"""Backups in S3 above the thresholds of boto3 and of S3, and with a store that stalls."""
+
+from __future__ import annotations
+
+import os
+import random
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from broker_node.storage.backup import S3Target, back_up, restore
+from mq9.backups import MANIFEST, File
+from mq9.errors import Mq9Error
+from tests.support.awkward_s3 import BREAK, CUT, HANG, LIST_PAGE, PASS, AwkwardStore, awkward_store
+from tests.support.s3 import BUCKET
+
+pytestmark = pytest.mark.slow
+
+URL = f"s3://{BUCKET}/daily"
+PART_BYTES = 8 << 20
+
+
+@pytest.fixture
+def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[AwkwardStore]:
+    with awkward_store(tmp_path / "store") as (started, variables):
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+        yield started
+
+
+def _content(size: int) -> bytes:
+    """Return bytes in which no two parts are equal, because their period is a prime."""
+    period = random.Random(1).randbytes(65_537)
+    return (period * (size // len(period) + 1))[:size]
+
+
+def _back_up(**files: bytes) -> None:
+    def copy(folder: Path) -> int:
+        for name, content in files.items():
+            (folder / name).write_bytes(content)
+        return 0
+
+    back_up(URL, copy)
+
+
+@pytest.mark.usefixtures("store")
+def test_files_of_each_size_are_restored(tmp_path: Path) -> None:
+    """boto3 uses parts from 8 MiB on, and has a window of ten parts."""
+    files = {"empty": b"", "one": _content(PART_BYTES), "many": _content(11 * PART_BYTES + 1)}
+    _back_up(**files)
+    restore(URL, tmp_path / "restored")
+    restored = (tmp_path / "restored").iterdir()
+    assert {path.name for path in restored if path.read_bytes() == files[path.name]} == set(files)
+
+
+def test_file_of_100_gib_needs_at_most_10000_parts(store: AwkwardStore, tmp_path: Path) -> None:
+    """The file is sparse, and the store refuses its first parts."""
+    size = 100 << 30
+    (tmp_path / "data").touch()
+    os.truncate(tmp_path / "data", size)
+    store.fail("PUT", 403, "AccessDenied", times=20_000)
+    with pytest.raises(Mq9Error, match="AccessDenied"):
+        S3Target(URL, tmp_path).publish("data", File(size, ""))
+    assert size / store.largest_body_bytes <= 10_000
+
+
+def test_all_pages_of_a_listing_are_read(store: AwkwardStore, tmp_path: Path) -> None:
+    names = [f"b{number:04}" for number in range(LIST_PAGE + 1)]
+    store.objects = {f"{BUCKET}/daily/{name}/{MANIFEST}": b"" for name in names}
+    assert S3Target(URL, tmp_path).folders() == names
+
+
+def test_broken_ranges_are_read_again(store: AwkwardStore, tmp_path: Path) -> None:
+    content = store.objects[f"{BUCKET}/daily/data"] = _content(PART_BYTES + 100)
+    for fault in (BREAK, PASS, BREAK, BREAK):
+        store.fail("GET", fault)
+    assert S3Target(URL, tmp_path).read("data", tmp_path / "data")
+    assert ((tmp_path / "data").read_bytes() == content, len(store.requests)) == (True, 5)
+
+
+@pytest.mark.parametrize(("method", "fault"), [("PUT", HANG), ("GET", HANG), ("GET", CUT)])
+def test_transfer_without_progress_fails(
+    store: AwkwardStore, tmp_path: Path, method: str, fault: int
+) -> None:
+    (tmp_path / "data").write_bytes(b"content")
+    store.fail(method, fault, times=100)
+    with pytest.raises(Mq9Error, match=f"{URL}: the transfer has made no progress") as failure:
+        S3Target(URL, tmp_path, silence_s=0.2).publish("data", File.of(tmp_path / "data"))
+    assert failure.value.code == "UNAVAILABLE"
+    assert store.requests.count(f"{method} {BUCKET}/daily/data") <= 2
+
+
+@pytest.mark.parametrize(("method", "passed"), [("PUT", 2), ("GET", 4)], ids=["part", "manifest"])
+def test_failed_backup_leaves_nothing(store: AwkwardStore, method: str, passed: int) -> None:
+    store.fail(method, PASS, times=passed)
+    store.fail(method, 400, "InvalidRequest")
+    with pytest.raises(Mq9Error, match="InvalidRequest"):
+        _back_up(first=b"small", second=_content(PART_BYTES + 1))
+    assert (list(store.objects), list(store.parts)) == ([], [])
+
+
+def test_refused_backup_leaves_the_earlier_one(store: AwkwardStore) -> None:
+    _back_up(data=b"monday")
+    objects = dict(store.objects)
+    with pytest.raises(Mq9Error, match="already contains a backup"):
+        _back_up(data=b"tuesday")
+    assert store.objects == objects
