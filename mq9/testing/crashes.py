@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, Unpack
 
 from mq9.client.data.wire import Payload
 from mq9.client.replay.journal import CALLS, WARNING
+from mq9.client.replay.notices import NOTICE_CODES
 from mq9.testing.outcome import Outcome
 from mq9.testing.outside_calls import OutsideCalls
 from mq9.testing.script import Paused, ScriptError, ScriptOptions
@@ -39,6 +40,7 @@ class CrashReport:
     `differences` says where a replay has observed or returned something else than the first run.
     `calls` are the calls outside of steps that a crash repeats, each with its file and line. They
     are harmless if they have no effect, cost little, and always return the same.
+    `notices` name the calls that are risky even without a crash, each with its safe form.
     """
 
     outcome: Outcome
@@ -46,6 +48,7 @@ class CrashReport:
     repeats: list[Repeat]
     calls: list[str]
     differences: list[str] = field(default_factory=list)
+    notices: list[str] = field(default_factory=list)
 
     def __str__(self) -> str:
         lines = [f"{len(self.crashes)} crashes, {len(self.repeats)} repeats"]
@@ -55,6 +58,7 @@ class CrashReport:
             f"{each.what}: {each.times} and not {each.expected}, with a crash after {each.after}"
             for each in self.repeats
         ]
+        lines += [f"notice: {text}" for text in self.notices]
         return "\n".join(lines + [f"outside of a step: {call}" for call in self.calls])
 
 
@@ -88,9 +92,14 @@ class _CrashingSimulation(Simulation):
         ]
 
     def differences(self) -> list[str]:
-        return [
-            row["error"] for row in self.stand_in.root.rows if row["kind"] == WARNING
-        ] + self.oracle.differences
+        texts = [row["error"] for row in self._warnings() if row["key"] not in NOTICE_CODES]
+        return texts + self.oracle.differences
+
+    def notices(self) -> list[str]:
+        return [row["error"] for row in self._warnings() if row["key"] in NOTICE_CODES]
+
+    def _warnings(self) -> list[dict[str, Any]]:
+        return [row for row in self.stand_in.root.rows if row["kind"] == WARNING]
 
     def on_change(self) -> None:
         root = self.stand_in.root
@@ -162,6 +171,7 @@ async def simulate_crashes(
     crashes, repeats, calls = [], [], set[str]()
     # each with its first occasion
     differences = dict.fromkeys(calm.differences(), "without a crash")
+    notices = calm.notices()
     for row_count in range(1, len(calm.crash_rows()) + 2):
         crashing = _CrashingSimulation(function, script, row_count)
         try:
@@ -174,6 +184,7 @@ async def simulate_crashes(
                 text,
                 f"with a crash after {crashing.point}" if crashing.point else "without a crash",
             )
+        notices += [text for text in crashing.notices() if text not in notices]
         if crashing.point:
             crashes.append(crashing.point)
             repeats += [
@@ -183,7 +194,12 @@ async def simulate_crashes(
             calls.update(crashing.calls.counts() - calm.calls.counts())
     texts = [f"{text} ({occasion})" for text, occasion in differences.items()]
     return CrashReport(
-        outcome=outcome, crashes=crashes, repeats=repeats, calls=sorted(calls), differences=texts
+        outcome=outcome,
+        crashes=crashes,
+        repeats=repeats,
+        calls=sorted(calls),
+        differences=texts,
+        notices=notices,
     )
 
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from typing import Any, Final
 
+from mq9.client.durable.forms.decisions import FanOutFailed
 from mq9.client.replay.journal import (
     CALLS,
     CHECKPOINT,
@@ -20,7 +21,7 @@ from mq9.client.replay.journal import (
     Row,
 )
 from mq9.client.replay.machine import record_of
-from mq9.client.replay.matching import Mismatch
+from mq9.client.replay.matching import Call, Mismatch
 from mq9.client.replay.reports import RAISED, pause_fields, summary
 from mq9.client.replay.stored_errors import chain_of
 from mq9.client.runs.run import Run
@@ -194,11 +195,16 @@ async def record_failure(run: Run, failure: Exception) -> None:
     Raises TaskFailed if each attempt would end in this way.
     """
     # If a step has raised RetryLater, that step is the reason, and no earlier error.
-    defers = any(
-        isinstance(each, RetryLater) and each not in run.deferrals_of_steps
+    deferrals = [
+        each
         for each in chain_of(failure, with_context=False)
-    )
-    again = run.replay.fail(run.calls_behind(failure), defers=defers)
+        if isinstance(each, RetryLater) and each not in run.deferrals_of_steps
+    ]
+    causes, defers = run.calls_behind(failure), bool(deferrals)
+    unnamed = set(causes).difference(*(_named_calls(run, each) for each in deferrals))
+    again = run.replay.fail(causes, defers=defers, unnamed=unnamed)
+    if notice := run.replay.retry_notice(again, defers=defers):
+        run.notify(notice)
     await run.flush()
     if run.has_new_work and not isinstance(failure, TaskFailed | RetryLater) and _is_futile(run):
         advice = (
@@ -220,6 +226,29 @@ async def record_failure(run: Run, failure: Exception) -> None:
             "it is final"
         )
         raise TaskFailed(f"{reason}. To retry before `except` or `finally`, {advice}") from failure
+
+
+def _named_calls(run: Run, deferral: RetryLater) -> list[Call]:
+    """Return the calls whose errors a `RetryLater` names: its cause, or else the one it handles.
+
+    An error further back in the context is not named. Its handler can have paid in another way,
+    before something else has failed.
+    """
+    handled = (deferral, *_fan_out_stops(deferral))[-1].__context__
+    reason = deferral.__cause__ or handled or deferral
+    errors = [deferral, *chain_of(reason, with_context=False)]
+    stops = [stop for each in errors for stop in _fan_out_stops(each)]
+    return [
+        call for each in (reason, *stops) for call in run.calls_behind(each, with_context=False)
+    ]
+
+
+def _fan_out_stops(failure: BaseException) -> Iterator[FanOutFailed]:
+    """Yield the errors that fan-outs have put into the context of this one, when it stopped them."""
+    context = failure.__context__
+    while isinstance(context, FanOutFailed):
+        yield context
+        context = context.__context__
 
 
 def _is_futile(run: Run) -> bool:

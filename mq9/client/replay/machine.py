@@ -63,13 +63,9 @@ from mq9.client.replay.journal import (
     Wrote,
 )
 from mq9.client.replay.matching import Matcher, Pair, Stall
+from mq9.client.replay.notices import Notice, kept_error_notice, reaction_notice
 from mq9.client.replay.repairs import Decisions, token_for
-from mq9.client.replay.retries import (
-    canceled_siblings,
-    deferred_failures,
-    has_error,
-    unhandled_failures,
-)
+from mq9.client.replay.retries import canceled_siblings, has_error, unhandled_failures
 from mq9.protocol.repairs import ACCEPT, RUN
 
 __all__ = ["Replay", "record_of"]
@@ -688,11 +684,14 @@ class Replay:
                 return record
         return None
 
-    def fail(self, causes: Collection[Call], *, defers: bool = False) -> list[Call]:
+    def fail(
+        self, causes: Collection[Call], *, defers: bool = False, unnamed: Collection[Call] = ()
+    ) -> list[Call]:
         """Void the errors that have ended this attempt, and return the calls that run again.
 
         `causes` are the calls whose errors are in the exception chain. `defers` says that the
-        function itself has raised `RetryLater`. retries.py has the rules.
+        function itself has raised `RetryLater`, which names all causes except the `unnamed` ones.
+        retries.py has the rules.
         """
         if self.missing() is not None:
             return []  # The function has failed before it had replayed the whole journal.
@@ -700,7 +699,8 @@ class Replay:
         causes = set(causes)
         void = unhandled_failures(self._failures, self._calls, self._delivered, causes)
         if defers:
-            void += deferred_failures(self._failures, causes)
+            named = causes.difference(unnamed)
+            void += [each for each in self._failures if each in named]
         void += canceled_siblings(self._failures, void)
         void += filter(has_error, self.open)  # The function has not received these.
 
@@ -709,6 +709,17 @@ class Replay:
             is_final = record.dropped is None and record.ended is not None and record.ended.final
             self._events.append(Voided(record.began.id, final=is_final))
         return again
+
+    def retry_notice(self, again: Collection[Call], *, defers: bool) -> Notice | None:
+        """Return the notice about the result of `fail`, if there is one.
+
+        There is at most one, because its row carries the voids, and an operator's retry finds the
+        final ones only in the last row.
+        """
+        notice = reaction_notice(self._calls, again)
+        if notice is None and defers and self.missing() is None:
+            return kept_error_notice(self._calls, set(again), self.journal.last)
+        return notice
 
 
 def _topic_of(call: Call) -> Key:

@@ -3,6 +3,8 @@
 A recorded error normally replays, so that `except` takes the same path in each run. An error that
 has ended the attempt must not, or each retry would fail in the same way. So an error is *final*
 only if a later call has succeeded: the function may have refunded the order. All others are *void*.
+`RetryLater` also voids the errors that it names, and no others: repeating those could pay by card
+after a fallback has paid by wallet.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from mq9.client.replay.calls import Call, record_of
-from mq9.client.replay.journal import RESULT, SUBTASK, Journal, Record
+from mq9.client.replay.journal import RESULT, STEP, SUBTASK, Journal, Record
 
 
 def has_error(call: Call) -> bool:
@@ -46,34 +48,32 @@ def unhandled_failures(
         if has_succeeded:
             last_success = max(last_success, number)
         if has_succeeded or call in handled:
-            handled.update(_preceding(call))
+            handled.update(preceding(call))
             if call.joins:
                 last_join = max(last_join, number)
+        elif _is_finished_step(call):
+            # Another branch has ended the attempt before this fallback got its stored result.
+            handled.update(each for each in preceding(call) if each not in causes)
 
     def is_handled(call: Call, calls_before: int) -> bool:
         if call not in causes and not has_error(call):
             return calls_before < len(calls)  # The function has continued after a cancellation.
         if causes and call not in causes:
-            return calls_before <= last_success
+            return call in handled or calls_before <= last_success
         return call in handled or calls_before <= last_join
 
     return [call for call, count in failures.items() if not is_handled(call, count)]
 
 
-def _preceding(call: Call) -> Collection[Call]:
+def preceding(call: Call) -> Collection[Call]:
     """Return the calls whose outcomes a call directly reacts to."""
     return call.joined if call.follows is None else {*call.joined, call.follows}
 
 
-def deferred_failures(failures: Iterable[Call], causes: Collection[Call]) -> list[Call]:
-    """Return the calls that `RetryLater` repeats, whatever the function has done after them.
-
-    If the exception chain names errors, these are the reason for the delay. Repeating the others
-    could pay by card after a fallback has paid by debit. Without a chain, each can be the reason.
-    """
-    if causes:
-        return [each for each in failures if each in causes]
-    return [each for each in failures if has_error(each)]
+def _is_finished_step(call: Call) -> bool:
+    """Whether a step of the program has a result, even one that the function has not received."""
+    ended = call.record.ended if call.record else None
+    return call.kind == STEP and not call.is_decision and ended is not None and not ended.error
 
 
 def canceled_siblings(failures: Iterable[Call], void: Iterable[Call]) -> list[Call]:

@@ -53,6 +53,7 @@ from mq9.client.replay.journal import (
 )
 from mq9.client.replay.machine import Replay, record_of
 from mq9.client.replay.matching import Call, Mismatch
+from mq9.client.replay.notices import Notice, UsedKeys
 from mq9.client.replay.reports import TYPE, summary
 from mq9.client.replay.stored_errors import chain_of
 from mq9.client.runs.dispatcher import Dispatcher
@@ -65,6 +66,7 @@ from mq9.client.runs.waits import Wait, Waits
 from mq9.client.runtime.background import running_loop
 from mq9.client.tasks.task import RetryLater, TaskFailed
 from mq9.limits import KEY_BYTES_MAX
+from mq9.protocol.reason import short_reason
 from mq9.protocol.usage import Usage
 
 log = logging.getLogger("mq9.client")
@@ -206,6 +208,7 @@ class Run:
         self.deferrals_of_steps: list[RetryLater] = []
         self._joins = Joins()
         self._races = Races()
+        self._used_keys = UsedKeys()
         # The next two sets describe the current phase, which begins at the latest call of the
         # function itself.
         self._branch_callers: set[int] = set()
@@ -472,6 +475,8 @@ class Run:
 
     def on_received(self, call: Call, branch: Branch) -> None:
         self._races.on_outcome(call, branch.scope)
+        if call.keyed and (notice := self._used_keys.on_outcome(call, self.stable_key(call))):
+            self.notify(notice)
         is_replayed = record_of(call).began.id <= self.replay.journal.last
         if is_replayed and not call.main:
             # The call can have got its record after `begin`: by position, or at a stall.
@@ -509,6 +514,7 @@ class Run:
         self._errors.clear()
         self._races = Races()
         self._joins = Joins()
+        self._used_keys = UsedKeys()
         self.withdrawn.clear()
 
     async def begin_new_work(self) -> None:
@@ -559,6 +565,11 @@ class Run:
             self.warn(
                 about.name if about else WARNING, mismatch.code, summary(mismatch, is_sealed=True)
             )
+
+    def notify(self, notice: Notice) -> None:
+        """Store and log a notice. A replay check omits it, because it is no difference."""
+        if not self.is_collecting:
+            self.warn(notice.name, notice.code, short_reason(notice.text))
 
     def warn(self, name: str, code: str, text: str) -> None:
         """Log a warning, and add it to the task's timeline, once for each name and code."""

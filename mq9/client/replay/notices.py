@@ -1,0 +1,111 @@
+"""Finds the places where a function has left the contract of replay. No I/O.
+
+A *notice* is a `warning` row that names a call and its safe form. Unlike a mismatch, it changes no
+outcome and pauses no worker, not even a strict one. `Run.notify` stores it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Final, NamedTuple
+
+from mq9.client.replay.calls import Call, record_of
+from mq9.client.replay.journal import SLEEP, STEP
+from mq9.client.replay.retries import has_error, preceding
+
+# The code of a notice is the `key` of its row.
+REACTION: Final = "reaction"
+KEPT_ERROR: Final = "kept error"
+REUSED_KEY: Final = "reused key"
+NOTICE_CODES: Final = frozenset({REACTION, KEPT_ERROR, REUSED_KEY})
+
+
+class Notice(NamedTuple):
+    """A notice about the call with this stored name. The text has no value of the program."""
+
+    name: str
+    code: str
+    text: str
+
+
+def reaction_notice(calls: Sequence[Call], again: Collection[Call]) -> Notice | None:
+    """Report the first call that has followed an error or a cancellation which runs `again`."""
+    # The end of a sleep stays in the journal, so a timeout cancels its block in the next run too.
+    expiries = {_position(each) for each in calls if each.kind == SLEEP} - {0}
+
+    def is_taken_back(call: Call) -> bool:
+        dropped = record_of(call).dropped
+        if dropped is None:
+            return _has_repeatable_error(call)
+        return not call.is_decision and dropped.after not in expiries
+
+    taken_back = set(filter(is_taken_back, again))
+    for call in filter(_is_of_program, calls):
+        if failed := next((each for each in preceding(call) if each in taken_back), None):
+            text = (
+                f"{call.kind} {call.name!r} has followed an error or a cancellation of "
+                f"{failed.name!r}, which a retry takes back: give the failing step `attempts`, "
+                "or clean up with `on_abort`"
+            )
+            return Notice(call.name, REACTION, text)
+    return None
+
+
+def kept_error_notice(
+    calls: Sequence[Call], again: Collection[Call], last_recorded: int
+) -> Notice | None:
+    """Report the last error that `RetryLater` does not repeat, if the run has only replayed.
+
+    If that error is the reason for the delay, each further run ends in the same way.
+    """
+    own_calls = list(filter(_is_of_program, calls))
+    if any(_position(each) > last_recorded for each in own_calls):
+        return None
+    for call in reversed(own_calls):
+        if _has_repeatable_error(call) and call not in again:
+            text = (
+                f"RetryLater does not repeat {call.kind} {call.name!r}, because a later call has "
+                "succeeded: to repeat it, write `raise RetryLater(...) from error`"
+            )
+            return Notice(call.name, KEPT_ERROR, text)
+    return None
+
+
+class UsedKeys:
+    """Remembers the arguments with which each explicit key has succeeded in this run."""
+
+    def __init__(self) -> None:
+        self._arguments: dict[str, list[str]] = {}  # Their sorted digests, by `step_key`.
+
+    def on_outcome(self, call: Call, step_key: str) -> Notice | None:
+        """Report a step that shares its key with a successful one, but has other arguments."""
+        record = record_of(call)
+        if call.kind != STEP or record.is_saved or not _is_of_program(call):
+            return None
+        arguments = sorted(call.args.values())
+        if record.has_succeeded:
+            self._arguments.setdefault(step_key, arguments)
+        if self._arguments.get(step_key, arguments) == arguments:
+            return None
+        text = (
+            f"step {call.name!r} reuses a `key` with other arguments, so both calls have one "
+            "`step_key`: give each call its own key, or none"
+        )
+        return Notice(call.name, REUSED_KEY, text)
+
+
+def _is_of_program(call: Call) -> bool:
+    """Whether a call has a record, and comes from neither an adapter nor a fan-out's coordinator."""
+    is_of_coordinator = call.is_decision and call.keyed
+    return call.record is not None and not (call.optional or is_of_coordinator)
+
+
+def _has_repeatable_error(call: Call) -> bool:
+    """Whether a call has an error that a further attempt can take back, without an operator."""
+    ended = record_of(call).ended
+    return ended is not None and has_error(call) and not (ended.final or call.is_decision)
+
+
+def _position(call: Call) -> int:
+    """Return the position of a call's outcome, or 0."""
+    return call.record.ended.at if call.record and call.record.ended else 0
