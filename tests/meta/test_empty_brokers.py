@@ -225,8 +225,9 @@ async def test_rights_change_only_if_a_data_broker_learns_of_it(tmp_path):
         [owner] = (await bootstrapped(cluster)).brokers
         await client.admin(access_change("one", ""))  # only `owner` can have sent this
         await client.register(registration("empty", "empty:1"))
-        with pytest.raises(Mq9Error):
-            await client.admin(access_change("two", "one"))
+        async with cluster.client(deadline_s=4) as impatient:
+            with pytest.raises(Mq9Error):
+                await impatient.admin(access_change("two", "one"))
         assert (await client.view()).config.access == "one"
         async with beating(client, owner):
             await client.admin(access_change("two", "one"))
