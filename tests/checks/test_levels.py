@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import shutil
 import subprocess
+from itertools import product
 from pathlib import Path
 
 import pytest
 
-from tests.support.changes import Change, changed_files
+from tests.support.changes import Change, cases_to_run, changed_files
 from tests.support.folders import FOLDERS
+from tests.support.sample import Case
 from tests.support.server import ROOT
 
 
@@ -67,6 +69,7 @@ def root(tmp_path: Path) -> Path:
             "broker_node/protocols/kafka/server.py",
             {"tests/nats/test_a.py", "tests/protocols/kafka/new/test_a.py"},
         ),
+        ("mq9/cli/dlq.py", {"tests/cli/test_a.py"}),
         ("tests/meta/test_b.py", {"tests/meta/test_b.py"}),
         ("tests/meta/fixtures/old.bin", {"tests/meta/test_a.py", "tests/meta/test_b.py"}),
         (
@@ -127,3 +130,13 @@ def test_changes_include_commits_edits_and_new_files(root: Path) -> None:
     assert sorted(changed_files(root, "base")) == expected
     with pytest.raises(pytest.UsageError, match=r"BASE=.*missing"):
         changed_files(root, "missing")
+
+
+def test_core_change_samples_only_what_no_other_change_affects(root: Path) -> None:
+    def matrix(path):
+        return {Case(f"{path}::test[{each}]", each) for each in product(range(4), repeat=3)}
+
+    fast, cli, meta = (matrix(f"tests/{name}/test_a.py") for name in ("v1", "cli", "meta"))
+    assert cases_to_run(root, ["mq9/cli/dlq.py"], fast, cli | meta) == cli
+    selected = cases_to_run(root, ["mq9/cli/dlq.py", "mq9/errors.py"], fast, cli | meta)
+    assert fast | cli < selected < fast | cli | meta

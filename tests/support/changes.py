@@ -11,6 +11,7 @@ from typing import Final
 import pytest
 
 from tests.support.folders import EVERYTHING, enclosing, folder_of
+from tests.support.sample import Case, sample
 
 _SEARCHED: Final = (*EVERYTHING.affects, "bench", "scripts")  # tests import modules of all these
 _MODULE: Final = re.compile(r"\b(?:tests|sdk|bench|scripts)(?:\.\w+)+")
@@ -42,6 +43,8 @@ class Change:
         sources = (path for folder in _SEARCHED for path in (root / folder).rglob("*.py"))
         self._texts = {path.relative_to(root).as_posix(): path.read_text() for path in sources}
         self._imports = {path: _imported_files(text) for path, text in self._texts.items()}
+        self._tests = {path: text.lower() for path, text in self._texts.items() if _is_test(path)}
+        self._matches: dict[str, list[str]] = {}
         self._affected: set[tuple[str, str]] = set()  # a folder or a file, and a language or ""
         for file in files:
             language = folder_of(file).language
@@ -60,21 +63,22 @@ class Change:
         if folder is EVERYTHING:
             return set(folder.affects)
         name = PurePosixPath(file).name
-        words = [
-            word.lower()
-            for word in (folder.word, name)
-            if word not in ("", "__init__.py", "conftest.py")
-        ]
-        files = {
-            path
-            for path, text in self._texts.items()
-            if _is_test(path) and any(word in text.lower() for word in words)
-        }
+        words = [folder.word] if folder.word else []
+        if name not in ("__init__.py", "conftest.py"):
+            words.append(re.escape(name))
+        files = {path for word in words for path in self._tests_with(word)}
         files |= self._importers(file)
         with_fixtures = {enclosing(path)[1] for path in files if path.endswith("/conftest.py")}
         is_data_of_tests = file.startswith(EVERYTHING.affects) and not _is_test(file)
         own_folder = enclosing(file)[-2:-1] if is_data_of_tests else []
         return {*folder.affects, *files, *with_fixtures, *own_folder}
+
+    def _tests_with(self, word: str) -> list[str]:
+        """The files of tests that match a regular expression. Many changed files share one."""
+        if word not in self._matches:
+            search = re.compile(word.lower()).search
+            self._matches[word] = [path for path, text in self._tests.items() if search(text)]
+        return self._matches[word]
 
     def _importers(self, file: str) -> set[str]:
         """The file, and all files that import it, also through others."""
@@ -83,6 +87,15 @@ class Change:
             found |= new
             new = {path for path, imports in self._imports.items() if imports & new} - found
         return found
+
+
+def cases_to_run(root: Path, files: list[str], fast: set[Case], slow: set[Case]) -> set[Case]:
+    """The affected tests. A change of the core affects all, and gets those that CI runs."""
+    outside_core = [file for file in files if folder_of(file) is not EVERYTHING]
+    change = Change(root, outside_core)
+    selected = {case for case in fast | slow if change.affects(case.path, case.language)}
+    has_core_change = outside_core != files
+    return selected | fast | sample(slow) if has_core_change else selected
 
 
 def _is_test(path: str) -> bool:

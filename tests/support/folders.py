@@ -15,7 +15,8 @@ from typing import Final
 class Folder:
     # folders and files of tests; a folder of tests also affects itself
     affects: tuple[str, ...] = ()
-    word: str = ""  # a change also affects each file of tests that contains this word, in any case
+    # A regular expression. A change also affects each file of tests that has a match, in any case.
+    word: str = ""
     # of the conformance suite, it affects only the tests for this language, and those for none
     language: str = ""
 
@@ -59,12 +60,21 @@ FOLDERS: Final[dict[str, Folder]] = {
     ),
     "broker_node/protocols/kafka": _extension("tests/protocols/kafka", word="kafka"),
     "broker_node/protocols/mqtt": _extension("tests/protocols/mqtt", word="mqtt"),
+    "broker_node/registry": _extension(
+        "tests/registry", "tests/routing", "tests/cards", word=r"discover|capability|\.agent\("
+    ),
     "meta_service": Folder(
         affects=("tests/meta", "tests/cluster", "tests/cli", "tests/deploy", *_MANUAL),
         word="cluster",
     ),
     "models": Folder(affects=("tests/registry",), word="multilingual"),
     "mq9": EVERYTHING,
+    "mq9/cli": Folder(affects=("tests/cli", "tests/deploy", *_MANUAL), word=r"\bcli\b"),
+    "mq9/client": Folder(
+        affects=("tests/client", "tests/cli", "tests/integrations", "sdk/conformance", *_MANUAL),
+        word=r"mq9\.(connect|client)",
+        language="python",
+    ),
     "mq9/integrations": Folder(affects=("tests/integrations", *_MANUAL), word="integrations"),
     "proto": EVERYTHING,
     "sdk": Folder(affects=("sdk/conformance", *_MANUAL)),

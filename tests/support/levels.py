@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.changes import Change, changed_files
+from tests.support.changes import cases_to_run, changed_files
 from tests.support.lanes import CLUSTERS_OF_THE_REST, lane_of
 from tests.support.sample import Case, sample
 
@@ -49,13 +49,18 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if config.getoption("sample") is not None:
         selected = sample(tests.values())
     elif (base := config.getoption("changed_since")) is not None:
-        change = Change(config.rootpath, changed_files(config.rootpath, base))
-        selected = {test for test in tests.values() if change.affects(test.path, test.language)}
+        fast = {case for item, case in tests.items() if _is_fast(item)}
+        files = changed_files(config.rootpath, base)
+        selected = cases_to_run(config.rootpath, files, fast, set(tests.values()) - fast)
     else:
         selected = set(tests.values())
     kept = {item for item in items if tests[item] in selected and lane in (None, lane_of(item))}
     config.hook.pytest_deselected(items=[item for item in items if item not in kept])
     items[:] = [item for item in items if item in kept]
+
+
+def _is_fast(item: pytest.Item) -> bool:
+    return not (item.get_closest_marker("slow") or item.get_closest_marker("heavy"))
 
 
 def _case(item: pytest.Item) -> Case:
