@@ -443,13 +443,21 @@ async def answer_all(
     answered: list[str] = []
     bulk = Bulk(as_json=session.json)
     async with session.open(mailbox) as client:
-        async for address in addresses_of(client, mailbox, sorted(ASKING)):
-            async for task_id in _answer_in(
-                client, address, question, words=words, type_=type_, bulk=bulk
-            ):
-                answered.append(task_id)
+        # The set is fixed before the first answer, because an answer can cause new questions.
+        asking = [
+            status
+            async for address in addresses_of(client, mailbox, sorted(ASKING))
+            for status in await _tasks_of(client, address, math.inf, state=sorted(ASKING))
+        ]
+        for status in asking:
+            task = client.task(status.id)  # It answers only the question that it has read.
+            with bulk.guard(status.id):
+                is_selected = await _still_asks(task, status.generation, question)
+                if not is_selected or not await _answer_own(task, words, type_):
+                    continue
+                answered.append(status.id)
                 if not session.json:
-                    output.line(task_id)
+                    output.line(status.id)
     if not (answered or bulk.failures):
         raise click.ClickException(
             "no task waits with such a question; `mq9 task ls` shows the questions"
@@ -457,22 +465,10 @@ async def answer_all(
     bulk.finish({"answered": answered})
 
 
-async def _answer_in(
-    client: Client, address: str, question: str, *, words: bytes, type_: str | None, bulk: Bulk
-) -> AsyncIterator[str]:
-    """Answer the tasks of one mailbox whose question contains a text. Yields their ids."""
-    for status in await _tasks_of(client, address, math.inf, state=sorted(ASKING)):
-        task = client.task(status.id)  # it answers only the question that it has read
-        with bulk.guard(status.id):
-            events = [
-                event async for event in task.events(after=status.generation - 1, follow=False)
-            ]
-            if (
-                events
-                and question.casefold() in one_line(events[-1].value).casefold()
-                and await _answer_own(task, words, type_)
-            ):
-                yield status.id
+async def _still_asks(task: Task, generation: int, text: str) -> bool:
+    """Whether the question of this generation is still the latest event, and contains the text."""
+    events = [event async for event in task.events(after=generation - 1, follow=False)]
+    return len(events) == 1 and text.casefold() in one_line(events[0].value).casefold()
 
 
 @command(app, "move")
@@ -581,12 +577,10 @@ async def group_answer(
                     output.line(task.id)
 
     async def matching(tasks: AsyncIterator[Task]) -> AsyncIterator[Task]:
-        # a task or one of its subtasks can ask the same again
-        seen: set[tuple[int | None, str]] = set()
-        async for task in tasks:
-            asker = task.index, task.asked.id.partition(".")[0] if task.asked else ""
-            if asker not in seen and question.casefold() in one_line(task.question).casefold():
-                seen.add(asker)
+        # The set is fixed before the first answer, because an answer can cause new questions.
+        asking = [task async for task in tasks]
+        for task in asking:
+            if question.casefold() in one_line(task.question).casefold():
                 yield task
 
     async with session.client() as client:

@@ -300,11 +300,27 @@ async def _change_matching(
             if counted.started_ms:  # a task that pauses during the question is not decided
                 options["until"] = min(session.until or math.inf, counted.started_ms / 1000)
         options["rate"] = session.rate or None
-        results = [
-            await client.task_bulk(each, action, on_progress=_Progress(each), **options)
-            for each in addresses
-        ]
+        results = await _change_all(client, addresses, action, options)
     _report(results, participle, as_json=session.json)
+
+
+async def _change_all(
+    client: Client, addresses: list[str], action: BulkAction, options: dict[str, Any]
+) -> list[BulkResult]:
+    """Start the operations of all mailboxes, and then finish one after the other.
+
+    Otherwise a later mailbox would include the tasks that arrive or fail during an earlier one.
+    """
+    from mq9.client.tasks.search import bulk_progress  # noqa: PLC0415  # --help does not need it
+
+    operations = {each: bulk_progress(client, each, action, **options) for each in addresses}
+    results = {address: await anext(operation) for address, operation in operations.items()}
+    for address, operation in operations.items():
+        show_progress = _Progress(address)
+        async for result in operation:
+            results[address] = result
+            show_progress(result)
+    return list(results.values())
 
 
 async def _count(

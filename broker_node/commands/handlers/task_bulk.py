@@ -213,7 +213,11 @@ class _Batch:
             return not head.cleanup_of
         if action == "retry":
             return not head.moved_to
-        return True
+        # A task that has ended after the start did not match a filter for its outcome then.
+        wanted = self._body.filter
+        is_by_outcome = wanted.state or wanted.error or wanted.error_group
+        has_ended_since = head.state in ENDED and head.updated_ms > self._cursor.started_ms
+        return not (is_by_outcome and has_ended_since)
 
     def _select(self, limit: int | None) -> Generator[int, None, list[_Entry]]:
         """Continue the walk, and return its next tasks. At its end, rewind the cursor."""

@@ -133,7 +133,7 @@ class SearchCommands(CommandClient):
         if "warnings" in fields and not all("warnings" in each for each in reply["tasks"]):
             raise error("UNKNOWN_COMMAND", subject="TASK.LIST with warnings; upgrade the broker")
         tasks = (
-            task_status(self._task_id(mail_address, each["task"]), each) for each in reply["tasks"]
+            task_status(_task_id(self, mail_address, each["task"]), each) for each in reply["tasks"]
         )
         return TaskPage(tuple(tasks), reply.get("next"))
 
@@ -144,8 +144,8 @@ class SearchCommands(CommandClient):
         check_options(filters, TaskSelection)
         replies = [
             each
-            async for each in self._replies(
-                "TASK.COUNT", mail_address, {"filter": _given(filters)}, timeout_s
+            async for each in _replies(
+                self, "TASK.COUNT", mail_address, {"filter": _given(filters)}, timeout_s
             )
         ]
         return msgspec.convert(replies[-1], TaskCount)
@@ -169,44 +169,70 @@ class SearchCommands(CommandClient):
         tasks per second, and a `dry_run` only counts. If the call is interrupted, the same call
         does the rest. `timeout_s` is the deadline of each request.
         """
-        check_options(filters, BulkOptions)
-        from_step, reason = filters.pop("from_step", None), filters.pop("reason", None)
-        if missing := [name for name, value in filters.items() if value is None]:
-            raise error(
-                "INVALID_REQUEST",
-                reason=f"the filter {missing[0]} is None; without it, more tasks would match",
-            )
-        options = {
-            "dry_run": dry_run or None,
-            "rate": rate,
-            "from_step": from_step,
-            "reason": reason,
-        }
-        fields, result = {"action": action, "filter": _given(filters), **options}, BulkResult(0)
-        async for reply in self._replies("TASK.BULK", mail_address, fields, timeout_s):
-            for each in reply.get("failures", ()):
-                each["task"] = self._task_id(mail_address, each["task"])
-            result = msgspec.convert(reply, BulkResult)
+        result = BulkResult(0)
+        async for result in bulk_progress(
+            self, mail_address, action, dry_run=dry_run, rate=rate, timeout_s=timeout_s, **filters
+        ):
             if on_progress is not None:
                 on_progress(result)
         return result
 
-    async def _replies(
-        self, command: str, address: str, fields: Mapping[str, object], timeout_s: float | None
-    ) -> AsyncIterator[dict[str, Any]]:
-        """Yield the reply for each page of a command, with the pauses that the broker asks for."""
-        after = None
-        while True:
-            reply = await self.command(
-                command, address, fields={**fields, "after": after}, timeout_s=timeout_s
-            )
-            yield reply
-            if not (after := reply.get("next")):
-                return
-            await asyncio.sleep(reply.get("pause_ms", 0) / 1000)
 
-    def _task_id(self, address: str, task: str) -> str:
-        return f"{public_address(self.channel.complete_address(address))}/{task}"
+async def bulk_progress(
+    client: CommandClient,
+    mail_address: str,
+    action: BulkAction,
+    *,
+    dry_run: bool = False,
+    rate: float | None = None,
+    timeout_s: float | None = None,
+    **filters: Unpack[BulkOptions],
+) -> AsyncIterator[BulkResult]:
+    """Run a bulk operation, and yield its totals after each request.
+
+    The first request changes nothing. It fixes the start, after which no task joins the set.
+    """
+    check_options(filters, BulkOptions)
+    from_step, reason = filters.pop("from_step", None), filters.pop("reason", None)
+    if missing := [name for name, value in filters.items() if value is None]:
+        raise error(
+            "INVALID_REQUEST",
+            reason=f"the filter {missing[0]} is None; without it, more tasks would match",
+        )
+    options = {
+        "dry_run": dry_run or None,
+        "rate": rate,
+        "from_step": from_step,
+        "reason": reason,
+    }
+    fields = {"action": action, "filter": _given(filters), **options}
+    async for reply in _replies(client, "TASK.BULK", mail_address, fields, timeout_s):
+        for each in reply.get("failures", ()):
+            each["task"] = _task_id(client, mail_address, each["task"])
+        yield msgspec.convert(reply, BulkResult)
+
+
+async def _replies(
+    client: CommandClient,
+    command: str,
+    address: str,
+    fields: Mapping[str, object],
+    timeout_s: float | None,
+) -> AsyncIterator[dict[str, Any]]:
+    """Yield the reply for each page of a command, with the pauses that the broker asks for."""
+    after = None
+    while True:
+        reply = await client.command(
+            command, address, fields={**fields, "after": after}, timeout_s=timeout_s
+        )
+        yield reply
+        if not (after := reply.get("next")):
+            return
+        await asyncio.sleep(reply.get("pause_ms", 0) / 1000)
+
+
+def _task_id(client: CommandClient, address: str, task: str) -> str:
+    return f"{public_address(client.channel.complete_address(address))}/{task}"
 
 
 def _token(msg_id: str) -> str:

@@ -297,3 +297,15 @@ def test_filter_reads_a_comma_as_the_submission_does(desk):
     for name in ("Doe, John", "Doe, Jane"):
         desk.start(tags=name)
     assert bulk(desk, "cancel", {"tags": ["Doe, John"]}) == (1, 1, 0)
+
+
+@pytest.mark.parametrize("wanted", [{"state": "failed"}, {"error": "bank"}])
+def test_delete_spares_a_task_that_fails_after_the_start(desk, wanted):
+    failed(desk, 1)
+    later = desk.start()
+    operation = replies(desk, "BULK", action="delete", filter=wanted)
+    next(operation)
+    desk.wait(1)
+    good(desk.update(later, "failed", reason="the bank is down"))
+    *_, last = operation
+    assert (last["total"], last["done"], desk.status(later)["state"]) == (1, 1, "failed")
