@@ -100,6 +100,7 @@ async def query(
     key: Annotated[str | None, option(help="Only the message with this key.")] = None,
     tag: Tags = (),
     since: FromTime = None,
+    from_id: FromId = None,
     limit: Annotated[
         int, option("--limit", "-n", type=click.IntRange(1), help="Maximum number of messages.")
     ] = 100,
@@ -108,5 +109,15 @@ async def query(
 ) -> None:
     """Print stored messages in id order. Leases nothing and changes no group."""
     async with session.open(address) as client:
-        for message in await client.query(address, key=key, tags=tag, since=since, limit=limit):
-            await files.deliver(message, save, as_json=session.json, raw=raw)
+        printed = 0
+        # One more message shows whether the limit hides any.
+        async for message in client.query_all(
+            address, key=key, tags=tag, since=since, from_id=from_id, limit=limit + 1
+        ):
+            if printed == limit:
+                output.note(
+                    f"there are more messages: raise --limit, or add --from-id {message.msg_id}"
+                )
+            else:
+                await files.deliver(message, save, as_json=session.json, raw=raw)
+                printed += 1

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from operator import attrgetter
 from typing import Final
 
 from mq9.cli import output
@@ -49,7 +48,7 @@ class Export:
             )
 
     async def _print_until(self, last_id: int) -> None:
-        while messages := self._newer or sorted(await self._tail.read(0), key=attrgetter("msg_id")):
+        while messages := self._newer or await self._tail.read(0):
             self._newer = [each for each in messages if each.msg_id > last_id]
             for message in messages[: len(messages) - len(self._newer)]:
                 await self._print(message)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import AsyncIterator
-from operator import attrgetter
 from typing import Any, Final, Literal
 
 import msgspec
@@ -17,7 +16,6 @@ from mq9.cli import output
 from mq9.cli.policy_trial import Item
 from mq9.cli.task_steps import ARRIVAL, StepReader
 from mq9.client.client import Client
-from mq9.client.consumers.tail import Tail
 from mq9.client.data.content import Content
 from mq9.client.data.message import Message
 from mq9.client.tasks.task import Task
@@ -30,7 +28,8 @@ _EVENTS_PER_REQUEST: Final = internal_bound("cli.policy_traffic.events_per_reque
 async def stored_items(client: Client, address: str) -> AsyncIterator[Item]:
     """Everything that is stored when the reading begins."""
     client.sealer.forget_keys()  # the broker cannot open sealed content either
-    async for message in _messages(client, address):
+    async for message in client.query_all(address):
+        message.set_objects(client.objects)
         source = f"message {message.msg_id}"
         try:
             yield Item(source, "message", await _content(message), _header_block(message))
@@ -65,18 +64,6 @@ def _skip(source: str, failure: Mq9Error) -> None:
     if isinstance(failure, UnavailableError):
         raise failure
     output.note(f"{source} is not read completely: {failure}")
-
-
-async def _messages(client: Client, address: str) -> AsyncIterator[Message]:
-    last_id = (await client.mailbox_info(address)).last_msg_id  # newer messages might never end
-    tail = Tail(client, address, {"deliver": "earliest"})
-    while messages := sorted(await tail.read(0), key=attrgetter("msg_id")):
-        for message in messages:
-            if message.msg_id <= last_id:
-                message.set_objects(client.objects)
-                yield message
-        if messages[-1].msg_id >= last_id:
-            return
 
 
 async def _content(message: Message) -> bytes:

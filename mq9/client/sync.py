@@ -33,6 +33,7 @@ from mq9.client.consumers.receive_termination import receive_loops
 from mq9.client.data.message import Message
 from mq9.client.data.wire import MailboxSettings, Payload, SendOptions, StartOptions
 from mq9.client.requests.commands import TIMEOUT_S
+from mq9.client.requests.queries import QueryOptions
 from mq9.client.requests.registry import WatchUpdate
 from mq9.client.runtime import green
 from mq9.client.runtime.background import acquire, process_number, release, running_loop
@@ -307,6 +308,13 @@ class SyncClient:
             self._client.watch(mail_address, urgent_first=urgent_first, **start)
         )
         return (_sync_message(message) for message in messages)
+
+    def query_all(
+        self, mail_address: str, *, timeout_s: float | None = None, **options: Unpack[QueryOptions]
+    ) -> Iterator[Message]:
+        """Yield the stored messages that match all filters; see `Client.query_all`."""
+        messages = self._client.query_all(mail_address, timeout_s=timeout_s, **options)
+        return (_sync_message(message) for message in self.iterate(messages))
 
     def agent_watch(self, *, prefix: str | None = None) -> Iterator[WatchUpdate]:
         """Yield all agents, and then their changes; see `Client.agent_watch`."""

@@ -310,6 +310,7 @@ class QueryRequest(msgspec.Struct):
     from_id: int | UnsetType | None = UNSET
     limit: int | UnsetType | None = UNSET
     encoding: str | UnsetType | None = UNSET
+    paged: bool | UnsetType | None = UNSET
 
 
 class ListRequest(msgspec.Struct):

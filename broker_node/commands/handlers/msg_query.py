@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Generator
+
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.reader import has_tags
 from broker_node.partitions.partition import Partition
 from mq9.clock import stored_ms
+from mq9.errors import NotLoaded
 from mq9.limits import QUERY_MESSAGES_DEFAULT, QUERY_MESSAGES_MAX
 from mq9.protocol.message import Fetched, shifted
-from mq9.protocol.replies import messages_reply, query_encoding
+from mq9.protocol.replies import message_reply, query_encoding, success
 from mq9.protocol.requests import (
     QueryRequest,
     bounded,
@@ -23,7 +26,10 @@ from mq9.protocol.requests import (
 
 
 def handle(request: Request) -> None:
-    """Reply: `{error, messages}` in id order. A message must match all filters."""
+    """Reply: `{error, messages, next?, last_msg_id?}` in id order. All filters must match.
+
+    `next` is the `from_id` of the next page, if the search has stopped before the mailbox's end.
+    """
     body = decode(query_decoder, request.payload)
     partition = request.partition
     mailbox = request.mailbox()
@@ -34,18 +40,25 @@ def handle(request: Request) -> None:
 
     def scan() -> Scan:
         messages: list[Fetched] = []
-        yield from _find(partition, mailbox, body, messages)
+        last_id = mailbox.visible_id
+        read_id = yield from _find(partition, mailbox, body, messages)
         if request.event is not None:
             request.event.set_messages(messages)
-        request.respond(messages_reply(shifted(messages, partition.clock.shift_ms), encoding))
+        shown = shifted(messages, partition.clock.shift_ms)
+        fields: dict[str, object] = {"messages": [message_reply(*each, encoding) for each in shown]}
+        if read_id < last_id:
+            fields["next"] = read_id + 1
+        if body.paged is True:
+            fields["last_msg_id"] = last_id
+        request.respond(success(**fields))
 
     partition.run_scan(request, mailbox, scan())
 
 
 def _find(
     partition: Partition, mailbox: Mailbox, body: QueryRequest, messages: list[Fetched]
-) -> Scan:
-    """Append the messages that match the query to `messages`."""
+) -> Generator[int | NotLoaded, None, int]:
+    """Append the matching messages to `messages`. Returns the last id that was searched."""
     tags = tag_list(none_if_unset(body.tags))
     limit = bounded(
         "limit", none_if_unset(body.limit), QUERY_MESSAGES_DEFAULT, 1, QUERY_MESSAGES_MAX
@@ -57,17 +70,17 @@ def _find(
     if not key:
         first_id = partition.reader.first_id_at(mailbox, since_ms) if since_ms else 1
         after_id = max(from_id, first_id) - 1
-        yield from partition.reader.query(mailbox, tags, after_id, limit, messages)
-        return
+        return (yield from partition.reader.query(mailbox, tags, after_id, limit, messages))
 
     # A mailbox has at most one message for each key, so this needs no search.
     newest = partition.writer.stored_for_key(mailbox, key.encode())
     if newest is None:
-        return
+        return mailbox.visible_id
     row = newest.row
     message = partition.reader.read(mailbox, row.tier, row.msg_id, partition.clock.wall_ms())
     if message is None:
-        return
+        return mailbox.visible_id
     is_in_range = row.msg_id >= from_id and message.create_ms >= since_ms
     if is_in_range and has_tags(message, tags):
         messages.append(Fetched(row.tier, row.msg_id, message, 0))
+    return mailbox.visible_id

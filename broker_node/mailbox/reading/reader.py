@@ -119,11 +119,16 @@ class MessageReader:
         """Scan for a FETCH without a group: add the next messages to `messages`, by tier."""
         budget = FETCH_BYTES_MAX
         rows = 0
+        # Messages can arrive between two turns. Those of a later tier would then be returned
+        # without those of an earlier one, and a reader that continues after them would skip these.
+        until_id = mailbox.visible_id
         for tier in range(TIERS):
             if not (params.tiers >> tier) & 1:
                 continue
             tier_after_id = max(after_id, params.after[tier])
             for msg_id, _, message, size in self.tier(mailbox, tier, tier_after_id):
+                if msg_id > until_id:
+                    break
                 rows += 1 + size // SCAN_ROW_BYTES
                 if isinstance(message, NotLoaded):
                     yield message
@@ -156,10 +161,13 @@ class MessageReader:
         read_id = max(after_id, mailbox.visible_id)
         # The ids of all tiers are different, so the merge never compares the fields after them.
         merged = heapq.merge(*(self.tier(mailbox, tier, after_id) for tier in range(TIERS)))
-        for rows_read, (msg_id, tier, message, size) in enumerate(merged, 1):
+        rows_read = 0
+        for msg_id, tier, message, size in merged:
             if isinstance(message, NotLoaded):
                 yield message
-            elif message is not None and has_tags(message, tags):
+                continue  # A page that ended here might not have advanced.
+            rows_read += 1
+            if message is not None and has_tags(message, tags):
                 messages.append(Fetched(tier, msg_id, message, 0))
                 budget -= size
             if len(messages) >= limit or budget <= 0 or rows_read >= QUERY_SCAN_MAX:

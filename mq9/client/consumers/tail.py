@@ -1,9 +1,8 @@
 """Reads a mailbox without a consumer group: returns every message, and records nothing.
 
-A FETCH without a group returns the messages from a position on, the most urgent first, limited in
-number and size. A reply clearly below the limits contains all messages, and the position can move
-behind them. A reply near the limits may lack less urgent messages with smaller ids. Then the tail
-reads with QUERY, which returns messages in order of their ids and leaves no gaps.
+The tail waits with FETCH. Its reply has the most urgent messages first and can be cut, so it can
+lack messages with smaller ids. The position moves behind it only if its ids follow the position
+without a gap. Otherwise the tail reads with QUERY, in order of the ids, until it has caught up.
 """
 
 from __future__ import annotations
@@ -14,22 +13,22 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from operator import attrgetter
-from typing import Final, cast
+from typing import Final
 
-from mq9.client.data.message import Message
+from mq9.client.data.message import Message, Priority
 from mq9.client.data.wire import StartOptions
-from mq9.client.requests.commands import CommandClient, Leased
+from mq9.client.requests.commands import CommandClient
+from mq9.client.requests.queries import Query, QueryPages
 from mq9.client.transport.retry import Closed, backoff_s
 from mq9.errors import NotFound, RequestError, UnavailableError
-from mq9.limits import FETCH_BYTES_MAX, FETCH_MESSAGES_MAX, QUERY_MESSAGES_MAX
+from mq9.limits import FETCH_MESSAGES_MAX
 from mq9.protocol.address import public_address
 
 log = logging.getLogger("mq9.client")
 
-# A reply that is smaller than this was not cut by the size limit.
-COMPLETE_BELOW_BYTES: Final = FETCH_BYTES_MAX // 2
 WAIT_S: Final = 5.0  # one FETCH waits this long for new messages
 _CHECK_S: Final = 10.0  # between two requests for the reason of missing messages
+_RANKS: Final = {priority: rank for rank, priority in enumerate(Priority)}
 
 
 async def watch(
@@ -48,8 +47,8 @@ async def watch(
             await asyncio.sleep(next(pauses_s))
             continue
         pauses_s = backoff_s()
-        if not urgent_first:
-            messages = sorted(messages, key=attrgetter("msg_id"))
+        if urgent_first:
+            messages.sort(key=lambda message: _RANKS[message.priority])
         for message in messages:
             yield message
 
@@ -61,35 +60,71 @@ class Tail:
         self._client = client
         self._address = mail_address
         self._start = StartOptions(**{"deliver": "earliest", **start})
-        self._last: Message | None = None  # the message with the highest id
+        self._tags = self._start["tags"] = list(start.get("tags") or ()) or None
+        self._pages = self._pages_from_start()
+        self._is_behind = False  # The last page has ended before the end of the mailbox.
         self.has_position = start.get("deliver") != "latest"
         self._next_check_s = 0.0  # see `_report_removed`
 
     async def read(self, max_wait_s: float) -> list[Message]:
-        """Return the messages since the last call. Waits up to `max_wait_s` for the first one."""
+        """Return the next messages in order of their ids. Waits up to `max_wait_s` for one."""
         if not self.has_position:
             await self._resolve_latest()
-        start = self._start
-        if self._last is not None:
-            start = StartOptions(
-                deliver="from_id", from_id=self._last.msg_id + 1, tags=self._start.get("tags")
-            )
-        messages = await self._client.fetch(
-            self._address, num_msgs=FETCH_MESSAGES_MAX, max_wait_s=max_wait_s, **start
-        )
-        may_be_cut = (
-            len(messages) >= FETCH_MESSAGES_MAX
-            or cast("Leased", messages).size_bytes >= COMPLETE_BELOW_BYTES
-        )
-        if may_be_cut:
-            messages = await self._query(min(message.msg_id for message in messages)) or messages
-        if not messages:
-            return messages
-        if start.get("deliver") == "from_id" and not start.get("tags"):
-            first_id = min(message.msg_id for message in messages)
-            await self._report_removed(start["from_id"] or 0, first_id)
-        self._last = max(messages, key=attrgetter("msg_id"))
+        expects_next_id = self._start["deliver"] == "from_id" and not self._tags
+        wanted_id = self._pages.from_id
+        messages: list[Message] = []
+        while not messages:
+            if self._is_behind:
+                messages = await self._read_page([])
+            elif fetched := await self._client.fetch(
+                self._address, num_msgs=FETCH_MESSAGES_MAX, max_wait_s=max_wait_s, **self._start
+            ):
+                messages = await self._without_gaps(sorted(fetched, key=attrgetter("msg_id")))
+            else:
+                return []
+        if expects_next_id:
+            await self._report_removed(wanted_id, messages[0].msg_id)
         return messages
+
+    async def _without_gaps(self, fetched: list[Message]) -> list[Message]:
+        """Return the fetched messages if none can be missing among them, and otherwise a page."""
+        first_id, last_id = fetched[0].msg_id, fetched[-1].msg_id
+        # A FETCH from beyond the end gets the next new message, as in a mailbox that was created
+        # again. `latest` remains only if `_resolve_latest` has found no id.
+        if first_id < self._pages.from_id or self._start["deliver"] == "latest":
+            self._move_to(first_id)
+        if last_id - self._pages.from_id + 1 != len(fetched):
+            return await self._read_page(fetched)
+        self._move_to(last_id + 1)
+        return fetched
+
+    async def _read_page(self, fetched: list[Message]) -> list[Message]:
+        """Return the next page, with the `fetched` messages that have left it meanwhile."""
+        pages = self._pages
+        by_id = {message.msg_id: message for message in await pages.read()}
+        for message in by_id.values():
+            self._client.channel.complete_task_id(self._address, message)
+        self._is_behind = pages.cursor.next is not None
+        if pages.is_stalled and fetched:
+            pages.skip_empty_page()
+            pages.from_id = min(pages.from_id, fetched[-1].msg_id + 1)
+        by_id |= {each.msg_id: each for each in fetched if each.msg_id < pages.from_id}
+        if by_id or not pages.is_stalled:  # Otherwise the start time can still be ahead.
+            self._move_to(pages.from_id)
+        return [by_id[msg_id] for msg_id in sorted(by_id)]
+
+    def _move_to(self, from_id: int) -> None:
+        self._start = StartOptions(deliver="from_id", from_id=from_id, tags=self._tags)
+        self._pages = self._pages_from_start()
+
+    def _pages_from_start(self) -> QueryPages:
+        deliver = self._start["deliver"]
+        query = Query(
+            since=self._start.get("from_time") if deliver == "from_time" else None,
+            from_id=self._start.get("from_id") if deliver == "from_id" else None,
+            tags=self._tags,
+        )
+        return QueryPages(self._client, self._address, query)
 
     async def _report_removed(self, wanted_id: int, found_id: int) -> None:
         """Warn if a gap in the ids exists because the broker needed the room of those messages.
@@ -121,20 +156,5 @@ class Tail:
                 failure,
             )
         else:
-            self._start = StartOptions(
-                deliver="from_id", from_id=last_id + 1, tags=self._start.get("tags")
-            )
+            self._move_to(last_id + 1)
         self.has_position = True
-
-    async def _query(self, first_fetched_id: int) -> list[Message]:
-        """Return one page of messages in order of their ids, from the position on."""
-        since: float | None = self._start.get("from_time")
-        first_id = self._start.get("from_id") or 0
-        if self._last is not None:
-            since, first_id = self._last.create_time_ms, self._last.msg_id + 1
-        elif self._start.get("deliver") == "latest":
-            first_id = first_fetched_id  # an older broker: see _resolve_latest
-        messages = await self._client.query(
-            self._address, since=since, limit=QUERY_MESSAGES_MAX, tags=self._start.get("tags")
-        )
-        return [message for message in messages if message.msg_id >= first_id]

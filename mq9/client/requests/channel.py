@@ -190,9 +190,13 @@ class Channel:
     def received(self, mail_address: str, message: Message, *, has_group: bool) -> Message:
         """Prepare a fetched message for the program: open it, and complete the id of its task."""
         self.opened(mail_address, message, has_group=has_group)
+        self.complete_task_id(mail_address, message)
+        return message
+
+    def complete_task_id(self, mail_address: str, message: Message) -> None:
+        """Add the mailbox to the id of the message's task, if it has one."""
         if message.task:
             message.task = f"{public_address(self.complete_address(mail_address))}/{message.task}"
-        return message
 
     def receive_all(self, mail_address: str, messages: list[Message], *, has_group: bool) -> None:
         """Apply `received` to the messages of one reply.

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack
 
@@ -47,7 +47,6 @@ from mq9.client.data.wire import (
     encode_message,
     fetched_messages,
     json_body,
-    json_messages,
     lease_length_s,
     mailbox_fields,
     read_mailbox_page,
@@ -70,6 +69,7 @@ from mq9.client.requests.agent_addresses import (
 )
 from mq9.client.requests.channel import Batch, Channel, WindowEvents  # noqa: F401  # re-exported
 from mq9.client.requests.objects import ObjectStore
+from mq9.client.requests.queries import Query, QueryOptions, all_messages, first_messages
 from mq9.client.requests.repeats import RepeatedMessages
 from mq9.client.transport.connection import Connection, ConnectOptions, server_list
 from mq9.errors import (
@@ -99,15 +99,11 @@ EncodedMessage = tuple[bytes, dict[str, str]]  # as `encode_message` returns it
 
 
 class Leased(list[Message]):
-    """The result of `fetch`: messages, with the length of their lease and the size of the reply.
+    """The result of `fetch`: messages, with the length of their lease."""
 
-    The size includes all headers and envelopes.
-    """
-
-    def __init__(self, messages: list[Message], lease_s: float, size_bytes: int) -> None:
+    def __init__(self, messages: list[Message], lease_s: float) -> None:
         super().__init__(messages)
         self.lease_s = lease_s
-        self.size_bytes = size_bytes
 
 
 class CommandClient:
@@ -528,9 +524,8 @@ class CommandClient:
             set_config = {name: value for name, value in config.items() if value is not None}
             request = json_body({**body, "config": set_config})
             last = await self._connection.request(attempts, target, request, parts=parts)
-            size_bytes = len(last.data) + sum(part.size_bytes for part in parts)
             fetched = fetched_messages(last, parts)
-            return Leased(fetched, lease_length_s(last, config["ack_wait_ms"]), size_bytes)
+            return Leased(fetched, lease_length_s(last, config["ack_wait_ms"]))
 
         messages = await attempts.run(attempt)
         self._reply_form.update(mail_address, messages)
@@ -616,38 +611,26 @@ class CommandClient:
             mail_address, group_name, msg_id, timeout_s=timeout_s, outcome="retry", delay_s=delay_s
         )
 
-    @finds_agent
     async def query(
-        self,
-        mail_address: str,
-        *,
-        key: str | None = None,
-        limit: int | None = None,
-        since: float | None = None,
-        tags: Iterable[str] | None = None,
-        timeout_s: float | None = None,
+        self, mail_address: str, *, timeout_s: float | None = None, **options: Unpack[QueryOptions]
     ) -> list[Message]:
-        """Return the stored messages that match `key`, `tags` and `since`, in order of their ids.
+        """Return the first `limit` stored messages that match all filters, in order of their ids.
 
-        `since` is in seconds or milliseconds since 1970. A query leases nothing and changes no
-        group.
+        `limit` is 100 by default. A shorter result is complete; `query_all` needs no limit. `since`
+        is in seconds or milliseconds since 1970. A query leases nothing and changes no group.
+        `timeout_s` is the deadline of each page.
         """
-        body = json_body(
-            {
-                "key": key,
-                "limit": limit,
-                "since": since,
-                "tags": list(tags) if tags else None,
-                "encoding": "base64",
-            }
-        )
-        messages = await self._connection.call(
-            self.channel.attempts(timeout_s),
-            self.channel.subject("MSG.QUERY", mail_address),
-            body,
-            json_messages,
-        )
-        return [self.channel.opened(mail_address, message) for message in messages]
+        return await first_messages(self, mail_address, Query.of(options), timeout_s)
+
+    def query_all(
+        self, mail_address: str, *, timeout_s: float | None = None, **options: Unpack[QueryOptions]
+    ) -> AsyncIterator[Message]:
+        """Yield the stored messages that match all filters, in order of their ids; see `query`.
+
+        There is no limit by default, and only one page is in memory. The loop ends with the
+        message that was the newest at its start.
+        """
+        return all_messages(self, mail_address, Query.of(options), timeout_s)
 
     @finds_agent
     async def delete(

@@ -1,0 +1,170 @@
+"""Reads stored messages with QUERY, page after page; see docs/design/clients.md#paging."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable
+from typing import TYPE_CHECKING, Final, NamedTuple, TypedDict
+
+import msgspec
+
+from mq9.client.data.message import Message
+from mq9.client.data.wire import check_options, json_body, json_messages
+from mq9.client.requests.agent_addresses import finds_agent
+from mq9.errors import error
+from mq9.limits import QUERY_MESSAGES_DEFAULT, QUERY_MESSAGES_MAX
+
+if TYPE_CHECKING:
+    from mq9.client.requests.commands import CommandClient
+
+# A broker up to 0.8 has searched at least so many ids when it stops without a result.
+_IDS_OF_EMPTY_PAGE: Final = 50_000
+
+
+class QueryOptions(TypedDict, total=False):
+    """The filters of a query, and the largest number of its messages."""
+
+    key: str | None
+    limit: int | None
+    since: float | None
+    tags: Iterable[str] | None
+    from_id: int | None
+
+
+class Query(NamedTuple):
+    """The fields of a QUERY."""
+
+    key: str | None = None
+    limit: int | None = None
+    since: float | None = None
+    tags: list[str] | None = None
+    from_id: int | None = None
+    paged: bool | None = None
+
+    @classmethod
+    def of(cls, options: QueryOptions) -> Query:
+        check_options(options, QueryOptions)
+        return cls(
+            key=options.get("key"),
+            limit=options.get("limit"),
+            since=options.get("since"),
+            tags=list(options.get("tags") or ()) or None,
+            from_id=options.get("from_id"),
+        )
+
+
+class Cursor(msgspec.Struct):
+    """Where a page ends. Brokers up to 0.8 send neither field."""
+
+    next: int | None = None  # the first id of the next page; None at the end of the mailbox
+    last_msg_id: int | None = None  # the newest id of the mailbox; only for a `paged` request
+
+
+_cursors: Final = msgspec.json.Decoder(Cursor)
+
+
+async def first_messages(
+    client: CommandClient, mail_address: str, query: Query, timeout_s: float | None
+) -> list[Message]:
+    """Read pages until the limit of the query is reached, or the mailbox ends."""
+    limit = query.limit or QUERY_MESSAGES_DEFAULT
+    messages: list[Message] = []
+    while True:
+        page, cursor = await _read_page(client, mail_address, query, timeout_s=timeout_s)
+        messages += page
+        if cursor.next is None or len(messages) >= limit:
+            return messages
+        query = query._replace(from_id=cursor.next, limit=limit - len(messages))
+
+
+async def all_messages(
+    client: CommandClient, mail_address: str, query: Query, timeout_s: float | None
+) -> AsyncIterator[Message]:
+    """Yield the matching messages, up to the one that is the newest at the first request."""
+    pages = QueryPages(client, mail_address, query, timeout_s)
+    messages = await pages.read()
+    end_id = pages.cursor.last_msg_id
+    count = 0
+    while True:
+        for message in messages:
+            if end_id is not None and message.msg_id > end_id:
+                return
+            yield message
+            count += 1
+            if count == query.limit:
+                return
+        is_at_end = end_id is not None and pages.from_id > end_id
+        if is_at_end or query.key:  # A key has at most one message.
+            return
+        if pages.is_stalled:
+            if not await pages.has_later_message():
+                return
+            pages.skip_empty_page()
+        messages = await pages.read()
+
+
+class QueryPages:
+    """The pages of a query. All matching messages before `from_id` have been read."""
+
+    def __init__(
+        self, client: CommandClient, mail_address: str, query: Query, timeout_s: float | None = None
+    ) -> None:
+        self._client = client
+        self._address = mail_address
+        limit = QUERY_MESSAGES_MAX if query.limit is None else query.limit
+        self._query = query._replace(limit=limit, paged=True)
+        self._timeout_s = timeout_s
+        self._ignores_from_id = False
+        self.from_id = query.from_id or 1
+        self.cursor = Cursor()  # of the last page
+        # The last page has not moved `from_id`. An older broker gives the same reply at the end of
+        # the mailbox as at the limit of its search.
+        self.is_stalled = False
+
+    async def read(self) -> list[Message]:
+        """Return the next page, which can be empty, and move behind it."""
+        first_id = self.from_id
+        query = self._query._replace(from_id=first_id)
+        page, self.cursor = await _read_page(
+            self._client, self._address, query, timeout_s=self._timeout_s
+        )
+        messages = [message for message in page if message.msg_id >= first_id]
+        self._ignores_from_id = len(messages) < len(page)
+        if self.cursor.last_msg_id is not None:
+            self.from_id = self.cursor.next or max(first_id, self.cursor.last_msg_id + 1)
+        elif messages:
+            self.from_id = messages[-1].msg_id + 1
+        self.is_stalled = self.from_id == first_id
+        return messages
+
+    async def has_later_message(self) -> bool:
+        """Whether a message with the tags follows. Unlike QUERY, FETCH searches to the end."""
+        found = await self._client.fetch(
+            self._address,
+            num_msgs=1,
+            max_wait_s=0,
+            timeout_s=self._timeout_s,
+            deliver="from_id",
+            from_id=self.from_id,
+            tags=self._query.tags,
+        )
+        return bool(found)
+
+    def skip_empty_page(self) -> None:
+        """Move behind the ids that a stalled page has certainly covered."""
+        if self._ignores_from_id:
+            raise error("INVALID_REQUEST", reason="reading further needs a broker of 0.2 or later")
+        self.from_id += _IDS_OF_EMPTY_PAGE
+
+
+@finds_agent
+async def _read_page(
+    client: CommandClient, mail_address: str, query: Query, *, timeout_s: float | None
+) -> tuple[list[Message], Cursor]:
+    channel = client.channel
+    messages, cursor = await channel.connection.call(
+        channel.attempts(timeout_s),
+        channel.subject("MSG.QUERY", mail_address),
+        json_body({**query._asdict(), "encoding": "base64"}),
+        lambda reply: (json_messages(reply), _cursors.decode(reply)),
+    )
+    return [channel.opened(mail_address, message) for message in messages], cursor
