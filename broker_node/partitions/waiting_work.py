@@ -75,5 +75,6 @@ def _work_without_groups(mailbox: Mailbox) -> WaitingWork:
 
 def _progress_of(group: Group) -> Progress:
     ended = group.fair.ended if group.fair is not None else 0
+    matched = group.filters.reached if group.filters is not None else 0
     delivered_ids = [cursor.last_delivered_id for cursor in group.tiers]
-    return (group.unacked_count, ended, group.pauses, *delivered_ids)
+    return (group.unacked_count, ended, matched, group.pauses, *delivered_ids)

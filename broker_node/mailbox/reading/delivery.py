@@ -32,7 +32,7 @@ class Delivery(msgspec.Struct, eq=False):
     # The id that the group reached before this one. An acknowledgement covers (low, msg_id].
     low: int
     msg_id: int
-    count: int = 0  # How often it was delivered; 0 also if no FETCH has matched its tags.
+    count: int = 0  # How often it was delivered.
     state: int = READY
     lease: Lease | None = None  # The latest lease, even after it has ended.
     index: int = 0  # The position in `lease.deliveries`.
@@ -68,12 +68,13 @@ class StoredDelivery(msgspec.Struct, array_like=True):
     lease: StoredLease | None = None  # Set if the lease is lasting.
     index: int = 0  # The position in that lease, which a cumulative ACK needs.
     dead: str = ""  # For a dead letter that waits for its move: the reason.
-    is_ahead: bool = False  # The message of a task has overtaken others; see continued.py.
+    is_ahead: bool = False  # The group has reached the message ahead of its position.
 
     @property
     def is_bare(self) -> bool:
         """Whether the row has only a count and a pause: no lease, task, limits or history."""
-        return self == StoredDelivery(self.tier, self.count, due_ms=self.due_ms)
+        bare = StoredDelivery(self.tier, self.count, due_ms=self.due_ms, is_ahead=self.is_ahead)
+        return self == bare
 
 
 class WorkerVersion(NamedTuple):

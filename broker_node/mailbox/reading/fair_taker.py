@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.delivery import Delivery, StoredLease
@@ -27,16 +27,11 @@ from broker_node.mailbox.reading.key_turns import KeyTurns, reach_in_order
 from broker_node.mailbox.reading.leases import Leases
 from broker_node.mailbox.reading.pace import UNSTORED_S, Pace
 from broker_node.storage.layout import TIERS
-from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, NotLoaded, StorageError
 from mq9.limits import FAIR_GAPS_MAX, RATE_TOLERANCE_S, UNACKED_PER_GROUP_MAX
 from mq9.protocol.headers import with_lines
 
-# A request with tags reaches this many messages at a time.
-_TAGS_CHUNK: Final = internal_bound("mailbox.fair_taker.tags_chunk", 128)
-
-Examined = list[int] | None  # See `LongPoll.examined`.
-TakeTier = Callable[[Mailbox, Group, int, FetchBatch, Examined], None]
+TakeTier = Callable[[Mailbox, Group, int, FetchBatch], None]
 
 
 class TakerSteps(NamedTuple):
@@ -98,7 +93,7 @@ class FairTaker:
         self._leases = leases
         self._steps = steps
 
-    def take(self, mailbox: Mailbox, group: Group, batch: FetchBatch, examined: Examined) -> None:
+    def take(self, mailbox: Mailbox, group: Group, batch: FetchBatch) -> None:
         """Add the next messages of the group to an empty batch.
 
         StorageError and NotLoaded are raised only if the batch is still empty.
@@ -110,7 +105,7 @@ class FairTaker:
         if pace is not None:
             batch.limit = min(wanted, pace.allowed(rate, self._clock.monotonic_s()))
         try:
-            self._take_tiers(mailbox, group, fair, batch, examined)
+            self._take_tiers(mailbox, group, fair, batch)
         except (StorageError, NotLoaded) as failure:
             if not batch.messages:
                 raise
@@ -149,7 +144,7 @@ class FairTaker:
     # --- Tiers ------------------------------------------------------------------------------------
 
     def _take_tiers(
-        self, mailbox: Mailbox, group: Group, fair: Fairness, batch: FetchBatch, examined: Examined
+        self, mailbox: Mailbox, group: Group, fair: Fairness, batch: FetchBatch
     ) -> None:
         """Fill the batch from the most urgent tier, but let no other tier starve.
 
@@ -171,7 +166,7 @@ class FairTaker:
             before = len(batch.messages)
             batch.limit = min(limit, before + share)
             try:
-                self._take_tier(mailbox, group, fair, tier, batch, examined)
+                self._take_tier(mailbox, group, fair, tier, batch)
                 is_drained = not batch.is_full
             finally:
                 batch.limit = limit
@@ -187,23 +182,18 @@ class FairTaker:
                     overtaken[other] += taken
 
     def _take_tier(
-        self,
-        mailbox: Mailbox,
-        group: Group,
-        fair: Fairness,
-        tier: int,
-        batch: FetchBatch,
-        examined: Examined,
+        self, mailbox: Mailbox, group: Group, fair: Fairness, tier: int, batch: FetchBatch
     ) -> None:
         """Fill the batch from one tier: in turns if possible, otherwise by id."""
         cursor = group.tiers[tier]
         # Returned messages take turns too, and they are between the floor and the position.
         after_id = cursor.floor if cursor.ready else cursor.last_delivered_id
         has_keys = has_keys_after(mailbox, tier, after_id)
-        if not (has_keys or tier in fair.turns or cursor.ahead_id > cursor.last_delivered_id):
-            self._steps.take_tier(mailbox, group, tier, batch, examined)
+        has_turns = has_keys or tier in fair.turns or cursor.ahead_id > cursor.last_delivered_id
+        if batch.params.tags or not has_turns:
+            self._steps.take_tier(mailbox, group, tier, batch)
             return
-        if not batch.params.tags and batch.params.lease_ms and _can_reach_ahead(group, tier):
+        if batch.params.lease_ms and _can_reach_ahead(group, tier):
             turns = fair.turns.get(tier)
             if turns is None:
                 turns = fair.turns[tier] = KeyTurns(mailbox, group, tier)
@@ -213,7 +203,7 @@ class FairTaker:
             elif _can_reach_ahead(group, tier):
                 return
         if not batch.is_full:
-            self._take_oldest(mailbox, group, fair, tier, batch, examined)
+            self._take_oldest(mailbox, group, fair, tier, batch)
 
     def _take_in_turns(
         self, mailbox: Mailbox, group: Group, turns: KeyTurns, tier: int, batch: FetchBatch
@@ -229,29 +219,22 @@ class FairTaker:
         reach_in_order(mailbox, group, tier, 0)
 
     def _take_oldest(
-        self,
-        mailbox: Mailbox,
-        group: Group,
-        fair: Fairness,
-        tier: int,
-        batch: FetchBatch,
-        examined: Examined,
+        self, mailbox: Mailbox, group: Group, fair: Fairness, tier: int, batch: FetchBatch
     ) -> None:
         """Fill the batch by id, without turns.
 
-        This serves requests with tags, the push dispatcher, and groups at a limit of their memory.
+        This serves the push dispatcher, and groups at a limit of their memory.
         """
         cursor = group.tiers[tier]
-        if tier in fair.turns and not batch.params.tags:
+        if tier in fair.turns:
             fair.turns[tier].give_back_returned()
         while True:
-            self._steps.take_reached(mailbox, group, tier, batch, examined)
+            self._steps.take_reached(mailbox, group, tier, batch)
             if batch.is_full:
                 return
-            if cursor.last_delivered_id >= mailbox.visible_id and not batch.params.tags:
+            if cursor.last_delivered_id >= mailbox.visible_id:
                 fair.turns.pop(tier, None)
-            wanted = _TAGS_CHUNK if batch.params.tags else batch.room
-            count = min(wanted, UNACKED_PER_GROUP_MAX - group.unacked_count)
+            count = min(batch.room, UNACKED_PER_GROUP_MAX - group.unacked_count)
             rows = reach_in_order(mailbox, group, tier, max(count, 0))
             if not rows:
                 return

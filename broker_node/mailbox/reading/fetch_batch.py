@@ -6,7 +6,7 @@ fetcher.py describes the stages of a request, and taker.py fills the batch.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
@@ -14,10 +14,9 @@ from broker_node.base.timers import Timer
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.delivery import Delivery, Lease
 from broker_node.mailbox.reading.fair_index import digest_in
-from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.reading.filters import FilterPosition
 from broker_node.mailbox.reading.group_store import FetchParams
 from broker_node.mailbox.reading.key_places import KeyPlaces
-from broker_node.storage.layout import TIERS
 from mq9.errors import Mq9Error
 from mq9.limits import SCAN_ROWS
 from mq9.protocol.headers import task_in
@@ -72,11 +71,7 @@ class LongPoll:
     after_id: int = 0  # A reader without a group continues after this id.
     timer: Timer | None = None  # Ends the wait. Windows and feeds have none.
     is_searching: bool = False
-    # For each tier, the id up to which the messages of the group lack the tags of the request. This
-    # holds only until a delivery returns to the group, so `searched` records the group and its
-    # value of `Group.returned` at the start of the search.
-    examined: list[int] = field(default_factory=lambda: [0] * TIERS)
-    searched: tuple[Group, int] | None = None
+    position: FilterPosition | None = None  # That of its tags in its group, which this keeps alive.
 
 
 def responding_polls(mailbox: Mailbox) -> list[LongPoll]:
@@ -97,6 +92,7 @@ class FetchBatch:
         "now_ms",
         "params",
         "places",
+        "position",
         "rows_skipped",
     )
 
@@ -113,6 +109,7 @@ class FetchBatch:
         self.needs_commit = False
         self.limit = params.limit  # The number of messages. fair_taker.py lowers it temporarily.
         self.places: KeyPlaces | None = None  # Only with `key_limit`.
+        self.position: FilterPosition | None = None  # Only with tags.
         self.is_key_limited = False  # A message has to wait because of `key_limit`.
 
     @property

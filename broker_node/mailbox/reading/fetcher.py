@@ -39,7 +39,6 @@ from broker_node.mailbox.reading.repeated_fetches import RepeatedFetches, client
 from broker_node.mailbox.reading.taker import FetchEvents, Taker
 from broker_node.mailbox.reading.waiting import share_of_reader
 from broker_node.mailbox.tasks.staged_tasks import reach_staged
-from broker_node.storage.layout import TIERS
 from mq9.errors import Mq9Error, NotLoaded, StorageError, error
 from mq9.limits import UNACKED_PER_GROUP_MAX
 from mq9.protocol.headers import TASK_START
@@ -429,16 +428,13 @@ class Fetcher:
     def _search_group(self, poll: LongPoll) -> Scan:
         """Search for a group that filters by tags, or must skip many rows or load an archive."""
         mailbox, params = poll.mailbox, poll.params
-        group = self.groups.find(mailbox, params.group)
-        if group is not None and poll.searched != (group, group.returned):
-            poll.searched = (group, group.returned)
-            poll.examined = [0] * TIERS
         while poll.done is not None:
             self._check_served(mailbox)
             group = self.groups.find(mailbox, params.group)
             if group is None or not group.is_start_durable:
                 self._reply_or_wait(poll, [])  # `_on_group_durable` wakes the mailbox.
                 return
+            returned_before = group.returned
             try:
                 batch = self._lease_next(group, poll)
             except NotLoaded as missing:
@@ -446,7 +442,7 @@ class Fetcher:
                 continue
             if batch.messages or batch.is_complete:
                 self._on_found(group, poll, batch)
-                if poll.searched != (group, group.returned):
+                if group.returned != returned_before:
                     self.wake(mailbox)  # A delivery has returned behind the search.
                 yield batch.rows_skipped + len(batch.messages)
                 return
@@ -470,8 +466,9 @@ class Fetcher:
             if others:
                 share = share_of_reader(mailbox, group, others + 1)
                 params = params._replace(limit=min(params.limit, share))
-        examined = poll.examined if poll.is_searching else None
-        batch = self.taker.take(mailbox, group, params, examined)
+        if params.tags:
+            poll.position = group.ensure_filters().position_of(params.tags)
+        batch = self.taker.take(mailbox, group, params, poll.position)
         # A window also gets new tasks in the commit that stores them; see staged_tasks.py.
         if poll.window is not None and mailbox.staged.openings:
             for delivery, message in reach_staged(mailbox, group, batch):

@@ -66,10 +66,10 @@ Example: one tier with the messages 1 to 5. L: leased, A: acknowledged, R: ready
 
 Messages ahead
 ==============
-With fair keys (key_turns.py) and for continued tasks (continued.py), a group also reaches messages
-after its position (`track_ahead`). Such a delivery has the same states, but is not in
-`TierCursor.order` until the position passes it (`catch_up`). Its acknowledgement is an unread
-range.
+With fair keys (key_turns.py), for continued tasks (continued.py) and for requests with tags
+(filters.py), a group also reaches messages after its position (`track_ahead`). Such a delivery has
+the same states, but is not in `TierCursor.order` until the position passes it (`catch_up`). Its
+acknowledgement is an unread range.
 
 Joined deliveries
 =================
@@ -84,7 +84,6 @@ lease. Use `separate_by_id` to find the delivery of a message.
 from __future__ import annotations
 
 import heapq
-from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -106,6 +105,7 @@ from broker_node.mailbox.reading.delivery import (
     StoredDelivery,
     ranges_of,
 )
+from broker_node.mailbox.reading.filters import Filters
 from broker_node.mailbox.reading.reserved import ReservedDeliveries, WorkerRequirements
 from mq9.bounds import internal_bound
 from mq9.errors import error
@@ -183,6 +183,11 @@ class TierCursor:
         high: int = self.unread_ranges[index - 1][1] if index else 0
         return high if high >= msg_id else 0
 
+    def unread_after(self, msg_id: int) -> int:
+        """Return where a search that has passed `msg_id` continues, behind what the group has."""
+        msg_id = max(msg_id, self.last_delivered_id)
+        return self.acked_ahead(msg_id + 1) or msg_id
+
     def add_ahead(self, low: int, high: int) -> tuple[int, int, list[int]]:
         """Add a range that ends after the position, and merge it with touching unread ranges.
 
@@ -229,8 +234,8 @@ class Group:
     """The cursors, deliveries and leases of one consumer group. See the module docstring."""
 
     __slots__ = (
-        "_by_id", "_joined", "_joined_more", "account", "claimed", "fair", "group_id", "is_loaded",
-        "is_start_durable", "leases", "name", "pace", "paced_ms", "pauses", "read_id",
+        "_by_id", "_joined", "_joined_more", "account", "claimed", "fair", "filters", "group_id",
+        "is_loaded", "is_start_durable", "leases", "name", "pace", "paced_ms", "pauses", "read_id",
         "read_returned", "reader", "reserved", "returned", "saved_ms", "stored", "tiers", "used_ms",
     )  # fmt: skip
 
@@ -246,6 +251,7 @@ class Group:
         self.group_id = group_id  # Names the group in the keys of its ACKED and DELIVERY rows.
         self.is_loaded = False  # It comes from the store, so an earlier leader may have used it.
         self.fair: Fairness | None = None  # Only with fair keys or limits.
+        self.filters: Filters | None = None  # Only after a request with tags.
         self.pace: Pace | None = None  # Only with `rate_limit`.
         self.reserved: ReservedDeliveries | None = (
             None  # Only with tasks that not every worker may get.
@@ -268,7 +274,7 @@ class Group:
         self.reader: tuple[tuple[int, ...], int] | None = None
         self.claimed = 0  # How many deliveries are CLAIMED.
         # How often a delivery became READY again. A change invalidates what earlier searches have
-        # found out; see `has_read` and `LongPoll.searched`.
+        # found out; see `has_read`.
         self.returned = 0
         self.pauses = 0  # How often a message had to wait for a retry; see waiting_work.py.
         # `on_read` records these two values for `has_read`.
@@ -373,27 +379,24 @@ class Group:
     def skip(self, delivery: Delivery) -> None:
         """Make a delivery READY without counting it as returned.
 
-        This is for a message that the group has reached but not leased, for example because it
-        lacks the tags of a FETCH.
+        This is for a message that the group has reached but not leased, for example that of a
+        continued task.
         """
         delivery.state = READY
         cursor = self.tiers[delivery.tier]
         heapq.heappush(cursor.ready, (delivery.msg_id, delivery))
-        # Deliveries found by `ready_after` stay in the heap when they are leased, so compact it.
+        if self.filters is not None:
+            self.filters.on_ready(delivery)
+        # Deliveries that a filter finds stay in the heap when they are leased, so compact it.
         if len(cursor.ready) > _OBSOLETE_SLACK + 2 * len(self._by_id):
             still_ready = {each.msg_id: each for _, each in cursor.ready if each.state == READY}
             cursor.ready = sorted(still_ready.items())
 
-    def ready_after(self, tier: int, msg_id: int, limit: int) -> tuple[list[Delivery], int]:
-        """Examine up to `limit` deliveries after `msg_id`.
-
-        Return the READY ones, and the last id examined, which is `msg_id` if none follows.
-        """
-        order = self.tiers[tier].order
-        start = bisect_right(order, msg_id, key=_msg_id)
-        examined = [order[index] for index in range(start, min(len(order), start + limit))]
-        last_id = examined[-1].msg_id if examined else msg_id
-        return [each for each in examined if each.state == READY], last_id
+    def ensure_filters(self) -> Filters:
+        """Return the positions of the group's filters, which the first call creates."""
+        if self.filters is None:
+            self.filters = Filters(self._by_id)
+        return self.filters
 
     def pop_ready(self, tier: int) -> Delivery | None:
         """Take the READY delivery with the lowest id out of the heap of a tier.

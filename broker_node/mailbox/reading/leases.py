@@ -659,6 +659,7 @@ class Leases:
         stored.fence = fence
         stored.due_ms = due_ms
         stored.dead = ""
+        stored.is_ahead = delivery.msg_id > group.tiers[delivery.tier].last_delivered_id
         lease = delivery.lease
         if fence and lease is not None:
             stored.request, stored.lease = lease.request, lease.lasting
@@ -778,7 +779,8 @@ def _reach_up_to(mailbox: Mailbox, group: Group, tier: int, last_id: int) -> Ite
     """Move the position of a newly loaded group to `last_id`, and yield the deliveries.
 
     The work is limited, so the position may stop earlier: one long pause keeps the floor low, while
-    the group acknowledges any number of later messages.
+    the group acknowledges any number of later messages. It also stops before it crowds the group:
+    earlier releases did not mark the rows of messages that a filter found behind a long backlog.
     """
     cursor = group.tiers[tier]
     start, stop = tier_range(mailbox.id, tier, cursor.floor, last_id)
@@ -788,8 +790,11 @@ def _reach_up_to(mailbox: Mailbox, group: Group, tier: int, last_id: int) -> Ite
     for acked_until, run in groupby(msg_ids, end_of_range):
         if acked_until:
             cursor.last_delivered_id = acked_until
-        else:
-            yield from group.track_all(tier, list(run))
+            continue
+        waiting_ids = list(run)
+        if group.unacked_count + len(waiting_ids) > UNACKED_PER_GROUP_MAX // 2:
+            return
+        yield from group.track_all(tier, waiting_ids)
 
 
 def _put_row(mailbox: Mailbox, group: Group, msg_id: int, stored: StoredDelivery) -> None:

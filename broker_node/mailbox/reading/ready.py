@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import chain
+
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.delivery import READY, Delivery
 from broker_node.mailbox.reading.fair_index import digest_of, has_keys_after
@@ -55,7 +57,7 @@ def _has_unread(mailbox: Mailbox, group: Group, tier: int) -> bool:
     # After a restart, acknowledged ranges can follow the position, so search the gaps between them.
     # An empty range at the end of the mailbox closes the last gap.
     after_id = cursor.last_delivered_id
-    for low, high in (*cursor.unread_ranges, (mailbox.visible_id, mailbox.visible_id)):
+    for low, high in chain(cursor.unread_ranges, [(mailbox.visible_id, mailbox.visible_id)]):
         if after_id < low:
             start, stop = tier_range(mailbox.id, tier, after_id, low)
             if mailbox.store.keys(Table.MESSAGE, start, stop, 1):

@@ -2,9 +2,9 @@
 
 fetcher.py decides which request gets them. Tiers are read in the order of their urgency. Within a
 tier, deliveries that the group has already reached and that are READY come first: returned
-messages, continued tasks, and messages that an earlier request skipped because of its tags. New
-messages follow, in the order of their ids. A mailbox with fair keys or limits has another order,
-which fair_taker.py builds from the same steps.
+messages and continued tasks. New messages follow, in the order of their ids. A mailbox with fair
+keys or limits has another order, which fair_taker.py builds from the same steps. tag_taker.py reads
+a tier for a request with tags.
 
 One call does a limited amount of work. Each row that yields no message counts towards
 `FetchBatch.rows_skipped`, and the fetcher continues an incomplete batch as a search.
@@ -24,23 +24,22 @@ from broker_node.mailbox.reading.delivery import READY, Delivery, Lease, StoredL
 from broker_node.mailbox.reading.fair_index import last_fair_ids
 from broker_node.mailbox.reading.fair_taker import FairTaker, TakerSteps
 from broker_node.mailbox.reading.fetch_batch import FetchBatch
+from broker_node.mailbox.reading.filters import FilterPosition
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import ALL_TIERS, FetchParams, GroupStore
 from broker_node.mailbox.reading.key_turns import reach_in_order
 from broker_node.mailbox.reading.leases import LeaseEvents, Leases
 from broker_node.mailbox.reading.reader import has_tags
+from broker_node.mailbox.reading.tag_taker import TagTaker
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, tier_range
 from broker_node.storage.records import message_size
-from mq9.bounds import internal_bound
 from mq9.errors import NotLoaded, StorageError
 from mq9.limits import SCAN_ROW_BYTES, UNACKED_PER_GROUP_MAX
 from mq9.protocol.headers import TASK_START
 from mq9.protocol.message import Fetched, StoredMessage
 
 MAX_DELIVER: Final = "max_deliver"  # The reason in a dead letter that has used up its attempts.
-# A request with tags examines this many deliveries at a time.
-_CHUNK: Final = internal_bound("mailbox.taker.chunk", 128)
 _DEAD_LETTER_ROWS: Final = 20  # Moving a dead letter takes as long as reading this many rows.
 _STAGED_RETRY_S: Final = 0.05  # Most commits take less time than this.
 
@@ -94,15 +93,20 @@ class Taker:
         )
 
     def take(
-        self, mailbox: Mailbox, group: Group, params: FetchParams, examined: list[int] | None = None
+        self,
+        mailbox: Mailbox,
+        group: Group,
+        params: FetchParams,
+        position: FilterPosition | None = None,
     ) -> FetchBatch:
         """Return a batch with the next messages of the group. Its lease has not begun.
 
-        `examined` is the progress of a search with tags; see `LongPoll.examined`.
+        A request with tags needs the `position` of its filter.
         """
         lease = Lease(params.owner, params.fence, worker=params.worker or params.account)
         lease.length_ms, lease.release = params.lease_ms, params.release
         batch = FetchBatch(params, lease, self.mailboxes.clock.wall_ms())
+        batch.position = position
         if params.is_lasting:
             lease.lasting = StoredLease(batch.now_ms + params.lease_ms, params.fence)
         self.groups.on_used(mailbox, group, batch.now_ms)
@@ -118,9 +122,9 @@ class Taker:
             or mailbox.definition.overtake_limit
             or last_fair_ids(mailbox)
         ):
-            self.fair.take(mailbox, group, batch, examined)
+            self.fair.take(mailbox, group, batch)
             return batch
-        has_read_all = self._take_tiers(mailbox, group, batch, examined)
+        has_read_all = self._take_tiers(mailbox, group, batch)
         has_filter = params.tags or params.tiers != ALL_TIERS
         if has_read_all and not has_filter and group.unacked_count < UNACKED_PER_GROUP_MAX:
             group.on_read(mailbox.visible_id)  # Until the next message, a FETCH needs no search.
@@ -133,17 +137,15 @@ class Taker:
         message = self.reader.read(mailbox, delivery.tier, delivery.msg_id, batch.now_ms)
         return message is None or has_tags(message, batch.params.tags)
 
-    def _take_tiers(
-        self, mailbox: Mailbox, group: Group, batch: FetchBatch, examined: list[int] | None
-    ) -> bool:
+    def _take_tiers(self, mailbox: Mailbox, group: Group, batch: FetchBatch) -> bool:
         """Fill the batch from the requested tiers. Return whether all were read to the end."""
         tier_bits = batch.params.tiers
         for tier in range(TIERS):
-            may_have_messages = mailbox.counts[tier] or group.tiers[tier].ready or examined
+            may_have_messages = mailbox.counts[tier] or group.tiers[tier].ready
             if not may_have_messages or not (tier_bits >> tier) & 1:
                 continue
             try:
-                self._take_tier(mailbox, group, tier, batch, examined)
+                self._take_tier(mailbox, group, tier, batch)
             except StorageError as failure:
                 if not batch.messages:
                     raise
@@ -158,22 +160,16 @@ class Taker:
                 return False
         return True
 
-    def _take_tier(
-        self,
-        mailbox: Mailbox,
-        group: Group,
-        tier: int,
-        batch: FetchBatch,
-        examined: list[int] | None,
-    ) -> None:
+    def _take_tier(self, mailbox: Mailbox, group: Group, tier: int, batch: FetchBatch) -> None:
         """Fill the batch from one tier: first READY deliveries, then new messages."""
         cursor = group.tiers[tier]
-        if examined is not None or cursor.ready:
-            self._take_reached(mailbox, group, tier, batch, examined)
-        if mailbox.counts[tier] and not batch.is_full:
-            self._take_new(mailbox, group, tier, batch)
-            if examined is not None:
-                examined[tier] = cursor.last_delivered_id
+        if batch.params.tags:
+            TagTaker(self.reader, mailbox, group, tier, batch).take(self._offer, self._offer_new)
+        else:
+            if cursor.ready:
+                self._take_reached(mailbox, group, tier, batch, is_in_order=True)
+            if mailbox.counts[tier] and not batch.is_full:
+                self._take_new(mailbox, group, tier, batch)
         if cursor.ahead_id > cursor.last_delivered_id:
             reach_in_order(mailbox, group, tier, 0)
 
@@ -183,37 +179,25 @@ class Taker:
         group: Group,
         tier: int,
         batch: FetchBatch,
-        examined: list[int] | None,
+        *,
+        is_in_order: bool = False,
     ) -> None:
-        """Lease messages that the group has reached before, and that are READY."""
-        if examined is not None and batch.params.tags:
-            self._take_matching(mailbox, group, tier, batch, examined)
-            return
+        """Lease messages that the group has reached before, and that are READY.
+
+        With `is_in_order`, those that must not overtake new messages are left to `_take_new`.
+        """
         while not batch.is_full:
             delivery = group.pop_ready(tier)
             if delivery is None:
+                break
+            if is_in_order and _follows_new_messages(group, delivery):
+                group.skip(delivery)
                 break
             try:
                 self._offer(mailbox, group, delivery, batch)
             except NotLoaded:
                 group.skip(delivery)  # `pop_ready` must return it again after the download.
                 raise
-
-    def _take_matching(
-        self, mailbox: Mailbox, group: Group, tier: int, batch: FetchBatch, examined: list[int]
-    ) -> None:
-        """Like `_take_reached`, for a search with tags. It continues at `examined`."""
-        while not batch.is_full:
-            deliveries, last_id = group.ready_after(tier, examined[tier], _CHUNK)
-            if last_id == examined[tier]:
-                return
-            batch.rows_skipped += 1
-            for delivery in deliveries:
-                is_full = self._offer(mailbox, group, delivery, batch)
-                examined[tier] = delivery.msg_id
-                if is_full:
-                    return
-            examined[tier] = last_id
 
     def _offer(self, mailbox: Mailbox, group: Group, delivery: Delivery, batch: FetchBatch) -> bool:
         """Lease a READY delivery if nothing prevents it, and return whether the batch is full."""
@@ -278,7 +262,6 @@ class Taker:
         """Lease messages that the group reaches for the first time."""
         cursor = group.tiers[tier]
         visible_id = mailbox.visible_id
-        tags, rules = batch.params.tags, mailbox.rules
         while (
             not batch.is_full
             and cursor.last_delivered_id < visible_id
@@ -296,7 +279,7 @@ class Taker:
             are_all_new = (
                 max(cursor.last_maybe_delivered_id, cursor.ahead_id) <= cursor.last_delivered_id
             )
-            if are_all_new and not (tags or rules or cursor.unread_ranges):
+            if are_all_new and not (mailbox.rules or cursor.unread_ranges):
                 messages, size = read_messages(rows, batch.now_ms)
                 if messages:
                     group.lease_new(batch.lease, messages)
@@ -322,8 +305,6 @@ class Taker:
                 self._offer_new(mailbox, group, group.track(tier, msg_id), message, batch)
             taken = len(batch.messages) - count_before
             batch.rows_skipped += len(rows) - taken
-            if tags:
-                batch.rows_skipped += sum(len(row) for _, row in rows) // SCAN_ROW_BYTES
 
     def _offer_new(
         self,
@@ -334,10 +315,8 @@ class Taker:
         batch: FetchBatch,
     ) -> None:
         """Like `_offer`, for a message that the group has just reached and read."""
-        tier, msg_id, tags = delivery.tier, delivery.msg_id, batch.params.tags
-        if tags and not has_tags(message, tags):
-            group.skip(delivery)
-        elif delivery.count and 0 < mailbox.definition.max_deliver <= delivery.count:
+        tier, msg_id = delivery.tier, delivery.msg_id
+        if delivery.count and 0 < mailbox.definition.max_deliver <= delivery.count:
             # A new delivery has a count if the message was perhaps pushed before a crash.
             item = Fetched(tier, msg_id, message, delivery.count)
             self.events.on_dead_letter(mailbox, group, delivery, item, MAX_DELIVER)
@@ -353,8 +332,21 @@ class Taker:
     ) -> None:
         """Move the position over a message that the group has reached ahead.
 
-        If it is still READY, offer it: a request with tags has not examined it yet.
+        If it is still READY, offer it, because its turn has come.
         """
         group.catch_up(delivery)
         if delivery.state == READY:
             self._offer(mailbox, group, delivery, batch)
+
+
+def _follows_new_messages(group: Group, delivery: Delivery) -> bool:
+    """Whether a READY delivery must wait for earlier messages, which a filter has passed over.
+
+    Tasks that continue or have begun do not wait, and nothing does if the group can reach no more.
+    """
+    cursor, msg_id = group.tiers[delivery.tier], delivery.msg_id
+    if msg_id <= cursor.last_delivered_id or msg_id <= max(cursor.continued_id, cursor.holder_id):
+        return False
+    stored = group.stored.get(msg_id)
+    is_task = stored is not None and bool(stored.task)
+    return not is_task and group.unacked_count < UNACKED_PER_GROUP_MAX

@@ -654,7 +654,6 @@ class Tasks:
             group.lease(lease, delivery)
             stored = group.stored.setdefault(delivery.msg_id, StoredDelivery(delivery.tier, 0))
             stored.task = task.id
-            stored.is_ahead = delivery.msg_id > group.tiers[delivery.tier].last_delivered_id
             self._fetcher.leases.store(mailbox, group, delivery, fence=lease.fence)
 
             was_paused = head.pause is not None
