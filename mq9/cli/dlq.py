@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import AsyncIterator, Collection
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -15,6 +16,7 @@ from mq9.cli.mailbox_search import mailboxes_having
 from mq9.cli.parameters import Verbs, argument, option
 from mq9.errors import Forbidden, NotFound
 from mq9.errors import error as make_error  # `error` is an option
+from mq9.limits import UNACKED_PER_GROUP_MAX
 
 if TYPE_CHECKING:
     from mq9.client.client import Client
@@ -23,7 +25,9 @@ if TYPE_CHECKING:
 app = Verbs(help="Inspect dead letters, and redrive them to their mailboxes.")
 
 PREFIX: Final = "mq9-dead-letter-"
-BATCH: Final = 100
+_BLOCKED: Final = (
+    f"a redrive can skip {UNACKED_PER_GROUP_MAX} other dead letters; redrive or delete older ones"
+)
 
 Address = Annotated[str, argument("Dead-letter mailbox, or its agent.")]
 Source = Annotated[
@@ -53,14 +57,37 @@ async def _origins(session: MailboxSession, client: Client, source: str | None) 
     return {address, full}
 
 
-def _is_selected(message: Message, origins: set[str] | None, text: str | None) -> bool:
-    headers = message.headers
-    is_from_source = origins is None or headers.get(PREFIX + "from") in origins
-    return (
-        PREFIX + "from" in headers
-        and is_from_source
-        and (text or "") in headers.get(PREFIX + "error", "")
-    )
+async def _letters(
+    client: Client, address: str, msg_ids: Collection[int] = ()
+) -> AsyncIterator[Message]:
+    """Yield the dead letters that exist now: those with these ids, or else all."""
+    from mq9.cli.redrive import message_with_id  # noqa: PLC0415  # --help does not need it
+
+    named = (await message_with_id(client, address, each) for each in sorted(msg_ids))
+    async for message in named if msg_ids else client.query_all(address):
+        if message is not None and PREFIX + "from" in message.headers:
+            yield message
+
+
+def _matches(letter: Message, origins: set[str] | None, text: str | None) -> bool:
+    is_from_source = origins is None or letter.headers[PREFIX + "from"] in origins
+    return is_from_source and (text or "") in letter.headers.get(PREFIX + "error", "")
+
+
+async def _oldest(
+    letters: AsyncIterator[Message], limit: int, mailbox: str
+) -> AsyncIterator[Message]:
+    """Yield up to `limit` letters, and print a note if another one follows."""
+    count = 0
+    async for letter in letters:
+        if count == limit:
+            output.note(
+                f"stopped after the oldest {limit} dead letters of {mailbox.partition('~')[0]}; "
+                "raise --limit to see the newer ones, or use --from or --error"
+            )
+            return
+        count += 1
+        yield letter
 
 
 @command(app, "ls")
@@ -73,7 +100,7 @@ async def ls(
     error: Error = None,
     limit: Annotated[
         int,
-        option("--limit", "-n", type=click.IntRange(1, 1000), help="Messages to read per mailbox."),
+        option("--limit", "-n", type=click.IntRange(1), help="Dead letters to list per mailbox."),
     ] = 1000,
 ) -> None:
     """List the dead letters of a mailbox or of all mailboxes, with their origins and reasons."""
@@ -83,20 +110,20 @@ async def ls(
         for mailbox in (
             [address] if address is not None else await mailboxes_having(client, "dead_letters")
         ):
+            where = {} if address else {"mail_address": mailbox}
+            selected = (
+                each async for each in _letters(client, mailbox) if _matches(each, origins, error)
+            )
             try:
-                messages = await client.query(mailbox, limit=limit)
+                async for letter in _oldest(selected, limit, mailbox):
+                    if session.json:
+                        output.message_json(letter, **where)
+                    else:
+                        rows.append((*where.values(), *_row(letter)))
             except (Forbidden, NotFound) as failure:
                 if address:
                     raise
                 output.note(f"{mailbox} is left out: {failure.text}")
-                continue
-            where = {} if address else {"mail_address": mailbox}
-            kept = (each for each in messages if _is_selected(each, origins, error))
-            if session.json:
-                for message in kept:
-                    output.message_json(message, **where)
-            else:
-                rows += [(*where.values(), *_row(message)) for message in kept]
     if not session.json:
         output.table(
             (*(() if address else ("MAILBOX",)), "ID", "TIME", "FROM", "DELIVERIES", "ERROR"), rows
@@ -118,11 +145,10 @@ async def show(
     session: MailboxSession, address: Address, msg_id: Annotated[int, argument("Dead letter id.")]
 ) -> None:
     """Print one dead letter, with the error of each attempt."""
+    from mq9.cli.redrive import message_with_id  # noqa: PLC0415  # --help does not need it
+
     async with session.open(address, dead_letters=True) as client:
-        found = await client.fetch(
-            address, deliver="from_id", from_id=msg_id, num_msgs=BATCH, max_wait_s=0
-        )
-    message = next((each for each in found if each.msg_id == msg_id), None)
+        message = await message_with_id(client, address, msg_id)
     if message is None:
         raise make_error("MESSAGE_NOT_FOUND")
     history = json.loads(message.headers.pop(PREFIX + "history", "[]")) if not session.json else []
@@ -152,17 +178,25 @@ async def redrive(
 
         # as the origin of a letter, this name means the agent again
         source = client.own_mailboxes.pop(address, address)
-        letters, origins = (
-            Redrive(client, source, allows_new=allow_new),
-            await _origins(session, client, from_),
-        )
-        async for message in letters.read(BATCH):
-            if PREFIX + "from" in message.headers:
-                missing.discard(message.msg_id)
-            if _is_selected(message, origins, error) and (not msg_id or message.msg_id in msg_id):
-                with bulk.item(message.msg_id):
-                    await letters.send_back(message)
+        origins = await _origins(session, client, from_)
+        # The set is fixed before the first letter returns, because it may fail again at once.
+        wanted: set[int] = set()
+        async for letter in _letters(client, source, set(msg_id)):
+            missing.discard(letter.msg_id)
+            if _matches(letter, origins, error):
+                wanted.add(letter.msg_id)
+        letters = Redrive(client, source, allows_new=allow_new)
+        async for letter in letters.read(wanted):
+            with bulk.item(letter.msg_id):
+                await letters.send_back(letter)
         await letters.release_rest()
+        if letters.is_blocked:
+            for each in sorted(wanted):
+                bulk.fail(each, make_error("LIMIT_EXCEEDED", reason=_BLOCKED))
+        elif msg_id:
+            missing |= wanted
+        elif taken := [each for each in wanted if await letters.exists(each)]:
+            output.note(f"skipped {len(taken)} dead letters that another redrive has taken")
     for each in sorted(missing):
         bulk.fail(each, make_error("MESSAGE_NOT_FOUND"))
     bulk.finish({"redriven": len(bulk.done)}, str(len(bulk.done)))

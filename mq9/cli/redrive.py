@@ -12,13 +12,16 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
+from mq9.bounds import internal_bound
 from mq9.client.client import Client
 from mq9.client.data.message import Message
 from mq9.client.data.sealing import header
 from mq9.client.data.wire import ATTEMPT_TIMEOUT, CONTEXT, SendOptions, message_from, send_item
 from mq9.errors import DeliveryLost, Mq9Error, NotFound, UnavailableError
+from mq9.limits import UNACKED_PER_GROUP_MAX
 
 GROUP: Final = "mq9-redrive"
+_BATCH: Final = internal_bound("cli.redrive.batch", 100)
 _PREFIX: Final = "mq9-dead-letter-"
 _REASON: Final = _PREFIX + "reason"
 _TASK: Final = _PREFIX + "task"
@@ -71,20 +74,25 @@ class Redrive:
             for item in reply["messages"]
         ]
 
-    async def read(self, count: int) -> AsyncIterator[Message]:
-        """Yield each dead letter once.
+    async def read(self, wanted: set[int]) -> AsyncIterator[Message]:
+        """Lease and yield the letters with these ids, and remove each id from `wanted`.
 
-        If a resumed task fails again meanwhile, its new letter is skipped, so that the command
-        ends.
+        The ids that remain were not available to the group. A task can have several letters, of
+        which only the first is yielded.
         """
-        while letters := await self.fetch(count):
+        while wanted and (letters := await self.fetch(_BATCH)):
+            self._held.update((letter.msg_id, letter.fence) for letter in letters)
             for letter in letters:
-                is_repeated = (
-                    letter.msg_id in self._held or letter.headers.get(_TASK) in self._started
-                )
-                self._held[letter.msg_id] = letter.fence
-                if not is_repeated:
+                if letter.msg_id not in wanted:
+                    continue
+                wanted.remove(letter.msg_id)
+                if letter.headers.get(_TASK) not in self._started:
                     yield letter
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the letters that stay fill the group, so that it gets no later one."""
+        return len(self._held) >= UNACKED_PER_GROUP_MAX
 
     async def release_rest(self) -> None:
         """Leave the letters from `read` that have not returned to the next redrive."""
@@ -118,7 +126,8 @@ class Redrive:
                 "TASK.RETRY", origin, task, fields={}, msg_id=self._client.next_id()
             )
         except Mq9Error as failure:
-            if failure.code in ("TASK_CHANGED", "TASK_ENDED") and not await self._exists(letter):
+            has_moved_on = failure.code in ("TASK_CHANGED", "TASK_ENDED")
+            if has_moved_on and not await self.exists(letter.msg_id):
                 return True  # its parent, or another user, has just resumed it
             if (
                 failure.code not in _NOT_RESUMABLE
@@ -134,10 +143,9 @@ class Redrive:
         self._started.add(task)
         return True
 
-    async def _exists(self, letter: Message) -> bool:
-        fields = {"from_id": letter.msg_id, "limit": 1, "encoding": "base64"}
-        reply = await self._client.command("MSG.QUERY", self._address, fields=fields)
-        return any(item["msg_id"] == letter.msg_id for item in reply["messages"])
+    async def exists(self, msg_id: int) -> bool:
+        """Whether a letter is still in the dead-letter mailbox."""
+        return await message_with_id(self._client, self._address, msg_id) is not None
 
     async def _send(self, origin: str, letter: Message) -> None:
         options: SendOptions = {
@@ -189,6 +197,14 @@ class Redrive:
             return None
         self._keys[origin, key] = letter.msg_id, hash(letter.payload)
         return key
+
+
+async def message_with_id(client: Client, address: str, msg_id: int) -> Message | None:
+    """Return one stored message, or None. The broker seeks to its id."""
+    if msg_id < 1:
+        return None
+    found = await client.query(address, from_id=msg_id, limit=1)
+    return found[0] if found and found[0].msg_id == msg_id else None
 
 
 def _is_replaced(name: str) -> bool:
