@@ -28,7 +28,6 @@ from mq9.nats.subjects import has_wildcard, is_valid_subscription
 
 OPERATIONS: Final = ("send", "receive", "manage", "publish", "subscribe")
 PRIORITIES: Final = frozenset(("critical", "urgent", "normal", "low"))
-_DOLLAR: Final = ord("$")
 _WILDCARDS: Final = {b"*": b"*", b">": b">"}
 # The name of a stream or a bucket is one token, so `acme_*` stands for all names that begin with `acme_`.
 _PREFIX_WORDS_MAX: Final = 4
@@ -270,6 +269,7 @@ class _Node:
         """The lines for all subjects that `where` matches. If a part is enough, also the lines for some of them."""
         found: list[tuple[int, Grant]] = []
         level = [self]
+        is_special = where.startswith(b"$")
         for token in where.split(b"."):
             for node in level:
                 found += node.open_lines
@@ -278,9 +278,7 @@ class _Node:
             if token == b"*" and is_part_enough:
                 level = _children(level)
             else:
-                keys = (
-                    {token, b"*", *_name_prefixes(token)} if where[0] == _DOLLAR else {token, b"*"}
-                )
+                keys = {token, b"*", *_name_prefixes(token)} if is_special else {token, b"*"}
                 level = [
                     node.children[key]
                     for node in level

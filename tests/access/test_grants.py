@@ -76,6 +76,11 @@ def test_wildcard_does_not_match_a_first_token_with_dollar() -> None:
     assert decide(grants, "manage", "$agents.writer").is_permitted
 
 
+def test_empty_address_is_decided_like_any_other() -> None:
+    """A command for a task has one if its subject lacks the mailbox."""
+    assert not decide(read("planner may receive orders"), "receive", "").is_permitted
+
+
 def test_permission_ends_after_its_last_day() -> None:
     end_ms = int(datetime(2027, 2, 1, tzinfo=UTC).timestamp() * 1000)
     assert decide(GRANTS, "send", "public.a").valid_until_ms == end_ms
