@@ -13,10 +13,9 @@ from broker_node.registry.flatten import card_of
 from broker_node.registry.records import Registration, Report
 from broker_node.registry.requests import RESTRICTED
 from broker_node.registry.visibility import Visibility
-from mq9.limits import FETCH_BYTES_MAX
 
 # bodies in one reply; a reply contains further agents without their bodies
-REPLY_BYTES_MAX: Final = FETCH_BYTES_MAX
+REPLY_BYTES_MAX: Final = 4 * 1024 * 1024
 DESCRIPTION_CHARS_MAX: Final = 2000
 
 _encoder: Final = msgspec.json.Encoder()

@@ -79,7 +79,7 @@ def _end_pause(part: Any) -> None:
         case "MemoryLink" if part.is_held:
             part.is_held = part.other.is_held = False
             part.owner.network.wake()
-        case "End":  # of a wire between two clusters
+        case "End" if hasattr(part, "link"):  # of a wire between two clusters
             part.link.close("the test has ended")
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from broker_node.base.timers import Timer
 from broker_node.mailbox.model import Mailbox
@@ -17,10 +17,13 @@ from broker_node.mailbox.reading.fair_index import digest_in
 from broker_node.mailbox.reading.filters import FilterPosition
 from broker_node.mailbox.reading.group_store import FetchParams
 from broker_node.mailbox.reading.key_places import KeyPlaces
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error
-from mq9.limits import SCAN_ROWS
 from mq9.protocol.headers import task_in
 from mq9.protocol.message import Fetched
+
+# After so many rows without a message, a FETCH returns what it has, or continues in a later turn.
+_SKIPPED_ROWS_MAX: Final = internal_bound("reply.fetch_skipped_rows", 1000, least=2)
 
 # The result of a FETCH: (error or None, messages).
 FetchDone = Callable[[Mq9Error | None, list[Fetched]], None]
@@ -121,13 +124,15 @@ class FetchBatch:
     def is_full(self) -> bool:
         """Whether the batch has reached its limit of messages, bytes or work."""
         return (
-            len(self.messages) >= self.limit or self.budget <= 0 or self.rows_skipped >= SCAN_ROWS
+            len(self.messages) >= self.limit
+            or self.budget <= 0
+            or self.rows_skipped >= _SKIPPED_ROWS_MAX
         )
 
     @property
     def is_complete(self) -> bool:
         """False if the search stopped at its limit of work, so that more messages may match."""
-        return self.rows_skipped < SCAN_ROWS
+        return self.rows_skipped < _SKIPPED_ROWS_MAX
 
     def take_place(self, delivery: Delivery, header: bytes) -> bool:
         """Return whether `key_limit` admits a READY message. If not, it waits for a place."""

@@ -18,7 +18,7 @@ from broker_node.storage.layout import TIERS, message_key, tier_range
 from broker_node.storage.records import unpack_message
 from mq9.bounds import internal_bound
 from mq9.errors import NotLoaded, StorageError
-from mq9.limits import FETCH_BYTES_MAX, QUERY_SCAN_MAX, SCAN_ROW_BYTES, SCAN_ROWS
+from mq9.limits import FETCH_BYTES_MAX, QUERY_SCAN_MAX, SCAN_ROW_BYTES
 from mq9.protocol.headers import without_tokens
 from mq9.protocol.message import Fetched, StoredMessage
 
@@ -26,6 +26,10 @@ if TYPE_CHECKING:
     from broker_node.mailbox.reading.group_store import FetchParams
 
 _CHUNK: Final = internal_bound("mailbox.reader.chunk", 128)  # How many rows are read at a time.
+# How many expired messages a search for the oldest or the newest one passes in a tier. These are
+# no internal bounds: they change the result until the reclaimer has deleted the messages.
+_EXPIRED_AT_START_MAX: Final = 128
+_EXPIRED_AT_END_MAX: Final = 1000
 
 
 def has_tags(message: StoredMessage, tags: tuple[bytes, ...]) -> bool:
@@ -183,7 +187,7 @@ class MessageReader:
     def newest_id(self, mailbox: Mailbox) -> int:
         """Return the highest id of a live message, or 0.
 
-        To limit the work, this ignores a tier that ends with SCAN_ROWS expired messages.
+        To limit the work, this ignores a tier that ends with many expired messages.
         """
         now_ms = self.mailboxes.clock.wall_ms()
         newest = 0
@@ -193,7 +197,7 @@ class MessageReader:
             if not mailbox.counts[tier]:
                 continue
             until_id = mailbox.visible_id
-            for _ in range(SCAN_ROWS):
+            for _ in range(_EXPIRED_AT_END_MAX):
                 if until_id <= newest:
                     break
                 row = mailbox.backend.store.last(
@@ -220,7 +224,7 @@ class MessageReader:
         firsts = (
             message
             for tier in range(TIERS)
-            for _, _, message, _ in islice(self.tier(mailbox, tier, 0), _CHUNK)
+            for _, _, message, _ in islice(self.tier(mailbox, tier, 0), _EXPIRED_AT_START_MAX)
         )
         return min(
             (message.create_ms for message in firsts if isinstance(message, StoredMessage)),

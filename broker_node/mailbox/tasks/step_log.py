@@ -36,7 +36,9 @@ from mq9.protocol.usage import Usage
 JOURNAL_FORMAT: Final = 2  # The newest format: see docs/design/replay.md#journal.
 NUMBER_MAX: Final = (1 << 63) - 1  # The highest number of a row.
 # Deleting so many rows takes about 2 ms.
-_DELETED_TOGETHER: Final = internal_bound("mailbox.step_log.deleted_together", 500)
+_DELETED_TOGETHER: Final = internal_bound(
+    "mailbox.step_log.deleted_together", 500, least=ROWS_PER_LINK
+)
 _BYTES_PER_ROW: Final = 16 * 1024  # Reading so many bytes takes as long as deleting a row.
 _SAMPLE_ROWS: Final = 16
 

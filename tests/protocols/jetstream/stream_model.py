@@ -135,6 +135,14 @@ class Run:
     def on_closed(self, is_deleted: bool) -> None:
         self.store.on_written = None
 
+    def first_seqs(self, after: int, wanted: Filter, count: int) -> list[int]:
+        """Read so many messages. One step can end earlier, and returns its position."""
+        seqs: list[int] = []
+        while len(seqs) < count and after < self.stream.last_seq:
+            entries, after = self.stream.read_after(after, wanted, count - len(seqs))
+            seqs += [seq for seq, _ in entries]
+        return seqs
+
     def compare_reads(self) -> None:
         stream, heard, pattern = self.stream, self.heard, self.random.choice(PATTERNS)
         wanted, after = Filter([pattern.encode()]), self.random.randint(0, stream.last_seq)
@@ -147,7 +155,7 @@ class Run:
                 len(set(heard.messages.values())),
             )
             assert stream.first_seq() == min(heard.messages, default=stream.last_seq + 1)
-            assert [seq for seq, _ in stream.read_after(after, wanted, 5)[0]] == later[:5]
+            assert self.first_seqs(after, wanted, 5) == later[:5]
             assert result_of(stream.count(wanted, after)) == len(later)
             assert sorted(head.last for heads in stream.heads(wanted) for head in heads) == lasts
             assert result_of(stream.last_match(wanted)) == max(seqs, default=0)

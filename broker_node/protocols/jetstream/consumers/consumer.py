@@ -42,8 +42,8 @@ log = logging.getLogger("mq9.jetstream")
 TERMINATED: Final = "ADVISORY.CONSUMER.MSG_TERMINATED", "advisory.v1.terminated"
 
 _NO_TIME: Final = "0001-01-01T00:00:00Z"
-_STEP_MESSAGES: Final = internal_bound("jetstream.consumer.step_messages", 256)
-_STEP_BYTES: Final = internal_bound("jetstream.consumer.step_bytes", 1024 * 1024, least=64)
+_STEP_MESSAGES: Final = internal_bound("reply.pull_step_messages", 256)
+_STEP_BYTES: Final = internal_bound("reply.pull_step_bytes", 1024 * 1024, least=64)
 _STEP_DEADLINES: Final = internal_bound("jetstream.consumer.step_deadlines", 256)
 # more than the default of `max_ack_pending`
 _STEP_ACKS: Final = internal_bound("jetstream.consumer.step_acks", 1024)
