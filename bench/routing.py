@@ -7,19 +7,24 @@ Each cell has three percentages: of the requests that an agent can serve, those 
 those that reach another one; and of the other requests, those that are delivered nevertheless.
 The rows for each min_confidence are the curve of this trade-off. Equally fit agents take turns, as
 under load. The rows of semantic-router need `pip install semantic-router`.
+
+The last rows take each agent out in turn, and repeat the requests that have reached it. They have
+the percentage that then goes to another agent: while the agent is absent, and if the broker has no
+card of it. A judge takes no part in these rows.
 """
 
 from __future__ import annotations
 
 import argparse
+import asyncio
 import importlib
 import importlib.util
 import json
 import os
 import sys
 from collections import Counter, defaultdict
-from collections.abc import Iterable
-from contextlib import closing
+from collections.abc import Iterable, Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 from statistics import fmean
 from typing import Any, Final
@@ -28,9 +33,11 @@ from bench.hardware import print_hardware
 from bench.local_registry import LocalRegistry
 from bench.routing_fleets import HELD_OUT, PARTS, TUNING, Fleet, Requests, fleets
 from broker_node.commands.routing.short_list import close_call, judged, read_result
+from broker_node.commands.routing.succession import Succession
 from broker_node.registry.embedder import Embedder, make_embedder
 from broker_node.registry.embedding import MiniLm
 from broker_node.registry.fit.query import CONFIDENCE_DEFAULT, Fit, FitQuery
+from broker_node.registry.records import EXCLUDED, REVOKED, Exclusion
 from mq9.access.tenants import NO_TENANT
 from mq9.client.tasks.status import TaskFailed
 from mq9.clock import SystemClock
@@ -42,6 +49,10 @@ LOWEST_THRESHOLD: Final = 0.01  # 0 would select the order of DISCOVER
 COSINES: Final = (0.2, 0.3, 0.4)
 LABELS_MAX: Final = 250  # that semantic-router gets for one fleet
 CLOSE_CALLS: Final = "close calls that a judge would get"
+ABSENT: Final = "elsewhere, its agent is absent"
+UNKNOWN: Final = "elsewhere, its agent is unknown"
+# An excluded agent is gone at once, and the card of a revoked one does not count.
+_EXCLUSIONS: Final = {ABSENT: EXCLUDED, UNKNOWN: REVOKED}
 
 Chosen = list[str | None]  # the agent of each request
 Shares = dict[str, float]
@@ -56,17 +67,54 @@ def shares(requests: Requests, chosen: Chosen) -> Shares:
     }
 
 
-def fits_of(fleet: Fleet, embedder: Embedder | None, min_confidence: float | None) -> list[Fit]:
-    """The registry's answer to each request."""
+@contextmanager
+def registry_of(fleet: Fleet, embedder: Embedder | None) -> Iterator[LocalRegistry]:
     with closing(LocalRegistry(None, Settings(), lambda *_: embedder)) as local:
         local.register_all(
             [{"name": name, **card} for name, card in fleet.cards.items()], outstanding=64
         )
         local.wait_until_idle()
+        yield local
+
+
+def fits_of(fleet: Fleet, embedder: Embedder | None, min_confidence: float | None) -> list[Fit]:
+    """The registry's answer to each request."""
+    with registry_of(fleet, embedder) as local:
         return [
             local.fit(FitQuery(text, min_confidence, needs_short_list=True))
             for text, _ in fleet.requests
         ]
+
+
+def recipients(local: LocalRegistry, text: str) -> list[str]:
+    """The agents among which the broker would choose, successors included."""
+
+    async def search(query: FitQuery) -> Fit:
+        return local.fit(query)
+
+    fit = asyncio.run(Succession(search, FitQuery(text)).find_fit())
+    return [each.name for each in fit.fitting if each.is_available]
+
+
+def set_exclusion(local: LocalRegistry, name: str, kind: str | None) -> None:
+    replies: list[object] = []
+    local.registry.exclude(name, Exclusion(name, kind, "", "") if kind else None, replies.append)
+    while not replies:
+        local.run_next()
+
+
+def diversions(fleet: Fleet, embedder: Embedder | None) -> dict[str, list[bool]]:
+    """For each request that reaches its agent, whether another one gets it without that agent."""
+    diverted: dict[str, list[bool]] = {row: [] for row in _EXCLUSIONS}
+    with registry_of(fleet, embedder) as local:
+        for text, agent in fleet.requests:
+            if agent is None or agent not in recipients(local, text):
+                continue
+            for row, kind in _EXCLUSIONS.items():
+                set_exclusion(local, agent, kind)
+                diverted[row].append(bool(recipients(local, text)))
+            set_exclusion(local, agent, None)
+    return diverted
 
 
 def chosen_by(fits: Iterable[Fit], threshold: float = 0) -> Chosen:
@@ -152,6 +200,7 @@ class Report:
         self._requests: dict[str, Requests] = defaultdict(list)
         self._chosen: dict[str, dict[str, Chosen]] = defaultdict(lambda: defaultdict(list))
         self._is_close: dict[str, list[bool]] = defaultdict(list)
+        self._diverted: dict[str, dict[str, list[bool]]] = defaultdict(lambda: defaultdict(list))
 
     def add(self, fleet: Fleet, tuning: Requests, thresholds: Iterable[float]) -> None:
         """Route the requests of a fleet. Only semantic-router gets the labels of `tuning`."""
@@ -170,12 +219,19 @@ class Report:
         self._is_close[fleet.title] += [bool(fit.short_list) for fit in fits]
         for method, chosen in rows.items():
             self._chosen[fleet.title][method] += chosen
+        for row, diverted in diversions(fleet, self._embedder).items():
+            self._diverted[fleet.title][row] += diverted
 
     def tables(self) -> dict[str, dict[str, Shares]]:
         return {
             title: {
                 **{method: shares(requests, each) for method, each in self._chosen[title].items()},
                 CLOSE_CALLS: {"share": fmean(self._is_close[title])},
+                **{
+                    row: {"share": fmean(each)}
+                    for row, each in self._diverted[title].items()
+                    if each
+                },
             }
             for title, requests in self._requests.items()
         }

@@ -106,7 +106,8 @@ Add the level to the list below, and compare the level of the cluster with it wh
    of level 8 would reject the document.
    MEMBER_COMMANDS: meta nodes store and send a roster. Those of level 8 would drop it, and return
    to their --members.
-10. The level of release 0.9.
+10. SUCCESSORS: a routed task records how its agent matches, an exclusion can name a successor, and
+    an expired agent leaves its card. Brokers of level 9 would give work to that card.
 """
 
 from __future__ import annotations
@@ -202,3 +203,4 @@ REPLICA_REBUILDS: Final = 9
 AGENT_WATCHES: Final = 9
 TOPICS: Final = 9
 MEMBER_COMMANDS: Final = 9
+SUCCESSORS: Final = 10

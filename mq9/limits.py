@@ -784,6 +784,12 @@ AGENT_INSTANCE_PLACE_S: Final = 3600
 AGENT_RECONNECT_S: Final = 3
 #: an agent that is offline for so long is gone, and its routed work moves; outlasts a restart
 AGENT_GONE_S: Final = 45
+#: routing remembers an expired agent for so long, and gives its requests only to a successor
+EXPIRED_CARD_KEEP_S: Final = 7 * 86_400
+#: expired agents that a broker remembers; a routed request may have to score them all
+EXPIRED_CARDS_MAX: Final = 1000
+#: of such an agent, with its earlier versions; it counts towards no quota
+EXPIRED_CARD_BYTES_MAX: Final = 256 * 1024
 #: instances of one agent that can start beyond a quota, to work off its backlog
 AGENT_INSTANCES_OVERDRAFT_MAX: Final = 32
 #: same as a message; AgentCards have a few kB

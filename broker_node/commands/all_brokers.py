@@ -43,6 +43,7 @@ class Uses(msgspec.Struct, array_like=True):
     held: tuple[int, str, int] | None = None
     # The mailbox on the card of the agent, also of a stopped one, and `Agent.absent_ms`.
     card: tuple[str, int | None] | None = None
+    successor: str = ""  # See `Exclusion.successor`.
 
     def claims(self, text: str) -> list[tuple[int, str]]:
         """Return the order and the address of each mailbox to which the text could lead."""

@@ -48,16 +48,18 @@ def uses_of(text: str, mailboxes: Mailboxes, registry: Registry) -> Uses:
     mailbox, registered = mailboxes.lookup(text.encode()), registry.mailbox_of(text)
     hold = registry.hold_of(text)
     held = (hold.order, hold.mailbox, hold.since_ms) if hold is not None else None
-    agent = registry.table.by_name.get(text)
+    agent = registry.table.unexpired(text)
     card = None if agent is None else (agent.mailbox, agent.absent_ms(mailboxes.clock.wall_ms()))
+    exclusion = registry.exclusion_of(text)
+    successor = "" if exclusion is None else exclusion.successor
     if mailbox is None:
-        return Uses(registered=registered, held=held, card=card)
+        return Uses(registered=registered, held=held, card=card, successor=successor)
     definition = mailbox.definition
     is_implicit = (
         definition.is_provisional or definition.is_agent_name or definition.is_for_dead_letters
     )
     order = order_at(definition.created_ms)
-    return Uses(order, is_implicit, definition.agent, registered, held, card)
+    return Uses(order, is_implicit, definition.agent, registered, held, card, successor)
 
 
 def _existed_at(mailbox: Uses, time_ms: int) -> bool:

@@ -231,6 +231,10 @@ class Tenant:
             "mailbox": mailbox.removesuffix(address) + self.names.full(address)
         }
 
+    def in_exclusion(self, fields: Fields) -> dict[str, Any]:
+        successor = self.names.full(_text(fields, "successor").strip())
+        return self.in_agent(fields) | {"successor": successor}
+
     def _mailbox_in_card(self, body: bytes) -> str:
         """Return the address in the agent's card; empty if it has no valid one.
 
@@ -270,9 +274,8 @@ _BODIES: Final[dict[bytes, Callable[[Tenant, Fields], dict[str, Any]]]] = {
         (b"MAILBOX.UPDATE", b"MAILBOX.MATCH", b"TASK.LIST", b"TASK.FIND"), Tenant.in_addresses
     ),
     **dict.fromkeys((b"TASK.COUNT", b"TASK.BULK"), Tenant.in_filter),
-    **dict.fromkeys(
-        (b"AGENT.REGISTER", b"AGENT.REPORT", b"AGENT.UNREGISTER", b"AGENT.EXCLUDE"), Tenant.in_agent
-    ),
+    **dict.fromkeys((b"AGENT.REGISTER", b"AGENT.REPORT", b"AGENT.UNREGISTER"), Tenant.in_agent),
+    b"AGENT.EXCLUDE": Tenant.in_exclusion,
     **dict.fromkeys((b"MSG.ACK", b"TASK.UPDATE", b"TASK.SUBMIT"), Tenant.in_sends),
 }
 

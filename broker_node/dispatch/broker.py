@@ -100,7 +100,7 @@ from mq9.access.principal import Author
 from mq9.bounds import internal_bound
 from mq9.clock import Clock
 from mq9.errors import Mq9Error, NotLoaded, error
-from mq9.features import AGENT_INSTANCES, AGENT_LEASES, HELD_NAMES
+from mq9.features import AGENT_INSTANCES, AGENT_LEASES, HELD_NAMES, SUCCESSORS
 from mq9.limits import (
     HEADERS_BYTES_MAX,
     MAILBOX_MEMORY_SHARE,
@@ -307,6 +307,7 @@ class Broker:
             may_hold_names=lambda: self.feature_level >= HELD_NAMES,
             may_track_instances=lambda: self.feature_level >= AGENT_INSTANCES,
             may_keep_pulses=lambda: self.feature_level >= AGENT_LEASES,
+            may_keep_expired=lambda: self.feature_level >= SUCCESSORS,
             rights=Rights(lambda: access.policy, manages_until_ms),
             has_users=lambda: access.policy is not None and bool(access.policy.identities),
         )

@@ -35,7 +35,7 @@ from broker_node.registry.roster import HEARTBEATS_MISSED_MAX, SILENT_MS, Roster
 from broker_node.registry.roster import UNAVAILABLE as UNAVAILABLE  # noqa: PLC0414  # with the other statuses
 from broker_node.registry.visibility import Rule, Visibility
 from mq9.bounds import internal_bound
-from mq9.limits import AGENT_GONE_S, AGENT_RECONNECT_S
+from mq9.limits import AGENT_GONE_S, AGENT_RECONNECT_S, EXPIRED_CARDS_MAX
 from mq9.shares import Shares
 
 ONLINE: Final = "online"
@@ -87,6 +87,7 @@ class Agent:
     is_unregistering: bool = False  # an UNREGISTER is accepted, but not durable yet
     # unregistered; only routing sees its card, until it expires or another object has its name
     is_stopped: bool = False
+    has_expired: bool = False  # it is stopped too: see expired_cards.py
     presence: Presence = DISCONNECTED  # of the client that registered or reported the agent
     size_bytes: int = 0  # of its registrations on the disk
     report_bytes: int = 0  # of its last report
@@ -291,6 +292,17 @@ class Agent:
         reported_ms = self.unavailable_since_ms if self.status in UNAVAILABLE else now_ms
         return now_ms - min(reported_ms, self.offline_ms, now_ms)
 
+    @property
+    def is_retired(self) -> bool:
+        """Whether routing gives it no work, not even of a caller that waits for offline agents."""
+        return self.has_expired or bool(self.exclusion)
+
+    def left_ms(self, now_ms: int) -> int:
+        """Return when the agent was last known to work, or 0 if it still does."""
+        if self.status in UNAVAILABLE:
+            return self.unavailable_since_ms
+        return max(self.seen_ms, self.disconnected_ms) if now_ms >= self.offline_ms else 0
+
     def is_gone_for_routing(self, now_ms: int) -> bool:
         """Return whether the agent has been absent for longer than a restart takes."""
         return (self.absent_ms(now_ms) or 0) >= 1000 * AGENT_GONE_S
@@ -363,6 +375,7 @@ class AgentTable:
     ) -> None:
         self.shares = Shares(agents_max)
         self.stopped = Shares(agents_max)  # their cards take no place from other agents
+        self.expired = Shares(min(agents_max, EXPIRED_CARDS_MAX))
         self.on_size = on_size
         self.signer_of = signer_of  # the trusted signer that has one of the keys
         # A callback for each watched tag. It gets each agent with the tag that may have changed,
@@ -432,6 +445,18 @@ class AgentTable:
         self._add(agent)
         self.refresh(agent, now_ms)
 
+    def add_expired(self, card: Agent, now_ms: int) -> None:
+        """Add the card that an expired agent leaves. Its `order` must be the newest."""
+        if self._names is not None:
+            insort(self._names, card.name)
+        self._add(card)
+        self.refresh(card, now_ms)
+
+    def unexpired(self, name: str) -> Agent | None:
+        """Return the agent with this name, also a stopped one, unless it has expired."""
+        agent = self.by_name.get(name)
+        return None if agent is None or agent.has_expired else agent
+
     def registered(self, name: str) -> Agent | None:
         """Return the agent with this name, unless it is stopped."""
         agent = self.by_name.get(name)
@@ -447,6 +472,9 @@ class AgentTable:
 
     def _count(self, agent: Agent, sign: int) -> None:
         """Add the agent to the usage of its account (`sign` 1), or subtract it (-1)."""
+        if agent.has_expired:  # Its bytes do not count, so that an expiry frees a quota.
+            self.expired.add(agent.account, sign)
+            return
         (self.stopped if agent.is_stopped else self.shares).add(agent.account, sign)
         self.on_size(
             agent.account, sign * (agent.size_bytes + agent.report_bytes + agent.roster_bytes)

@@ -35,6 +35,11 @@ class Exclusions:
         exclusion = self.get(key)
         return "" if exclusion is None else exclusion.kind
 
+    def successor_of(self, key: bytes) -> str:
+        """Return the successor that a name's exclusion names, or ""."""
+        exclusion = self.get(key)
+        return "" if exclusion is None else exclusion.successor
+
     def stage(self, commit: Commit, key: bytes, new: Exclusion | None, done: Done) -> None:
         """Store an exclusion, or remove it. Raises LIMIT_EXCEEDED."""
         previous, row_key = self.get(key), exclusion_key(key)

@@ -99,6 +99,7 @@ class Report(msgspec.Struct, array_like=True, frozen=True):
     body: bytes
     is_stopped: bool = False  # the last instance has unregistered; see `Agent.is_stopped`
     keeps_state: bool = False  # of a stopped agent: its next start has this state too
+    has_expired: bool = False  # see expired_cards.py
 
 
 class Hold(msgspec.Struct, array_like=True, frozen=True):
@@ -141,6 +142,7 @@ class Exclusion(msgspec.Struct, array_like=True, frozen=True):
     kind: str  # EXCLUDED or REVOKED
     user: str  # who has decided; empty without access control
     account: str  # whose share of the rows it takes
+    successor: str = ""  # the agent that gets its routed work
 
 
 exclusion_decoder: Final = msgspec.msgpack.Decoder(Exclusion)

@@ -47,6 +47,7 @@ from broker_node.registry.clients import (
 from broker_node.registry.commits import Commit, CommitOf, log_failure
 from broker_node.registry.discovery import Discovery, OnReply
 from broker_node.registry.exclusions import Exclusions
+from broker_node.registry.expired_cards import card_left_by, last_report
 from broker_node.registry.fit.query import FitQuery, OnFit
 from broker_node.registry.fit.search import fit_here
 from broker_node.registry.flatten import SKILL_TEXTS_MAX, has_excess_skill_texts
@@ -82,6 +83,7 @@ from broker_node.registry.rows import (
     read_report,
     restore_registration,
     size_of,
+    stage_expired_card,
     stage_registration,
     stage_removal,
 )
@@ -142,9 +144,10 @@ class RegistryHost(NamedTuple):
     # With users, an agent without an owner token belongs to the user that registered it.
     has_users: Callable[[], bool] = lambda: False
     make_embedder: MakeEmbedder | None = None  # replaces the embedding model of the settings
-    # Both return False while the cluster has brokers that do not know these rows.
+    # These return False while the cluster has brokers that do not know these rows.
     may_track_instances: Callable[[], bool] = lambda: True
     may_keep_pulses: Callable[[], bool] = lambda: True
+    may_keep_expired: Callable[[], bool] = lambda: True
     rights: Rights = Rights()
 
 
@@ -192,6 +195,7 @@ class Registry:
         self.table.on_removed = self.liveness.forget
         self.table.on_due = self._postpone
         self._may_keep_pulses = host.may_keep_pulses
+        self._may_keep_expired = host.may_keep_expired
         self._space = host.space
         self.background = RegistryThreads(
             store, settings, clock, call_soon_threadsafe, self._store_vectors, host.make_embedder
@@ -366,7 +370,11 @@ class Registry:
         self._last_order = max(self._last_order, self.table.newest_order)
         self.unknown_keys.add(agents)
         self.expire()
-        current = {agent.doc: (agent.key, agent.checksum) for agent in agents if not agent.gone}
+        current = {
+            agent.doc: (agent.key, agent.checksum)
+            for agent in agents
+            if agent.doc in self.table.by_doc
+        }
         if current:
             self.background.submit(LoadJob(current))
 
@@ -642,7 +650,8 @@ class Registry:
             self._release_as_owner(hold, body, client, done)
             return
         stopped = None if "instance" in body.fields else self._stopped(name)
-        if stopped is not None:
+        # An expired agent is not registered, so only an explicit release finds its card.
+        if stopped is not None and (body.fields.get("release") is True or not stopped.has_expired):
             if not client.has_grant(stopped.mailbox):
                 self._check_owner(body, stopped, client)
             self._remove(stopped, self._commit_for(stopped.key), done)
@@ -830,10 +839,24 @@ class Registry:
         self.pauses.observe(now_ms)
         self.liveness.lapse(now_ms)
         for agent in self.table.expire(now_ms):
-            self.background.submit(RemoveJob([agent.doc]))
-            if agent.name not in self._staged:
-                self._expired[agent.name] = agent
+            is_changing = agent.name in self._staged
+            if not is_changing:
+                # If a card expires before its agent's rows are deleted, only the agent knows them.
+                self._expired.setdefault(agent.name, agent)
+            if is_changing or not self._keep_card(agent, now_ms):
+                self.background.submit(RemoveJob([agent.doc]))
         return now_ms
+
+    def _keep_card(self, expired: Agent, now_ms: int) -> bool:
+        """Keep the card of an expired agent for routing, if possible. Return whether it stays."""
+        if not (self.table.expired.has_room(expired.account) and self._may_keep_expired()):
+            return False
+        card = card_left_by(expired, now_ms)
+        if card is None:
+            return False
+        card.order = self._next_order(now_ms)
+        self.table.add_expired(card, now_ms)
+        return True
 
     def _check_owner(
         self, body: AgentBody, registered: Agent | Registration, client: Registrant
@@ -1183,7 +1206,7 @@ class Registry:
             self.background.submit(RemoveJob([agent.doc]))
 
     def _delete_expired(self, name: str) -> Commit | None:
-        """Delete the rows of an expired agent, and hold its name.
+        """Delete the rows of an expired agent, except for a card that it leaves, and hold its name.
 
         Returns the commit that contains the change, or None if there is none.
         """
@@ -1199,7 +1222,10 @@ class Registry:
             hold = self.held.hold_for(registration, self._clock.wall_ms(), has_expired=True)
             if hold is not None:
                 self.held.stage(commit.batch, key, hold)
-        stage_removal(commit.batch, agent, agent.revision)
+        if (card := self._stopped(name)) is not None:
+            stage_expired_card(commit.batch, agent, last_report(card))
+        else:
+            stage_removal(commit.batch, agent, agent.revision)
         return commit
 
     def _store_vectors(self, doc: int, key: bytes, record: VectorRecord) -> None:

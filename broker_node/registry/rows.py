@@ -173,6 +173,7 @@ def load(store: Store, slot: bytes = b"", on_damaged: OnDamaged = ignore_result)
                     report = decode(report_decoder, key, value)
                     agents[-1].apply_report(report)
                     agents[-1].is_stopped = report.is_stopped
+                    agents[-1].has_expired = report.has_expired
                     agents[-1].report_bytes = len(report.body)
                 elif agents and key.startswith(instance_prefix(agents[-1].key)):
                     agents[-1].roster = _with_instance(agents[-1].roster or Roster(), key, value)
@@ -296,14 +297,25 @@ def stage_removal(
     batch: Batch, agent: Agent, revision: int, *, keeps_vectors: bool = False
 ) -> None:
     """Delete the rows of an agent with this newest revision."""
+    _stage_end(batch, agent, revision)
+    batch.delete(Table.AGENT, agent.key)
+    batch.delete(Table.AGENT, report_key(agent.key))
+    if not keeps_vectors:
+        batch.delete(Table.AGENT_VECTOR, agent.key)
+
+
+def stage_expired_card(batch: Batch, agent: Agent, last: Report) -> None:
+    """Reduce the rows of an expired agent to its registration, its vectors and this report."""
+    _stage_end(batch, agent, agent.revision)
+    batch.put(Table.AGENT, report_key(agent.key), pack(report_key(agent.key), last))
+
+
+def _stage_end(batch: Batch, agent: Agent, revision: int) -> None:
+    """Delete the instances, the pulse and the previous registrations of an agent."""
     key = agent.key
     if agent.roster is not None:
         for instance in agent.roster.by_id.values():
             batch.delete(Table.AGENT, instance_key(key, instance.place))
-    batch.delete(Table.AGENT, key)
     batch.delete(Table.AGENT, pulse_key(key))
-    batch.delete(Table.AGENT, report_key(key))
-    if not keeps_vectors:
-        batch.delete(Table.AGENT_VECTOR, key)
     for previous in range(max(1, revision - VERSIONS_KEPT), revision):
         batch.delete(Table.AGENT, version_key(key, previous))

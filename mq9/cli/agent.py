@@ -142,10 +142,19 @@ async def unregister(session: Session, name: Name, mailbox: OwnerOption = None) 
 
 
 @command(app, "exclude")
-async def exclude(session: Session, name: Name) -> None:
+async def exclude(
+    session: Session,
+    name: Name,
+    successor: Annotated[
+        str | None,
+        option(metavar="NAME", help="Give its routed requests and waiting tasks to this agent."),
+    ] = None,
+) -> None:
     """Take an agent out of routing and discovery, until `mq9 agent restore`."""
     async with session.client() as client:
-        await client.agent_exclude(name)
+        if successor:
+            await _check_successor(client, successor)
+        await client.agent_exclude(name, successor=successor)
     output.result({"excluded": name}, None, as_json=session.json)
 
 
@@ -163,6 +172,15 @@ async def restore(session: Session, name: Name) -> None:
     async with session.client() as client:
         await client.agent_restore(name)
     output.result({"restored": name}, None, as_json=session.json)
+
+
+async def _check_successor(client: Client, name: str) -> None:
+    """Raise NotFound for a misspelt name. The broker accepts any, because it may register later."""
+    reply = await client.command("AGENT.DISCOVER", fields={"name": name, "status": "any"})
+    if not reply["agents"]:
+        failure = error("AGENT_NOT_FOUND")
+        failure.add_note(f"The successor {name!r} is not registered; start it first.")
+        raise failure
 
 
 async def _release(client: Client, name: str, mailbox: str | None) -> None:

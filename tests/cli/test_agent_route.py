@@ -109,6 +109,19 @@ def test_dry_run_and_sending_agree(cli: Cli, team: str) -> None:
 
 
 @pytest.mark.slow
+def test_refusal_names_the_command_that_moves_the_work(cli: Cli, team: str) -> None:
+    route = ("agent", "route", "tune a piano", "-t", team)
+    exclude = ("agent", "exclude", f"{team}.tuner")
+    cli.ok(*exclude)
+    assert f"`mq9 {' '.join(exclude)} --successor NAME`" in cli(*route).err
+    assert "'bakr' is not registered" in cli(*exclude, "--successor", "bakr").err
+    cli.ok(*exclude, "--successor", f"{team}.baker")
+    assert cli.ok(*route).out.startswith(f"{team}.baker")
+    cli.ok("agent", "restore", f"{team}.tuner")
+    assert cli.ok(*route).out.startswith(f"{team}.tuner")
+
+
+@pytest.mark.slow
 @pytest.mark.server(token=TOKEN)
 def test_name_of_a_tenant_does_not_change_routing(server: ServerProcess) -> None:
     cli = Cli(server.url)

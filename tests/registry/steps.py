@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from broker_node.registry.fit.query import Fit, FitQuery
+from broker_node.registry.records import decode, report_decoder, report_key
 from broker_node.storage.interface import Table
 from mq9.errors import Mq9Error
 from mq9.testing.broker import InProcessBroker, InProcessClient
@@ -52,3 +53,12 @@ def rows(broker: RegistryBroker) -> list[tuple[bytes, bytes]]:
 def stored(host: InProcessBroker) -> list[tuple[bytes, bytes]]:
     """The stored agent rows of a whole broker."""
     return host.broker.store.scan(Table.AGENT, b"", b"\xff" * 9, 10_000)
+
+
+def without_expired_cards(found: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+    """These rows, except for the registration and the last report that an expired agent leaves."""
+    left = set()
+    for key, value in found:
+        if key == report_key(key[:-2]) and decode(report_decoder, key, value).has_expired:
+            left |= {key, key[:-2]}
+    return [(key, value) for key, value in found if key not in left]

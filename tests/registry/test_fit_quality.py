@@ -9,12 +9,23 @@ from typing import Any
 import pytest
 
 from bench.local_registry import LocalRegistry
-from bench.routing import chosen_by, fits_of, shares
+from bench.routing import (
+    ABSENT,
+    UNKNOWN,
+    chosen_by,
+    diversions,
+    fits_of,
+    recipients,
+    registry_of,
+    set_exclusion,
+    shares,
+)
 from bench.routing_fleets import ALL, HELD_OUT, Fleet, fleets
 from broker_node.registry.embedder import Embedder
 from broker_node.registry.embedding import MiniLm
 from broker_node.registry.fit.query import FitQuery
 from broker_node.registry.multilingual import LocalModel
+from broker_node.registry.records import EXCLUDED
 from mq9.clock import SystemClock
 from mq9.settings import Settings
 
@@ -150,6 +161,42 @@ def test_agents_with_one_sentence_get_their_requests(embedder: Embedder) -> None
     assert result["right"] >= 0.68
     assert result["wrong"] <= 0.07
     assert result["unfit_delivered"] <= 0.22
+
+
+def test_requests_of_an_absent_agent_do_not_go_elsewhere(embedder: Embedder) -> None:
+    [fleet] = titled("HWU64")
+    diverted = diversions(fleet._replace(requests=fleet.requests[::4]), embedder)
+    assert sum(diverted[ABSENT]) <= 0.02 * len(diverted[ABSENT]) < sum(diverted[UNKNOWN])
+
+
+@pytest.mark.parametrize(
+    ("text", "other", "description", "inherits"),
+    [
+        (
+            "translate from French",
+            "translator.v2",
+            "Translates French texts and documents into English",
+            True,
+        ),
+        ("translate into English", "back", "Translates English into French", False),
+        ("cancel an order", "ordering", "Places orders", False),
+        ("cancel an order", "refunds", "Refunds cancelled orders", False),
+        ("cancel an order", "billing", "Cancels subscriptions", False),
+    ],
+)
+def test_which_agent_beside_a_gone_one_inherits(
+    embedder: Embedder, text: str, other: str, description: str, inherits: bool
+) -> None:
+    cards = {
+        "translator": "Translates French into English",
+        "cancelling": "Cancels orders",
+        other: description,
+    }
+    fleet = Fleet("", {name: {"description": each} for name, each in cards.items()}, [])
+    with registry_of(fleet, embedder) as local:
+        [name] = recipients(local, text)
+        set_exclusion(local, name, EXCLUDED)
+        assert recipients(local, text) == ([other] if inherits else [])
 
 
 def test_keywords_serve_requests_with_a_word_of_the_card() -> None:

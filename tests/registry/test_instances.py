@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from mq9.errors import Mq9Error, NotFound
-from mq9.limits import AGENT_INSTANCE_PLACE_S
+from mq9.limits import AGENT_INSTANCE_PLACE_S, EXPIRED_CARD_KEEP_S
 from tests.cluster.discovery_cluster import DiscoveryCluster
 from tests.registry.broker import RegistryBroker
 from tests.registry.conftest import MakeBroker
-from tests.registry.steps import rows, wait
+from tests.registry.steps import rows, wait, without_expired_cards
 from tests.support.full_store import FullStore
 
 AGENT = {"name": "clerk", "mailbox": "clerk"}
@@ -126,7 +126,7 @@ def test_short_intervals_of_one_instance_end_no_other(broker: RegistryBroker) ->
     wait(broker, 5)
     assert shown(broker) == ["old"]
     wait(broker, 100)
-    assert rows(broker) == []
+    assert without_expired_cards(rows(broker)) == []
 
 
 def test_forgotten_instance_returns_as_the_oldest(broker: RegistryBroker) -> None:
@@ -217,7 +217,7 @@ def test_card_of_a_stopped_agent_stays_for_routing(broker: RegistryBroker, end: 
         broker.send("register", card("next"))
     if end != "ttl":
         broker.call("unregister", {"name": "clerk"})
-    wait(broker, 100 if end == "ttl" else 0)
+    wait(broker, 100 + EXPIRED_CARD_KEEP_S if end == "ttl" else 0)
     assert (kept(broker), rows(broker)) == (0, [])
 
 

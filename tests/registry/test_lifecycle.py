@@ -11,6 +11,7 @@ from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import agent_key
 from broker_node.storage.records import label
 from mq9.errors import NotFound
+from mq9.limits import EXPIRED_CARD_KEEP_S, EXPIRED_CARDS_MAX
 from mq9.testing.broker import InProcessBroker
 from tests.registry.broker import RegistryBroker, WordModel
 from tests.registry.conftest import MakeBroker
@@ -52,6 +53,7 @@ def test_expired_agent_is_missing_from_next_reply(broker: RegistryBroker) -> Non
         assert reply["total"] == 1
     with pytest.raises(NotFound):
         broker.call("report", {"name": "a"})
+    broker.clock.advance(EXPIRED_CARD_KEEP_S)
     tick(broker)
     assert rows(broker) == 2  # the registration and the vectors of b
 
@@ -68,6 +70,9 @@ def test_rows_of_expired_agent_are_deleted_after_restart(broker: RegistryBroker)
     broker.clock.advance(11)
     broker.start()
     assert broker.names() == []
+    tick(broker)
+    assert rows(broker) == 3  # routing keeps the card, its vectors and a last report
+    broker.clock.advance(EXPIRED_CARD_KEEP_S)
     tick(broker)
     assert rows(broker) == 0
 
@@ -108,7 +113,7 @@ def test_expired_rows_are_deleted_in_steps(make_broker: MakeBroker) -> None:
     left = []
     for _ in range(3):
         tick(broker)
-        left.append(rows(broker))
+        left.append(rows(broker) - 2 * EXPIRED_CARDS_MAX)  # so many leave a card and a report
     assert left == [1500, 500, 0]
 
 

@@ -19,7 +19,7 @@ from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
 from tests.cluster.discovery_cluster import DiscoveryCluster
 from tests.cluster.in_process_cluster import SLOTS, ClusterBroker, InProcessCluster
 from tests.registry.broker import RegistryBroker, WordModel
-from tests.registry.steps import rows, stored, wait
+from tests.registry.steps import rows, stored, wait, without_expired_cards
 from tests.support.full_store import FullStore
 from tests.support.later import BrokersWithUsers
 
@@ -125,7 +125,7 @@ def test_lease_keeps_its_agents_online_without_a_write(scene: BrokersWithUsers) 
     assert program.run(40) == {4}
     assert statuses(host) == ["online"] * 4
     host.advance(31)
-    assert (program.keep_alive(), stored(host)) == (0, [])
+    assert (program.keep_alive(), without_expired_cards(stored(host))) == (0, [])
     assert not any(each.broker.registry.liveness.leases for each in scene.brokers)
 
 
@@ -336,7 +336,7 @@ def test_restarts_do_not_keep_a_dead_agent(server: InProcessBroker, is_noticed: 
     assert (found(server, status="any"), statuses(server)) == (dead, ["offline"])
     restart(server, down_s=70)
     server.advance(1)
-    assert stored(server) == []
+    assert without_expired_cards(stored(server)) == []
 
 
 def test_restarts_do_not_keep_a_dead_agent_with_rare_heartbeats(broker: RegistryBroker) -> None:
@@ -344,7 +344,7 @@ def test_restarts_do_not_keep_a_dead_agent_with_rare_heartbeats(broker: Registry
     for _ in range(3):
         broker.restart()
         wait(broker, 86_400)
-    assert rows(broker) == []
+    assert without_expired_cards(rows(broker)) == []
 
 
 def test_leases_follow_their_shards(cluster: InProcessCluster) -> None:
@@ -358,7 +358,7 @@ def test_leases_follow_their_shards(cluster: InProcessCluster) -> None:
     cluster.reshape({range(1): "a", range(1, SLOTS // 2): "b"})
     assert (program.run(50), statuses(cluster["c"])) == ({4}, ["online"] * 4)
     cluster.advance(31)
-    assert stored(cluster["c"]) == []
+    assert without_expired_cards(stored(cluster["c"])) == []
     assert not any(each.broker.registry.liveness.leases for each in cluster.brokers.values())
 
 

@@ -2,12 +2,22 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 from typing import Any
 
 from msgspec.structs import replace
 
-from broker_node.registry.fit.query import FITS, LESS_FIT, Candidate, Fit, FitQuery, OnFit
+from broker_node.registry.fit.query import (
+    FITS,
+    LESS_FIT,
+    Candidate,
+    Evidence,
+    Fit,
+    FitQuery,
+    Match,
+    OnFit,
+)
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import StepRow
 from mq9.errors import Mq9Error
@@ -16,6 +26,7 @@ from tests.support.later import BrokersWithUsers
 
 Reply = dict[str, Any]
 MESSAGES_MAX = 20  # of each mailbox
+ONE_JOB = Evidence(0.5, "", frozenset(), wording=1, opening=(1,))  # all agents have it
 
 
 class Fleet:
@@ -27,6 +38,7 @@ class Fleet:
         self.failure: Mq9Error | None = None
         self.is_registered = False  # whether `add` also tells the real registry
         self.queries: list[FitQuery] = []
+        self._moments = itertools.count(1)  # the order in which agents come and go
         self.connect()
 
     def connect(self) -> None:
@@ -49,6 +61,7 @@ class Fleet:
             tuple(sorted(found, key=lambda each: -each.confidence)),
             query.threshold,
             is_ordered=query.min_confidence == 0,
+            matches=tuple(Match(each, ONE_JOB) for each in found),
         )
         self.scene.host.loop.call_soon(lambda: done(self.failure, fit))
 
@@ -59,11 +72,12 @@ class Fleet:
         for name in names:
             self.create(name)
             self.agents[name] = Candidate(name, name, confidence, "", "online", True, True, verdict)
+            self.change(name, created_ms=next(self._moments))
             if self.is_registered:
                 self._tell_registry("register", name)
 
     def stop(self, name: str) -> None:
-        self.change(name, is_available=False)
+        self.change(name, is_available=False, left_ms=next(self._moments))
         self._tell_registry("report", name, status="offline")
 
     def start(self, name: str) -> None:

@@ -1,4 +1,4 @@
-"""The unfinished routed work of an agent that is gone is routed afresh."""
+"""The unfinished routed work of an agent that is gone moves to its successor."""
 
 from __future__ import annotations
 

@@ -240,6 +240,31 @@ def test_grants_limit_the_short_list_and_the_verdict(court: Court) -> None:
     assert (refused["code"], verdicts(refused)["shipping"]) == ("NO_AGENT", "forbidden")
 
 
+@pytest.mark.parametrize(
+    ("verdict", "agent"), [("shipping", "shipping"), ("none", None), ("?", None)]
+)
+def test_only_a_verdict_makes_a_doubtful_successor(
+    court: Court, verdict: str, agent: str | None
+) -> None:
+    court.call("AGENT.EXCLUDE", {"name": "refunds", "exclusion": "excluded"})
+    assert court.judged(CLEAR, verdict).get("agent") == agent
+
+
+@pytest.mark.parametrize(
+    ("verdict", "moved_to"), [("newcomer", "newcomer"), ("none", None), ("shipping", None)]
+)
+def test_judge_decides_about_a_task_whose_agent_has_no_card(
+    court: Court, verdict: str, moved_to: str | None
+) -> None:
+    task = court.reply(court.begin(CLEAR, "AGENT.SEND", task="new"))["task"]
+    court.add("newcomer", description="Audits the refunds of orders")
+    court.call("AGENT.EXCLUDE", {"name": "refunds", "exclusion": "revoked"})
+    court.host.advance(0.1)
+    court.answer(court.question(), verdict)
+    court.host.advance(0.1)
+    assert court.client.command(f"TASK.GET.refunds.{task}").get("moved_to") == moved_to
+
+
 def test_operator_chooses_the_default_threshold() -> None:
     with closing(Court("nobody", routing_min_confidence=1.0)) as court:
         court.call("AGENT.UNREGISTER", {"name": "nobody"})

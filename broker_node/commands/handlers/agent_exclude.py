@@ -11,23 +11,33 @@ from broker_node.commands.routing.leaders import evacuate
 from broker_node.registry.records import EXCLUDED, REVOKED, Exclusion
 from broker_node.registry.requests import AgentBody, parse_agent
 from mq9.errors import Mq9Error, error
-from mq9.features import REROUTING
+from mq9.features import REROUTING, SUCCESSORS
+from mq9.limits import AGENT_NAME_BYTES_MAX
+from mq9.protocol.replies import success
 
 _NONE: Final = "none"
+# An exclusion with a successor has its own word, because older brokers would ignore a new field.
+_REPLACED: Final = "replaced"
+_KINDS: Final = (EXCLUDED, _REPLACED, REVOKED, _NONE)
 
 
 def handle(request: Request) -> None:
-    """Reply: `{error:""}`, once the decision is durable and routing follows it."""
+    """Reply: `{error:""}`, once the decision is durable and routing follows it.
+
+    With a successor, `known` says whether the registry has a card with the excluded name.
+    """
     request.partition.check_level(REROUTING, "exclusions of agents")
     body = parse_agent(request.payload, name_only=True)
     kind = body.fields.get("exclusion")
-    if not body.has_name or kind not in (EXCLUDED, REVOKED, _NONE):
-        reason = f"the body needs `name`, and `exclusion`: {EXCLUDED}, {REVOKED} or {_NONE}"
+    if not body.has_name or kind not in _KINDS:
+        reason = f"the body needs `name`, and `exclusion`: one of {', '.join(_KINDS)}"
         raise error("INVALID_REQUEST", reason=reason)
     registry = request.broker.registry
     present = registry.exclusion_of(body.name)
-    # A misspelt name must not look like a success.
-    if present is None and body.name not in registry.table.by_name:
+    successor = _successor_in(request, body) if kind == _REPLACED else ""
+    # A misspelt name must not look like a success. But tasks can outlast the card of their agent.
+    is_known = body.name in registry.table.by_name
+    if present is None and not (is_known or successor):
         raise error("AGENT_NOT_FOUND")
     user = "" if request.author is None else request.author.name
     if not _manages_all_agents(request, body.name):
@@ -37,16 +47,33 @@ def handle(request: Request) -> None:
                 "another user has excluded the agent; only that user or an operator can undo it"
             )
             raise error("FORBIDDEN", reason=reason)
-    new = None if kind == _NONE else Exclusion(body.name, kind, user, request.account.name)
+    if successor:  # Naming a successor does not end a revocation.
+        kind = EXCLUDED if present is None else present.kind
+    new = (
+        None if kind == _NONE else Exclusion(body.name, kind, user, request.account.name, successor)
+    )
 
     def on_stored(failure: Mq9Error | None) -> None:
-        request.finish(failure)
+        if failure is None and successor:
+            request.respond(success(known=is_known))
+        else:
+            request.finish(failure)
         agent = registry.table.by_name.get(body.name)
         if failure is None and new is not None and agent is not None:
             with suppress(Mq9Error):  # The periodic checks of the tasks move them too.
                 evacuate(request.broker, agent.mailbox.encode(), agent.name)
 
     registry.exclude(body.name, new, on_stored)
+
+
+def _successor_in(request: Request, body: AgentBody) -> str:
+    """Return the name of the successor. Raises INVALID_REQUEST, or UNAVAILABLE in an upgrade."""
+    request.partition.check_level(SUCCESSORS, "successors of agents")
+    given = body.fields.get("successor")
+    name = given.strip() if isinstance(given, str) else ""
+    if name in ("", body.name) or len(name.encode()) > AGENT_NAME_BYTES_MAX:
+        raise error("INVALID_REQUEST", reason="`successor` must be the name of another agent")
+    return name
 
 
 def _manages_all_agents(request: Request, name: str) -> bool:

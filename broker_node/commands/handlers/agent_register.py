@@ -64,7 +64,7 @@ def _verify_and_register(request: Request, payload: bytes, *, may_wait: bool) ->
     body = parse_agent(payload, names=names_of(request))
     check_addresses(body.fields)
     mailbox = _mailbox_of(request, body)
-    agent = broker.registry.table.by_name.get(body.name)
+    agent = broker.registry.table.unexpired(body.name)
     result = trust.verify(
         body.fields,
         body.name,
@@ -117,7 +117,7 @@ def _may_overdraw(request: Request, body: AgentBody) -> bool:
     A worker must be able to start, because only it can work off the backlog that fills them.
     """
     registry, partition, size = request.broker.registry, request.partition, len(request.payload)
-    agent = registry.table.by_name.get(body.name)
+    agent = registry.table.unexpired(body.name)
     is_known = agent is not None or registry.hold_of(body.name) is not None
     has_many = agent is not None and agent.instance_count >= AGENT_INSTANCES_OVERDRAFT_MAX
     if is_known and not has_many and size <= _SMALL_CARD_BYTES:

@@ -146,10 +146,10 @@ class _TenantScan:
         return shard is None or slot_of(name.encode(), self._partition.mailboxes.slots) in shard
 
     def _unregister(self, name: str, done: Done) -> None:
-        """Unregister an agent. The body names no mailbox, so this also releases the name."""
+        """Unregister an agent, and release its name."""
         operator = Registrant(has_grant=lambda _mailbox: True)
         self._request.broker.registry.unregister(
-            msgspec.json.encode({"name": name}), done, client=operator
+            msgspec.json.encode({"name": name, "release": True}), done, client=operator
         )
 
     def _mailboxes(self) -> TenantItems:

@@ -1,6 +1,6 @@
 """Chooses the agent for one message that names a capability instead of an address.
 
-1. The registry says which agents fit. An agent that is gone does not keep others from the work.
+1. The registry says which agents fit. If they are gone, succession.py finds their successors.
 2. Of these, the permitted and available ones remain. The one with the smallest backlog becomes
    the *proposal*.
 3. The pin of the conversation, and then that of the idempotency id, can replace the proposal.
@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import random
 import secrets
-from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final
 
@@ -29,15 +28,17 @@ from broker_node.commands.request import Request, id_owner
 from broker_node.commands.routing.in_flight import Observation
 from broker_node.commands.routing.leaders import ask_pin, read_loads
 from broker_node.commands.routing.need import AgentNeed
+from broker_node.commands.routing.succession import Succession
 from broker_node.commands.visibility import only_recipients, visibility_of
 from broker_node.mailbox.model import RoutingChoice
+from broker_node.mailbox.routing.next_agent import handover_advice
 from broker_node.mailbox.routing.pins import PERMANENT, Claim, Stay, Withdraw, pin_name
 from broker_node.mailbox.routing.survey import Load
 from broker_node.mailbox.tasks.labels import is_chosen
-from broker_node.registry.fit.query import FITS, LESS_FIT, Candidate, Fit
+from broker_node.registry.fit.query import FITS, LESS_FIT, Candidate, Fit, FitQuery
 from broker_node.registry.visibility import PUBLIC
 from mq9.errors import RETRY_AFTER, CapacityError, Forbidden, Mq9Error, error, from_reply
-from mq9.features import ROUTING
+from mq9.features import ROUTING, SUCCESSORS
 from mq9.limits import ALTERNATIVES_MAX, ROUTING_COMPARED_MAX, TASK_DEDUP_WINDOW_S
 from mq9.protocol.priority import NAMES
 from mq9.protocol.routing import Reason, Routing, RoutingCandidate, Verdict
@@ -55,10 +56,6 @@ class Purpose(Enum):
     DRY_RUN = auto()  # Nothing follows, and no pin is stored.
     RESERVATION = auto()  # Later requests with the same mq9-route-id use the choice.
     MESSAGE = auto()  # A message follows, and its mailbox decides whether it takes it.
-
-
-def _has_available(fit: Fit) -> bool:
-    return any(each.is_available for each in fit.fitting)
 
 
 class AgentChooser:
@@ -213,23 +210,17 @@ class AgentChooser:
             candidates=(first, *shown.values())[: ALTERNATIVES_MAX + 1],
             judge=fit.judgement,
         )
-        return RoutingChoice(routing, self._conversation, fit.is_ordered)
+        is_recorded = self._broker.feature_level >= SUCCESSORS
+        evidence = fit.record_of(chosen.name) if is_recorded else None
+        return RoutingChoice(routing, self._conversation, fit.is_ordered, evidence=evidence)
 
-    async def find_fit(self) -> Fit:
-        """Return the agents that fit. If only gone agents fit, search again without those."""
-        fit: Fit = await wait(self._search)
-        gone = [replace(each, verdict=Verdict.GONE) for each in fit.candidates if each.is_gone]
-        if not gone or _has_available(fit) or self._need.waits_for_offline:
-            return fit
-        self._query = replace(self._query, without_gone=True)
-        others: Fit = await wait(self._search)
-        if not _has_available(others):
-            return fit  # The first result explains the refusal better.
-        return others._replace(candidates=(*others.candidates, *gone))
+    def succession(self) -> Succession:
+        """Return the searches for this request, with the rights of its client."""
+        return Succession(self._search, self._query, waits_for_offline=self._need.waits_for_offline)
 
     async def _survey(self) -> Fit:
         """Find the agents that fit, read their loads, and check that the conversation exists."""
-        fit = await self.find_fit()
+        fit = await self.succession().find_fit()
         if not self.has_pins:
             return fit
         permitted = [each for each in fit.fitting if self._may_send(each.mailbox)]
@@ -255,8 +246,9 @@ class AgentChooser:
                 self._conversation = pin_name(self._need.names.tenant, session)
         return fit
 
-    def _search(self, done: Callable[[Fit | Mq9Error], None]) -> None:
-        self._broker.judge.fit(self._query, self._need.names, done)
+    async def _search(self, query: FitQuery) -> Fit:
+        fit: Fit = await wait(self._broker.judge.fit, query, self._need.names)
+        return fit
 
     async def _agent_of_conversation(self, fit: Fit, ranked: list[Candidate]) -> Candidate | None:
         """Ask the conversation's pin for its agent, which stays while it is usable and fits."""
@@ -286,7 +278,8 @@ class AgentChooser:
         return decision.is_permitted
 
     def _is_usable(self, candidate: Candidate) -> bool:
-        if not (candidate.is_available or self._need.waits_for_offline):
+        may_wait = self._need.waits_for_offline and not candidate.is_retired
+        if not (candidate.is_available or may_wait):
             return False
         return candidate.mailbox not in self._refusals and self._may_send(candidate.mailbox)
 
@@ -379,10 +372,16 @@ class AgentChooser:
             str(replace(each, agent=self._need.names.short(each.agent), backlog=None))
             for each in nearest
         )
+        best = fit.candidates[0]
+        handover = handover_advice(self._need.names.short(best.name))
         if any(each.verdict == Verdict.OFFLINE for each in nearest):
             advice = "set wait_for_offline to queue the request"
+            if best.is_gone:
+                advice = f"{advice}; {handover}"
         elif fit.fitting:
             advice = "the client needs a grant to send there"
+        elif best.verdict == Verdict.GONE:
+            advice = f"the best agent is excluded or has expired; {handover}"
         else:
             advice = fit.why_none_fits
         return f"the nearest: {listed}; {advice}"

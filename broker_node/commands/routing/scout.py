@@ -13,7 +13,7 @@ from broker_node.commands.routing.chooser import AgentChooser, Purpose
 from broker_node.commands.routing.leaders import ask_pin, read_loads
 from broker_node.commands.routing.need import AgentNeed
 from broker_node.mailbox.routing.pins import Stay
-from broker_node.mailbox.routing.survey import AgentPresence, RerouteQuery, Survey
+from broker_node.mailbox.routing.survey import AgentPresence, Load, RerouteQuery, Survey
 from broker_node.registry.fit.query import Fit, FitQuery
 from mq9.errors import Forbidden
 from mq9.features import REROUTING
@@ -33,14 +33,12 @@ class RegistryScout:
         if self._broker.feature_level < REROUTING or not question.agent:
             return AgentPresence()
         uses: Uses = await wait(self._broker.cluster.look_up, question.agent)
-        if uses.card is None:
-            return AgentPresence(is_registered=False)
-        mailbox, absent_ms = uses.card
+        mailbox, absent_ms = uses.card or ("", None)
         if mailbox != question.mailbox:
-            return AgentPresence(is_registered=False)
-        return AgentPresence(absent_ms=absent_ms)
+            return AgentPresence(is_registered=False, successor=uses.successor)
+        return AgentPresence(absent_ms=absent_ms, successor=uses.successor)
 
-    async def survey(self, question: RerouteQuery) -> Survey:
+    async def survey(self, question: RerouteQuery, presence: AgentPresence) -> Survey:
         """Return the agents that fit now, with their loads and that of the task's own mailbox."""
         try:
             chooser = AgentChooser(
@@ -48,7 +46,22 @@ class RegistryScout:
             )
         except Forbidden:  # The author may no longer find agents.
             return Survey(Fit(), {})
-        fit = await chooser.find_fit()
+        succession = chooser.succession()
+        if presence.successor:
+            named = await succession.named(presence.successor)
+            if named.fitting:
+                return Survey(named, await self._loads(question, named), is_named=True)
+
+        fit, approved = await succession.find_fit(), None
+        # Without the card of the task's agent, any runner-up can look like a certain winner.
+        is_doubtful = fit.fitting and fit.match_of(question.agent) is None
+        if is_doubtful and self._broker.settings.routing_judge:
+            reviewed = await succession.among_remaining()
+            if reviewed.is_judged:
+                approved = frozenset(each.name for each in reviewed.fitting)
+        return Survey(fit, await self._loads(question, fit), approved=approved)
+
+    async def _loads(self, question: RerouteQuery, fit: Fit) -> dict[str, Load]:
         others = [
             each
             for each in fit.fitting
@@ -58,7 +71,7 @@ class RegistryScout:
             random.shuffle(others)
         others.sort(key=lambda each: not each.is_available)
         mailboxes = {question.mailbox, *(each.mailbox for each in others[:ROUTING_COMPARED_MAX])}
-        return Survey(fit, await read_loads(self._broker, sorted(mailboxes), b""))
+        return await read_loads(self._broker, sorted(mailboxes), b"")
 
     async def agent_of_conversation(self, question: RerouteQuery, mailboxes: list[str]) -> str:
         """Return the one of `mailboxes` in which the conversation's pin keeps all its tasks."""
@@ -91,5 +104,5 @@ class RegistryScout:
             tags=wanted.tags,
         )
         names = access.names_of(access.tenant_at(wanted.prefix))
-        # The need does not wait for offline agents, so that agents that are gone do not count.
+        # The need does not wait for offline agents, so that a successor can replace a gone one.
         return AgentNeed(query, False, route_id=b"", names=names, options=NO_OPTIONS, size_bytes=0)

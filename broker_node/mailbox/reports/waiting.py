@@ -23,6 +23,7 @@ from broker_node.mailbox.reading.fetcher import Fetcher
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reports.repeated_questions import is_repeated
 from broker_node.mailbox.reports.unread import REDRIVE_GROUP
+from broker_node.mailbox.routing.next_agent import handover_advice
 from broker_node.mailbox.tasks.task_store import Task, TaskHead
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.mailbox.tasks.versions import releases_of
@@ -103,15 +104,16 @@ def _for_children(head: TaskHead, count: int) -> Reason:
 
 def _for_gone_agent(head: TaskHead) -> Reason | None:
     """Return the reason if the task's agent is gone, unless its caller chose to wait."""
-    request = None if head.opening.choice is None else head.opening.choice.request
-    if not head.is_agent_gone or request is None:
+    choice = head.opening.choice
+    if not head.is_agent_gone or choice is None or choice.request is None:
         return None
     if head.has_recorded_work:
         text = "its agent is gone; it waits for this agent, because another would repeat its steps"
         return _reason(AGENT_GONE, text, recorded_work=True)
-    if request.waits_for_offline:
+    if choice.request.waits_for_offline:
         return None
-    return _reason(AGENT_GONE, "its agent is gone, and no other agent can take it yet")
+    advice = handover_advice(choice.routing.agent)
+    return _reason(AGENT_GONE, f"its agent is gone, and no other agent can take it yet; {advice}")
 
 
 class WaitExplainer:

@@ -5,15 +5,26 @@ These functions have no side effects. tasks/rerouting.py decides when a task lea
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
+from typing import Final
 
 from msgspec.structs import replace
 
 from broker_node.mailbox.model import RouteRequest, RoutingChoice
 from broker_node.mailbox.routing.survey import Load, Survey
 from broker_node.registry.fit.query import FITS, Candidate
+from broker_node.registry.fit.successors import is_replica, matches_record
 from mq9.limits import ALTERNATIVES_MAX
 from mq9.protocol.routing import Reason, RoutingCandidate, Verdict
+
+_PASSED_OVER: Final = (Verdict.LESS_FIT, Verdict.BELOW_THRESHOLD, Verdict.RULED_OUT)
+
+
+def handover_advice(agent: str) -> str:
+    """Return the sentence that tells an operator how to move the work of a gone agent."""
+    command = f"mq9 agent exclude {shlex.quote(agent)} --successor NAME"
+    return f"`{command}` gives its work to another agent"
 
 
 def may_move_early(choice: RoutingChoice, request: RouteRequest) -> bool:
@@ -41,8 +52,8 @@ def next_mailboxes(
         mailbox: replace(load, backlog=load.backlog + added[mailbox])
         for mailbox, load in survey.loads.items()
     }
-    find_agents = _successors if reason is Reason.GONE else _equals
-    agents = find_agents(choice, request, survey)
+    is_gone = reason is Reason.GONE
+    agents = _successors(choice, survey) if is_gone else _equals(choice, request, survey)
     mailboxes = [
         each
         for each in dict.fromkeys(agent.mailbox for agent in agents)
@@ -55,23 +66,45 @@ def next_mailboxes(
     return sorted(mailboxes, key=lambda each: (not loads[each].has_workers, loads[each].backlog))
 
 
-def _successors(choice: RoutingChoice, request: RouteRequest, survey: Survey) -> list[Candidate]:
+def _successors(choice: RoutingChoice, survey: Survey) -> list[Candidate]:
     """Return the agents that can take a task whose agent is gone."""
     agents = [each for each in survey.fit.fitting if each.is_available]
     # The task stays if an agent with another name has taken over its mailbox.
     if any(each.mailbox == choice.routing.mail_address for each in agents):
         return []
-    # A caller that waits for offline agents has declined those that fit less at that time.
-    declined = {
-        each.agent
-        for each in choice.routing.candidates
-        if request.waits_for_offline and each.verdict == Verdict.LESS_FIT
-    }
     return [
         each
         for each in agents
-        if each.mailbox not in choice.rejected_by and each.name not in declined
+        if each.mailbox not in choice.rejected_by and _may_inherit(choice, survey, each)
     ]
+
+
+def _may_inherit(choice: RoutingChoice, survey: Survey, agent: Candidate) -> bool:
+    """Whether an agent that would get a new request has the job of the task's gone agent."""
+    if survey.is_named or survey.fit.is_ordered:
+        return True
+    earlier = {each.agent: each.verdict for each in choice.routing.candidates}.get(agent.name)
+    if earlier in _PASSED_OVER:
+        return False
+    was_equal = earlier not in (None, Verdict.GONE)
+    if was_equal or _has_competed(choice, survey):
+        return True
+
+    # The agent may fit only because the card of the gone one is missing.
+    recorded, present = choice.evidence, survey.fit.record_of(agent.name)
+    if recorded is not None and present is not None and is_replica(recorded, present):
+        return True
+    if survey.approved is not None:
+        return agent.name in survey.approved
+    if recorded is None or present is None:  # Release 0.8 has recorded only the confidence.
+        return agent.confidence >= choice.routing.confidence
+    return matches_record(recorded, present)
+
+
+def _has_competed(choice: RoutingChoice, survey: Survey) -> bool:
+    """Whether the survey has compared the other agents with the card that won the task."""
+    card = survey.fit.record_of(choice.routing.agent)
+    return card is not None and (choice.evidence is None or choice.evidence.wording == card.wording)
 
 
 def _equals(choice: RoutingChoice, request: RouteRequest, survey: Survey) -> list[Candidate]:
@@ -117,6 +150,13 @@ def with_survey(choice: RoutingChoice, survey: Survey) -> RoutingChoice:
     ]
     routing = replace(choice.routing, candidates=(*present, *others), judge=survey.fit.judgement)
     return replace(choice, routing=routing)
+
+
+def with_evidence(choice: RoutingChoice, survey: Survey) -> RoutingChoice:
+    """Return the choice with the evidence of its new agent, if it has recorded any before."""
+    if choice.evidence is None:
+        return choice
+    return replace(choice, evidence=survey.fit.record_of(choice.routing.agent))
 
 
 def _verdict(choice: RoutingChoice, candidate: Candidate) -> Verdict:

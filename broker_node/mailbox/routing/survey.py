@@ -40,6 +40,7 @@ class AgentPresence(NamedTuple):
 
     is_registered: bool = True  # A stopped agent is registered too.
     absent_ms: int | None = None  # See `Agent.absent_ms`.
+    successor: str = ""  # The operator has named this agent as its successor.
 
 
 class Survey(NamedTuple):
@@ -48,6 +49,9 @@ class Survey(NamedTuple):
     fit: Fit
     # The load of the question's mailbox, and of some fit agents to which the author may send.
     loads: dict[str, Load]
+    is_named: bool = False  # The agent that fits is the successor that the operator has named.
+    # The agents that the judge has chosen, if the task's agent has no card; None without a verdict.
+    approved: frozenset[str] | None = None
 
 
 class Scout(Protocol):
@@ -58,7 +62,7 @@ class Scout(Protocol):
 
     async def presence(self, question: RerouteQuery) -> AgentPresence: ...
 
-    async def survey(self, question: RerouteQuery) -> Survey: ...
+    async def survey(self, question: RerouteQuery, presence: AgentPresence) -> Survey: ...
 
     async def agent_of_conversation(self, question: RerouteQuery, mailboxes: list[str]) -> str:
         """Return the mailbox among these that the conversation has, or now takes."""

@@ -5,7 +5,7 @@ check it from time to time. Nothing tells a mailbox that its agent has left, so 
 registry; and because the time is stored with the task, no failover can lose a check.
 
     the check finds                              the task
-    the agent is gone                            moves to the agent that routing chooses now
+    the agent is gone                            moves to its successor, or waits for one
     the same, but the task has recorded work     stays, and its status says why
     the agent has just left                      stays, and is checked when the agent would be gone
     it has rejected the task, or is too slow     can move early, to an equally fit agent
@@ -170,7 +170,7 @@ class Rerouting:
         ]
         if not (early or stranded):
             return
-        survey = await self._scout.survey(question)
+        survey = await self._scout.survey(question, presence)
         for seen in stranded:
             choice = _choice_of(seen.opening)
             if next_agent.next_mailboxes(choice, question.request, survey, Reason.GONE, Counter()):
@@ -231,14 +231,14 @@ class Rerouting:
     ) -> None:
         presence = await self._scout.presence(question)
         if not presence.is_registered:  # One task has waited long enough, which counts for all.
-            presence = AgentPresence(absent_ms=1000 * AGENT_GONE_S)
+            presence = presence._replace(is_registered=True, absent_ms=1000 * AGENT_GONE_S)
         movers = [
             _Mover(seen, Reason.GONE)
             for seen in tasks
             if self._reason_to_move(seen, question.request, presence) is Reason.GONE
         ]
         if movers:
-            await self._move_all(question, await self._scout.survey(question), movers)
+            await self._move_all(question, await self._scout.survey(question, presence), movers)
 
     # --- One task ---------------------------------------------------------------------------------
 
@@ -359,7 +359,7 @@ def _destinations(
     return [
         Destination(
             each.encode(),
-            next_agent.moved(choice, each, reason),
+            next_agent.with_evidence(next_agent.moved(choice, each, reason), survey),
             tuple(other for other in opening.alternatives if other != each.encode()),
         )
         for each in mailboxes

@@ -68,7 +68,7 @@ def filters_of(query: FitQuery) -> DiscoverParams:
         page=0,
         tags=query.tags,
         statuses=ANY_STATUS,
-        name="",
+        name=query.name,
         prefix=query.prefix,
         state="",
         version="",

@@ -9,7 +9,7 @@ import msgspec
 
 from broker_node.registry.analysis import widen_name
 from broker_node.registry.fit.details import conditions, directions
-from broker_node.registry.fit.words import phrase, stems
+from broker_node.registry.fit.words import opening, phrase, stems
 from broker_node.registry.flatten import CardText, first_sentence
 from broker_node.registry.ranking import affirmed, meaning_texts, skill_text
 from mq9.limits import JUDGE_DESCRIPTION_CHARS_MAX, JUDGE_SKILL_CHARS_MAX
@@ -28,6 +28,7 @@ class Ability(msgspec.Struct, array_like=True, frozen=True):
     phrases: list[int]  # hashes of its name and its examples, see `phrase`
     wording: int  # equal for cards that describe it in the same words, whatever their names are
     conditions: int  # a hash of its numbers, comparisons and directions
+    opening: tuple[int, ...]  # its first words, without the name of the agent; see `opening`
     names: set[str] = set()  # the words in the name of the agent
 
 
@@ -71,6 +72,7 @@ def _abilities(card: CardText) -> list[Ability]:
         phrases=[],
         wording=phrase(purpose),
         conditions=conditions(about),
+        opening=opening(affirmed(purpose[:DESCRIPTION_CHARS_MAX])),
         names=stems(name),
     )
     abilities = [description]
@@ -92,6 +94,8 @@ def _abilities(card: CardText) -> list[Ability]:
             phrases=list(filter(None, map(phrase, (title, *skill.examples)))),
             wording=phrase(f"{purpose}\n{text}"),
             conditions=description.conditions + conditions(f"{skill.name}\n{sentence}"),
+            # The description follows, because a skill such as "search" does not show the job.
+            opening=opening(f"{skill.name}\n{sentence}\n{description.text}"),
         )
         abilities.append(ability)
     return abilities

@@ -52,6 +52,9 @@ class FitQuery(msgspec.Struct, frozen=True):
     user: str = ""  # whose searches take turns with those of others
     judge: str = ""  # the name of the judge, which is never a candidate
     needs_short_list: bool = False  # the answer has one if it is a close call
+    is_doubtful: bool = False  # it is a close call, whatever the scores are
+    with_retired: bool = False  # excluded and expired agents count too
+    name: str = ""  # only this agent counts; needs the feature level SUCCESSORS
 
     def with_settings(self, settings: Settings) -> FitQuery:
         """Return the query with the operator's choices, so that all brokers apply the same ones."""
@@ -78,10 +81,14 @@ class Candidate(msgspec.Struct, frozen=True):
     is_permitted: bool
     verdict: str = BELOW_THRESHOLD
     is_gone: bool = False  # it has been unavailable for longer than a restart takes
+    is_retired: bool = False  # this and the next two fields: see `Agent`
+    created_ms: int = 0
+    left_ms: int = 0
+    successor: str = ""  # that the operator has named
 
 
-class Evidence(msgspec.Struct, frozen=True):
-    """How the nearest ability of a card matches a request. Brokers send it."""
+class Evidence(msgspec.Struct, frozen=True, omit_defaults=True):
+    """How the nearest ability of a card matches a request. Brokers send it, and tasks store it."""
 
     score: float
     skill: str
@@ -91,6 +98,7 @@ class Evidence(msgspec.Struct, frozen=True):
     space: str = ""
     vector: bytes = b""  # of the ability without its examples, in half precision
     texts: tuple[str, ...] = ()  # for the judge: the description, and then the nearest skills
+    opening: tuple[int, ...] = ()  # see Ability
 
 
 class Match(NamedTuple):
@@ -127,6 +135,15 @@ class Fit(NamedTuple):
     is_unreadable: bool = False  # see FitResult
     short_list: tuple[Option, ...] = ()  # of a close call, best first
     judgement: Judgement | None = None
+    matches: tuple[Match, ...] = ()  # from which the candidates were selected
+
+    def match_of(self, name: str) -> Match | None:
+        return next((each for each in self.matches if each.candidate.name == name), None)
+
+    def record_of(self, name: str) -> Evidence | None:
+        """Return the part of an agent's evidence that a task stores."""
+        match = self.match_of(name)
+        return None if match is None else replace(match.evidence, skill="", vector=b"", texts=())
 
     @property
     def fitting(self) -> list[Candidate]:

@@ -148,5 +148,6 @@ def _evidence(wanted: RequestWords, abilities: list[Ability], scores: Sequence[f
         words=frozenset(common | abbreviated(terms, description.names)),
         wording=best.wording,
         conditions=best.conditions,
+        opening=best.opening,
         texts=(description.text, *skills[:JUDGE_SKILLS_MAX]),
     )

@@ -76,7 +76,7 @@ class ShareSearch:
         registry, query, search = self._registry, self._query, self._search
         now_ms, table = registry.expire(), registry.table
         visible = table.visible(query.visibility)
-        if query.prefix or query.owner or query.verified or query.tags:
+        if query.name or query.prefix or query.owner or query.verified or query.tags:
             search.only = [
                 agent.doc
                 for agent in table.matching(self._filters, now_ms, visible, with_stopped=True)
@@ -132,12 +132,14 @@ class ShareSearch:
         return {best, *result.missing}
 
     def _matches(self, result: FitResult) -> list[Match]:
-        """Return the found agents that may get the request, with their evidence."""
+        """Return the found agents that count for the query, with their evidence."""
         now_ms, table = self._registry.expire(), self._registry.table
         matches = []
         for doc, evidence in result.found.items():
             agent = table.by_doc.get(doc)
-            if agent is None or agent.exclusion or agent.name == self._query.judge:
+            if agent is None or agent.name == self._query.judge:
+                continue
+            if agent.is_retired and not self._query.with_retired:
                 continue
             if not table.matches(agent, self._filters, now_ms, with_stopped=True):
                 continue
@@ -156,6 +158,10 @@ class ShareSearch:
             is_available=agent.is_available(now_ms),
             is_permitted=self._query.recipients.includes(agent.name, agent.mailbox),
             is_gone=agent.is_gone_for_routing(now_ms),
+            is_retired=agent.is_retired,
+            created_ms=agent.created_ms,
+            left_ms=agent.left_ms(now_ms),
+            successor=self._registry.exclusions.successor_of(agent.key),
         )
 
     def _fail(self, reason: str) -> None:

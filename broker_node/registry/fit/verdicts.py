@@ -75,8 +75,14 @@ def _is_near(best: Evidence, other: Evidence) -> bool:
     if gap > MARGIN_SHARE * best.score or best.space != other.space:
         return False
     if best.space:
-        return _likeness(best.vector, other.vector) >= LIKENESS_MIN
+        return is_alike(best, other)
     return len(best.words) > 1  # Without a model, only common words show that they are alike.
+
+
+def is_alike(first: Evidence, second: Evidence) -> bool:
+    """Return whether a model finds that two abilities say the same."""
+    is_comparable = bool(first.space) and first.space == second.space
+    return is_comparable and _likeness(first.vector, second.vector) >= LIKENESS_MIN
 
 
 def ranked(matches: Iterable[Match]) -> list[Match]:
@@ -146,11 +152,12 @@ def decide(query: FitQuery, share: BrokerMatches) -> Fit:
         *(each.candidate for each in others[:NEAREST_MAX]),
     )
     is_confident = leaders[0].candidate.confidence >= max(CERTAIN_CONFIDENCE, query.threshold)
-    is_certain = is_confident and lead >= CERTAIN_LEAD
-    if is_certain or not query.needs_short_list:
-        return answer._replace(candidates=candidates)
-    short_list = _short_list(query, [*leaders, *rivals], share.mode)
-    return answer._replace(candidates=candidates, short_list=short_list)
+    is_certain = is_confident and lead >= CERTAIN_LEAD and not query.is_doubtful
+    answer = answer._replace(candidates=candidates, matches=tuple(matches))
+    # A query with a name leaves the judge nothing to choose.
+    if is_certain or query.name or not query.needs_short_list:
+        return answer
+    return answer._replace(short_list=_short_list(query, [*leaders, *rivals], share.mode))
 
 
 def _split(matches: list[Match]) -> tuple[list[Match], list[Match]]:

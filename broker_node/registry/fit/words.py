@@ -19,6 +19,7 @@ from broker_node.registry.tokenizer import VOCABULARY_PATH
 
 COMMON_RANK: Final = 30  # more frequent words have no weight
 RARE_RANK: Final = 30_000  # of a word that the vocabulary lacks; it has the weight 1
+OPENING_STEMS_MAX: Final = 24  # about two sentences; each routed task stores their hashes
 _FIRST_WORD: Final = 1996  # from this line on, the vocabulary is sorted by frequency
 _WORD: Final = re.compile(r"[^\W_]+")
 # Frequent in requests and cards, but not in the books from which the vocabulary is.
@@ -33,9 +34,19 @@ _lock: Final = threading.Lock()
 
 def stems(text: str) -> set[str]:
     """Return the stems of a text, without stop words."""
+    return set(_stems_in_order(text))
+
+
+def opening(text: str) -> tuple[int, ...]:
+    """Return the hashes of the first different stems of a text, in their order."""
+    first = list(dict.fromkeys(_stems_in_order(text)))[:OPENING_STEMS_MAX]
+    return tuple(crc32(each.encode()) for each in first)
+
+
+def _stems_in_order(text: str) -> list[str]:
     widened = widen(text)
     with _lock:
-        return set(_analyzer.analyze(widened))
+        return _analyzer.analyze(widened)
 
 
 def weight(words: Iterable[str]) -> float:

@@ -34,12 +34,20 @@ class WatchUpdate(msgspec.Struct, frozen=True):
 class RegistryCommands(CommandClient):
     """The methods of `Client` for operators and observers of the registry."""
 
-    async def agent_exclude(self, name: str, *, timeout_s: float | None = None) -> None:
+    async def agent_exclude(
+        self, name: str, *, successor: str | None = None, timeout_s: float | None = None
+    ) -> None:
         """Take an agent out of routing and discovery, until `agent_restore`. Raises NotFound.
 
-        Its waiting routed tasks move to other agents. Messages to its address still arrive.
+        Its routed requests and waiting tasks go to `successor`, whatever that agent's card says.
+        Without one, they go only to agents with the same job. Messages to its address still arrive.
         """
-        await self._set_exclusion(name, "excluded", timeout_s)
+        if successor is None:
+            await self._set_exclusion(name, "excluded", timeout_s)
+            return
+        reply = await self._set_exclusion(name, "replaced", timeout_s, successor=successor)
+        if not reply["known"]:
+            log.warning("no agent %r is registered; only tasks that wait for it will move", name)
 
     async def agent_revoke(self, name: str, *, timeout_s: float | None = None) -> None:
         """Exclude an agent as `agent_exclude` does, and fix its state at `revoked`."""
@@ -49,17 +57,20 @@ class RegistryCommands(CommandClient):
         """Undo `agent_exclude` or `agent_revoke`."""
         await self._set_exclusion(name, "none", timeout_s)
 
-    async def _set_exclusion(self, name: str, exclusion: str, timeout_s: float | None) -> None:
-        fields = {"name": name, "exclusion": exclusion, "mailbox": self.own_agents.get(name)}
+    async def _set_exclusion(
+        self, name: str, exclusion: str, timeout_s: float | None, **more: str
+    ) -> dict[str, Any]:
+        mailbox = self.own_agents.get(name)
+        fields = {"name": name, "exclusion": exclusion, "mailbox": mailbox, **more}
         try:
-            await self.command("AGENT.EXCLUDE", fields=fields, timeout_s=timeout_s)
+            return await self.command("AGENT.EXCLUDE", fields=fields, timeout_s=timeout_s)
         except Forbidden as refusal:
             # Without access control, the agent key of this user may show that it owns the agent.
             try:
                 fields["mailbox"] = (await self.mailbox_info(name)).mail_address
             except (Forbidden, NotFound):
                 raise refusal from None
-            await self.command("AGENT.EXCLUDE", fields=fields, timeout_s=timeout_s)
+            return await self.command("AGENT.EXCLUDE", fields=fields, timeout_s=timeout_s)
 
     def agent_watch(self, *, prefix: str | None = None) -> AsyncIterator[WatchUpdate]:
         """Yield all agents whose names begin with `prefix`, also offline ones, then changes.

@@ -1,0 +1,51 @@
+"""What remains of an expired agent: a card that only routing sees, and that gets no work.
+
+Without it, the requests of an agent that stays away beyond its `ttl` would go to the runner-up.
+The card is a stopped agent with `has_expired`. It keeps the registration, the vectors and the
+search document. See docs/design/routing.md#successors.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from broker_node.registry.agents import OFFLINE, Agent
+from broker_node.registry.clients import DISCONNECTED
+from broker_node.registry.records import ACTIVE, REVOKED, Report
+from mq9.limits import EXPIRED_CARD_BYTES_MAX, EXPIRED_CARD_KEEP_S
+
+
+def card_left_by(agent: Agent, now_ms: int) -> Agent | None:
+    """Return the card of an agent that has just left the table, or None if it leaves none."""
+    kept_until_ms = agent.expires_ms + 1000 * EXPIRED_CARD_KEEP_S
+    is_outdated = agent.has_expired or kept_until_ms <= now_ms
+    if is_outdated or agent.state == REVOKED or agent.size_bytes > EXPIRED_CARD_BYTES_MAX:
+        return None
+    card = replace(
+        agent,
+        gone=False,
+        is_stopped=True,
+        has_expired=True,
+        ttl_s=(kept_until_ms - agent.last_seen_ms) // 1000,
+        presence=DISCONNECTED,
+        roster=None,
+        roster_bytes=0,
+        pulse=None,
+        writes=0,
+    )
+    card.apply_report(last_report(card))
+    return card
+
+
+def last_report(card: Agent) -> Report:
+    """Return the row that marks a registration as such a card."""
+    return Report(
+        card.last_seen_ms,
+        ttl_s=card.ttl_s,
+        heartbeat_s=0,
+        state=ACTIVE,
+        status=OFFLINE,
+        body=b"{}",
+        is_stopped=True,
+        has_expired=True,
+    )

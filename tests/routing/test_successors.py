@@ -1,0 +1,241 @@
+"""The absence of an agent makes no other agent fit. The real registry scores by keywords."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from broker_node.cluster.discovery.coordinator import DiscoveryCoordinator
+from mq9.features import SUCCESSORS
+from mq9.limits import AGENT_GONE_S, EXPIRED_CARD_KEEP_S
+from mq9.testing.broker import header_block
+from tests.cluster.in_process_cluster import ClusterBroker
+from tests.registry.brokers_with_registry import BrokersWithRegistry, open_site
+from tests.routing.fleet import Reply, header_of, item_of, verdicts
+from tests.support.tenants import enter, tenant_lines
+
+pytestmark = pytest.mark.slow
+
+NEED = "cancel an order"
+TTL_S = 1000
+ABSENCES = ["stopped", "crashed", "silent", "offline", "excluded", "expired"]
+
+
+def search_all_brokers(host: ClusterBroker) -> None:
+    """Let the searches of a broker find the agents of the others, as in a real cluster."""
+    broker, on_other_messages = host.broker, host.links.on_batch
+    coordinator = DiscoveryCoordinator(broker.registry, host, host.clock, broker.hooks)
+
+    def on_batch(link: Any, batch: Any) -> None:
+        coordinator.on_requests(link, batch.discovers)
+        coordinator.on_replies(link, batch.discovered)
+        on_other_messages(link, batch)
+
+    broker.agents, host.links.on_batch = coordinator, on_batch
+
+
+class Shop:
+    """The agent `old` cancels orders, and `ordering` places them."""
+
+    def __init__(self, site: BrokersWithRegistry) -> None:
+        self.site = site
+        for host in site.cluster.brokers.values() if site.cluster else ():
+            search_all_brokers(host)
+        self.client, self.program = site.host.client(), site.host.client()
+        self.add("ordering", "Places orders")
+        self.call("MAILBOX.CREATE", name="old")
+        card = {"name": "old", "description": "Cancels orders", "instance": "1"}
+        times = {"heartbeat": 10, "ttl": TTL_S}
+        site.call(self.program, "AGENT.REGISTER", card | times, header_block(lease="a" * 16))
+
+    def call(self, command: str, header: bytes = b"", **body: Any) -> Reply:
+        return self.site.call(self.client, command, body, header)
+
+    def add(self, name: str, description: str) -> None:
+        self.site.advance(0.01)
+        self.call("MAILBOX.CREATE", name=name)
+        self.site.register(name, description=description)
+
+    def route(self, need: str = NEED, **headers: Any) -> Reply:
+        return self.call("AGENT.ROUTE", header_of(need, **headers))
+
+    def submit(self, need: str = NEED) -> Reply:
+        sent = self.call("AGENT.SEND", header_of(need, task="new"))
+        assert sent["agent"] == "old"
+        return sent
+
+    def status(self, sent: Reply) -> Reply:
+        return self.call(f"TASK.GET.old.{sent['task']}", why=True)
+
+    def name_successor(self, successor: object, name: str = "old") -> Reply:
+        return self.call("AGENT.EXCLUDE", name=name, exclusion="replaced", successor=successor)
+
+    def leave(self, how: str) -> None:
+        if how == "stopped":
+            self.call("AGENT.UNREGISTER", name="old", mailbox="old", instance="1")
+        elif how == "unregistered":
+            self.call("AGENT.UNREGISTER", name="old")
+        elif how == "crashed":
+            self.program.close()
+        elif how == "offline":
+            self.call("AGENT.REPORT", name="old", instance="1", status="offline")
+        elif how in ("excluded", "revoked"):
+            self.call("AGENT.EXCLUDE", name="old", exclusion=how)
+        elif how == "expired":
+            self.skip(TTL_S + 1)
+        self.check_tasks()
+
+    def skip(self, seconds: float) -> None:
+        self.site.host.clock.advance(seconds)
+        for host in self.site.brokers:
+            host.broker.registry.pauses.gap_ms_max = math.inf  # The jump is no pause of the broker.
+            host.broker.registry.tick()
+        # Searches run on a thread, in turns. A check and its evacuation need up to six of them.
+        for _ in range(8):
+            self.site.advance(0.01)
+            self.route()
+
+    def check_tasks(self) -> None:
+        """Let the broker notice an absence, find the agent gone, and search for a successor."""
+        for _ in range(3):
+            self.skip(AGENT_GONE_S)
+
+
+@pytest.fixture(params=["server", "cluster"])
+def shop(request: pytest.FixtureRequest) -> Iterator[Shop]:
+    with open_site(request.param) as site:
+        yield Shop(site)
+
+
+@pytest.mark.parametrize("how", ABSENCES)
+def test_work_of_an_absent_agent_waits_for_the_same_job(shop: Shop, how: str) -> None:
+    sent = shop.submit()
+    shop.leave(how)
+    assert shop.route()["code"] == "NO_AGENT"
+    assert "`mq9 agent exclude old --successor NAME`" in shop.status(sent)["waiting"]["text"]
+    shop.add("new", "Cancels orders")
+    shop.check_tasks()
+    assert (shop.route()["agent"], shop.status(sent)["moved_to"]) == ("new", "new")
+
+
+@pytest.mark.parametrize("how", ["unregistered", "revoked"])
+def test_task_remembers_the_job_of_an_agent_without_a_card(shop: Shop, how: str) -> None:
+    sent = shop.submit()
+    shop.leave(how)
+    assert (shop.route()["agent"], shop.status(sent).get("moved_to")) == ("ordering", None)
+    shop.call("AGENT.UNREGISTER", name="ordering")
+    shop.add("shipping", "Ships orders")
+    shop.check_tasks()
+    assert (shop.route()["agent"], shop.status(sent).get("moved_to")) == ("shipping", None)
+    shop.add("new", "Cancels the orders of customers")
+    shop.check_tasks()
+    assert shop.status(sent)["moved_to"] == "new"
+
+
+def test_subtask_and_conversation_do_not_go_to_the_runner_up(shop: Shop) -> None:
+    shop.call("MAILBOX.CREATE", name="boss")
+    shop.client.send("boss", b"plan", task="new")
+    config = {"fence": True, "hold": True, "ack_wait_ms": 3_600_000}
+    [parent] = shop.call("MSG.FETCH.boss", group_name="g", deliver="earliest", config=config)[
+        "messages"
+    ]
+    sends = [item_of(capability=NEED)]
+    child = shop.call(
+        f"TASK.SUBMIT.boss.{parent['task']}", fence=parent["fence"], key="k", sends=sends
+    )
+    assert shop.call("AGENT.SEND", header_of(NEED, session="boss"))["agent"] == "old"
+    shop.leave("stopped")
+    assert shop.status(child)["waiting"]["code"] == "agent_gone"
+    assert shop.route(session="boss")["code"] == "NO_AGENT"
+
+
+def test_longer_description_makes_only_a_newcomer_a_successor(shop: Shop) -> None:
+    shop.add("standing", "Cancels standing orders")
+    sent = shop.submit("cancel")
+    shop.leave("stopped")
+    assert shop.route("cancel")["code"] == "NO_AGENT"
+    shop.add("renamed", "Cancels orders quickly")
+    shop.check_tasks()
+    assert (shop.route("cancel")["agent"], shop.status(sent)["moved_to"]) == ("renamed", "renamed")
+
+
+@pytest.mark.parametrize("how", ["stopped", "expired", "unregistered"])
+def test_operator_names_any_agent_as_the_successor(shop: Shop, how: str) -> None:
+    shop.add("desk", "Helps with everything")
+    sent = shop.submit()
+    shop.leave(how)
+    assert shop.name_successor("desk")["known"] == (how != "unregistered")
+    shop.skip(30 if how == "unregistered" else 1)  # Only a card leads to the mailbox at once.
+    assert shop.status(sent)["moved_to"] == "desk"
+
+
+def test_named_successors_form_a_chain_but_no_circle(shop: Shop) -> None:
+    shop.add("desk", "Helps with everything")
+    shop.name_successor("ordering")
+    shop.name_successor("desk", name="ordering")
+    shop.site.fail_over()
+    shop.client = shop.site.host.client()
+    assert shop.route()["agent"] == "desk"
+    shop.name_successor("old", name="desk")
+    assert shop.route()["code"] == "NO_AGENT"
+    assert {shop.name_successor(each)["code"] for each in ("old", "", 7, "x" * 999)} == {
+        "INVALID_REQUEST"
+    }
+
+
+def test_hidden_agents_neither_inherit_nor_block(shop: Shop) -> None:
+    shop.add("secret", "Cancels orders")
+    shop.name_successor("secret")
+    shop.site.grant("eve may receive $agents.old", "eve may send >")
+    shop.client = shop.site.client()
+    refused = shop.route()
+    assert (verdicts(refused), "secret" in str(refused)) == ({"old": "gone"}, False)
+    shop.site.grant("eve may receive $agents.ordering", "eve may send >")
+    shop.client = shop.site.client()
+    assert verdicts(shop.route()) == {"ordering": "chosen"}
+
+
+def test_tenant_names_its_own_agent_as_the_successor(shop: Shop) -> None:
+    shop.add("acme.old", "Cancels orders")
+    shop.add("acme.ordering", "Places orders")
+    shop.site.grant(*tenant_lines("acme"))
+    body = {"name": "old", "exclusion": "replaced", "successor": "ordering"}
+    assert enter(shop.site, "acme").request("$mq9.AI.AGENT.EXCLUDE", body)["known"]
+    assert shop.route(agent_filter='{"prefix":"acme."}')["agent"] == "acme.ordering"
+
+
+@pytest.mark.parametrize("end", ["time", "release", "return"])
+def test_expired_card_outlasts_a_failover_and_gets_no_work(shop: Shop, end: str) -> None:
+    shop.leave("expired")
+    shop.site.fail_over()
+    shop.client = shop.site.host.client()
+    assert shop.route(wait_for_offline=True)["code"] == "NO_AGENT"
+    assert [each["name"] for each in shop.call("AGENT.DISCOVER", status="any")["agents"]] == [
+        "ordering"
+    ]
+    if end == "return":
+        shop.site.register("old", description="Cancels orders")
+        assert shop.route()["agent"] == "old"
+    if end == "time":
+        shop.skip(EXPIRED_CARD_KEEP_S)
+    else:
+        assert not shop.call("AGENT.UNREGISTER", name="old", release=True)["error"]
+    assert (shop.route()["agent"], len(shop.site.rows())) == ("ordering", 1)
+
+
+@pytest.mark.parametrize("shop", ["cluster"], indirect=True)
+def test_task_of_release_0_8_waits_for_the_same_job(shop: Shop) -> None:
+    for host in shop.site.brokers:
+        host.feature_level = SUCCESSORS - 1
+    shop.call("AGENT.UNREGISTER", name="ordering")
+    sent = shop.submit()
+    shop.add("shipping", "Ships orders")
+    assert shop.name_successor("shipping")["code"] == "UNAVAILABLE"
+    shop.leave("expired")
+    assert (len(shop.site.rows()), shop.status(sent).get("moved_to")) == (1, None)
+    shop.add("new", "Cancels orders")
+    shop.check_tasks()
+    assert shop.status(sent)["moved_to"] == "new"
