@@ -12,6 +12,7 @@ from mq9.client.durable.questions import AnswerRules, AskOptions
 from mq9.client.inspection.answer_use import AnswerUse, required_consent
 from mq9.client.inspection.call_sites import CallSite
 from mq9.client.replay.classes import class_name, is_of_program, loaded_class
+from mq9.client.replay.stored_errors import chain_of
 from mq9.client.runs.run import WaitInsideStep
 from mq9.client.runs.run_output import Hold
 from mq9.client.runs.session_link import SessionLink, StoredConversation
@@ -35,6 +36,7 @@ __all__ = [
     "SessionLink",
     "StoredConversation",
     "WaitInsideStep",
+    "chain_of",
     "class_name",
     "consent_in",
     "encode_json",

@@ -202,7 +202,9 @@ async def record_failure(run: Run, failure: Exception) -> None:
     ]
     causes, defers = run.calls_behind(failure), bool(deferrals)
     unnamed = set(causes).difference(*(_named_calls(run, each) for each in deferrals))
-    again = run.replay.fail(causes, defers=defers, unnamed=unnamed)
+    direct = run.calls_behind(failure, with_context=False)
+    agents = run.failed_agents.to_repeat(direct, run.store.rows)
+    again = run.replay.fail(causes, defers=defers, unnamed=unnamed, agents=agents)
     if notice := run.replay.retry_notice(again, defers=defers):
         run.notify(notice)
     await run.flush()
@@ -212,7 +214,6 @@ async def record_failure(run: Run, failure: Exception) -> None:
             "must not be random"
         )
         raise TaskFailed(f"{describe(failure)}; {advice}") from failure
-    direct = run.calls_behind(failure, with_context=False)
     is_ordinary = not any(
         isinstance(each, TaskFailed | RetryLater) for each in chain_of(failure, with_context=False)
     )

@@ -45,6 +45,7 @@ class KeyedSteps:
         self.is_sealed = task.link.is_sealed
         self._task, self._link, self._run = task, task.link, task.open_run()
         self._repeats_output = repeats_output
+        self.owner = ""  # If a task runs several graphs, this keeps their checkpoints apart.
         self._answers = [
             each
             for each in self._run.replay.journal.records.values()
@@ -95,11 +96,36 @@ class KeyedSteps:
         call.place = run.number_for(position) if position else 0
         return await step.result(run.begin(call, is_repeatable=True))
 
-    def has_step(self, name: str, key: str) -> bool:
+    def has_step(self, name: str, key: str, position: str = "") -> bool:
         """Whether `step` would return a stored outcome."""
         call = self._run.describe(STEP, name, key.encode(errors="replace"))
-        record = self._run.replay.matcher.keyed(STEP, call.name, call.input)
+        matcher = self._run.replay.matcher
+        record = matcher.keyed(STEP, call.name, call.input)
+        if record is None and position:
+            call.place = self._run.number_for(position)
+            record = matcher.index.at_place(call)
         return record is not None and record.ended is not None
+
+    def on_agent_begun(self, first_step: str) -> None:
+        """Note that an agent begins with this step, perhaps as the backup of a failed one."""
+        self._run.failed_agents.on_begun(stored_name(self._run.secret, first_step))
+
+    async def fail_agent(self, name: str, key: str, failure: Exception) -> None:
+        """Raise the stored error of an agent. If there is none, store `failure` first."""
+
+        async def fail() -> None:
+            raise failure
+
+        try:
+            await self.step(name, fail, key=key, replays_errors=True)
+        except Exception as raised:
+            if calls := self._run.calls_behind(raised, with_context=False):
+                self._run.failed_agents.on_failed(calls[0])
+            raise
+
+    async def settled(self) -> None:
+        """Return when concurrent calls have received their stored outcomes."""
+        await self._run.dispatcher.settled()
 
     async def repeat_output(self) -> None:
         """Emit the parts of all stored steps that this run has not used."""
@@ -138,13 +164,14 @@ class KeyedSteps:
         )
 
     def skip_answers(self) -> None:
-        """Mark all answers as used, because the framework has continued behind their questions.
+        """Mark the answers that earlier runs have read as used: the framework is behind them.
 
-        Unused answers would otherwise look like a change of the code.
+        Unused answers would otherwise look like a change of the code. A new answer is for a
+        question that the function asks after the framework has ended.
         """
         self._answers = []
         for each in self._task._stored.answered:
-            each.is_used = True
+            each.is_used |= not each.is_unread
 
     # --- Checkpoints: rows that are read as a list ------------------------------------------------
 
@@ -160,7 +187,7 @@ class KeyedSteps:
             stored_name(run.secret, CHECKPOINT),
             digest(run.secret, b""),
             ref=ref,
-            value={"result": value},
+            value={"result": value} | ({"owner": self.owner} if self.owner else {}),
         )
         if wait:
             await run.record(row)
@@ -175,11 +202,8 @@ class KeyedSteps:
         run = self._run
         run.has_new_work = True
         rows = [row for row in run.store.rows if (row.kind, row.ref) == (CHECKPOINT, ref)]
-        return [
-            (await run.value(row))["result"]
-            for row in rows
-            if run.floor < row.number <= run.last_loaded
-        ]
+        values = [await run.value(row) for row in rows if run.floor < row.number <= run.last_loaded]
+        return [each["result"] for each in values if each.get("owner", "") == self.owner]
 
     async def checkpoints_of(self, earlier_task: str, ref: int) -> list[Any]:
         """Return the checkpoints of another task of this mailbox.

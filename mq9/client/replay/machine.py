@@ -685,13 +685,18 @@ class Replay:
         return None
 
     def fail(
-        self, causes: Collection[Call], *, defers: bool = False, unnamed: Collection[Call] = ()
+        self,
+        causes: Collection[Call],
+        *,
+        defers: bool = False,
+        unnamed: Collection[Call] = (),
+        agents: Collection[Call] = (),
     ) -> list[Call]:
         """Void the errors that have ended this attempt, and return the calls that run again.
 
         `causes` are the calls whose errors are in the exception chain. `defers` says that the
         function itself has raised `RetryLater`, which names all causes except the `unnamed` ones.
-        retries.py has the rules.
+        The errors of `agents` are void in any case. retries.py has the rules.
         """
         if self.missing() is not None:
             return []  # The function has failed before it had replayed the whole journal.
@@ -701,6 +706,7 @@ class Replay:
         if defers:
             named = causes.difference(unnamed)
             void += [each for each in self._failures if each in named]
+        void += agents
         void += canceled_siblings(self._failures, void)
         void += filter(has_error, self.open)  # The function has not received these.
 

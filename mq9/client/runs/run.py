@@ -57,6 +57,7 @@ from mq9.client.replay.notices import Notice, UsedKeys
 from mq9.client.replay.reports import TYPE, summary
 from mq9.client.replay.stored_errors import chain_of
 from mq9.client.runs.dispatcher import Dispatcher
+from mq9.client.runs.failed_agents import FailedAgents
 from mq9.client.runs.history import argument_digests, digest, input_json
 from mq9.client.runs.nested_keys import NestedKeys, calling_thread
 from mq9.client.runs.row_writer import RowWriter, Write
@@ -206,6 +207,7 @@ class Run:
         # The errors that calls have raised, by their `id`.
         self._errors: dict[int, tuple[BaseException, Call]] = {}
         self.deferrals_of_steps: list[RetryLater] = []
+        self.failed_agents = FailedAgents()
         self._joins = Joins()
         self._races = Races()
         self._used_keys = UsedKeys()
@@ -515,6 +517,7 @@ class Run:
         self._races = Races()
         self._joins = Joins()
         self._used_keys = UsedKeys()
+        self.failed_agents = FailedAgents()
         self.withdrawn.clear()
 
     async def begin_new_work(self) -> None:

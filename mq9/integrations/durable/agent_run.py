@@ -17,20 +17,21 @@ from functools import partial
 from itertools import count
 from types import MethodType, SimpleNamespace
 from typing import Any, Final, Literal, NamedTuple, TypedDict, Unpack
-from weakref import WeakValueDictionary
+from weakref import WeakSet, WeakValueDictionary
 
 import msgspec
 
-from mq9 import Capability, NotFound, RunningTask, TaskFailed, Usage, current_task
+from mq9 import Capability, NotFound, RetryLater, RunningTask, TaskFailed, Usage, current_task
 from mq9.adapters import (
     KeyedSteps,
     WaitInsideStep,
+    chain_of,
     encode_json,
     public_address,
     recipient_name,
     selection_of,
 )
-from mq9.errors import error
+from mq9.errors import Mq9Error, error
 from mq9.integrations.agent_output import AgentOutput
 from mq9.integrations.durable.budget import Budget
 from mq9.integrations.durable.checkpointed import Earlier
@@ -38,6 +39,7 @@ from mq9.integrations.durable.context_log import ContextLog
 from mq9.integrations.durable.conversation import Conversation, Upgrade
 from mq9.integrations.durable.failures import Failures, retry_after_s
 from mq9.integrations.durable.meter import Meter
+from mq9.integrations.durable.recorded_error import RecordedError
 from mq9.integrations.durable.spans import gen_ai_span
 from mq9.integrations.tools import shown
 
@@ -54,6 +56,8 @@ _scope: Final[ContextVar[str]] = ContextVar("scope", default="")
 _billed: Final[ContextVar[list[Usage]]] = ContextVar("billed")
 # by the id of the RunningTask, which each keeps alive
 _meters: Final[WeakValueDictionary[int, Meter]] = WeakValueDictionary()
+# In these, a framework with checkpoints has begun.
+_with_checkpoints: Final[WeakSet[RunningTask]] = WeakSet()
 
 ItemsIn = Callable[[Any], list[Any]]  # what the conversation gets for the value of a step
 
@@ -87,7 +91,9 @@ class Framework(NamedTuple):
     """Describes an agent framework to the shared code.
 
     `final` are its exceptions that end a task at once. With `skips_steps`, a later run omits calls
-    that have finished.
+    that have finished. It raises one of `timeouts` after it has canceled a call. `live_fields` are
+    the attributes of its exceptions that refer to the agent or its context, and are never stored.
+    A replay ends a failed run with a `stop`, to which the framework attaches these attributes.
     """
 
     name: str
@@ -96,6 +102,9 @@ class Framework(NamedTuple):
     upgrade: Upgrade = lambda history: (
         (history, None) if isinstance(history, list) else ([], history)
     )
+    timeouts: tuple[type[Exception], ...] = ()
+    live_fields: tuple[str, ...] = ()
+    stop: type[Exception] = RuntimeError
 
 
 class ModelName(NamedTuple):
@@ -236,9 +245,15 @@ async def open_run(
         with _setting(_current, run), _setting(_scope, scope):
             try:
                 yield run
+                run.recorded_error.check()
             except Exception as failure:  # the program can catch the exceptions of its framework
-                await run.on_failed(failure)
-                raise
+                if not run.recorded_error.exists:
+                    await run.on_failed(failure)
+                    raise
+                stopped = failure
+        if run.recorded_error.exists:
+            # Inside `except`, the stored error would get `stopped` as its context.
+            await run.recorded_error.replay(stopped)
         run.failures.check()
 
 
@@ -256,6 +271,8 @@ class AgentRun:
         self.task = task
         self.steps = KeyedSteps(task, repeats_output=not framework.skips_steps)
         self.failures = Failures(framework.final)
+        self.recorded_error = RecordedError(self.steps, framework.stop, framework.live_fields)
+        self._framework = framework
         self.streams = options.get("stream", True)
         self.holds_text = options.get("hold_text")
         self.budget: Budget = options.get("budget", Budget()).within(task.message.headers)
@@ -277,6 +294,7 @@ class AgentRun:
         self._numbers: defaultdict[str, set[int]] = defaultdict(set)
         self._decisions: dict[str, bool] = {}  # by the name of the question
         self._context: ContextLog | None = None
+        self._is_further_graph = False  # Another one has the checkpoints without an owner.
 
     @property
     def earlier(self) -> Earlier:
@@ -292,14 +310,23 @@ class AgentRun:
 
     async def begin(self, prompt: Any, agent: str = "") -> str:
         """The first step. Returns the scope, which distinguishes this agent from others in the same task."""
+        if self._framework.skips_steps and self.steps.can_store:
+            self._is_further_graph = self.task in _with_checkpoints
+            _with_checkpoints.add(self.task)
         stored = await self.task.step(
             self._name, _step_of(agent, self._first_step), prompt, type=Any
         )
+        self.steps.on_agent_begun(self._name)
+        self.steps.owner = stored.get("owner", "")
+        self.recorded_error.open(stored["scope"])
+        self.conversation.has_failed = self.recorded_error.exists
         await self.conversation.open(stored, stored["scope"], agent)
         return str(stored["scope"])
 
     async def _first_step(self, agent: str) -> dict[str, Any]:
-        return {"scope": secrets.token_hex(8), **await self.conversation.enter(agent)}
+        scope = secrets.token_hex(8)
+        owner = {"owner": scope} if self._is_further_graph else {}
+        return {"scope": scope, **owner, **await self.conversation.enter(agent)}
 
     async def end(self, history: Callable[[], Any], state: Any = None) -> None:
         """Store the conversation when the agent has its result.
@@ -307,6 +334,7 @@ class AgentRun:
         `history` returns the items of all turns. `state` is the rest of the thread state, as JSON.
         """
         self.failures.check()
+        self.recorded_error.check()
         if self.conversation.is_open:
             items = history()
             await (
@@ -316,7 +344,10 @@ class AgentRun:
             )
 
     async def on_failed(self, failure: Exception) -> None:
-        """Decide whether an exception of the framework ends the task or delays its retry."""
+        """Decide whether an exception of the framework ends the task or delays its retry.
+
+        If a replay would not get the exception by itself, this records and raises it.
+        """
         self.failures.check()
         if self.failures.is_final(failure):
             self.steps.make_final(failure)
@@ -324,6 +355,38 @@ class AgentRun:
                 await self.conversation.on_refused()
         elif pause_s := retry_after_s(failure):
             self.steps.retry_after(failure, pause_s)
+        if self.steps.can_store and self._needs_record(failure):
+            await self.recorded_error.record(failure)
+
+    def _needs_record(self, failure: Exception) -> bool:
+        """Return whether a replay could continue past this exception."""
+        is_deferral = any(
+            isinstance(each, RetryLater) for each in chain_of(failure, with_context=False)
+        )
+        if is_deferral or isinstance(failure, Mq9Error):
+            return False
+        return (
+            self._framework.skips_steps  # It would run the failed node again.
+            or isinstance(failure, self._framework.timeouts)
+            or self.recorded_error.has_unstored_cause(failure)
+        )
+
+    async def _step(
+        self,
+        name: str,
+        function: Callable[[], Awaitable[Any]],
+        *,
+        replays_errors: bool,
+        **keys: str,
+    ) -> Any:
+        """Run a keyed step, unless it would continue an agent that has failed."""
+        await self.recorded_error.before_step(name, **keys)
+        try:
+            return await self.steps.step(name, function, replays_errors=replays_errors, **keys)
+        except BaseException as failure:  # A timeout turns a cancellation into an error.
+            if not (replays_errors and isinstance(failure, Exception)):
+                self.recorded_error.on_unstored(failure)
+            raise
 
     def track(self, context: Any) -> ContextLog:
         """From now on, `call_tool` and `call_other` store what their functions write into this object."""
@@ -352,7 +415,7 @@ class AgentRun:
                 {_CHANGES: changes, "result": result} if changes or _has_changes(result) else result
             )
 
-        value = await self.steps.step(name, recorded, key=key, replays_errors=replays_errors)
+        value = await self._step(name, recorded, key=key, replays_errors=replays_errors)
         if not _has_changes(value):
             return value
         if log is not None and not has_run:
@@ -410,9 +473,7 @@ class AgentRun:
         keys = {"key": f"{scope} {prompt}", "position": position} if prompt else {"key": position}
         try:
             with self._watched():
-                value = await self.steps.step(
-                    "model", function, replays_errors=replays_errors, **keys
-                )
+                value = await self._step("model", function, replays_errors=replays_errors, **keys)
         except BaseException:  # also a cancellation; it is raised again
             if not replays_errors:  # the next call takes the place of this one
                 numbers.discard(number)

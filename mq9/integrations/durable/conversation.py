@@ -63,6 +63,7 @@ class Conversation:
         self.state: Any = None
         self.preface = self.quotation = ""
         self.earlier = Earlier()
+        self.has_failed = False  # This turn has ended in an earlier run, so its entries are final.
         self._task, self._steps, self._link = task, steps, SessionLink(task.link)
         self._form, self._upgrade, self._if_busy = form, upgrade, if_busy
         self._agent = ""
@@ -276,7 +277,7 @@ class Conversation:
             )
 
     async def _append(self, turn: Turn, entry: Entry | None) -> None:
-        if entry is not None and self.is_open:
+        if entry is not None and self.is_open and not self.has_failed:
             if_busy = self._if_busy if turn is self._own and self._if_busy != "wait" else None
             with _final_refusals():
                 await self._link.append(

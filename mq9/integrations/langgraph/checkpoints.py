@@ -109,8 +109,12 @@ class TaskSaver(BaseCheckpointSaver[str]):
         self._lock = asyncio.Lock()  # the rows must have the order of the changes
 
     @classmethod
-    async def open(cls, task: RunningTask, mirror: BaseCheckpointSaver[Any] | None = None) -> Self:
+    async def open(
+        cls, task: RunningTask, mirror: BaseCheckpointSaver[Any] | None = None, *, owner: str = ""
+    ) -> Self:
+        """Read the checkpoints of earlier runs. Each `owner` in a task has its own."""
         saver = cls(KeyedSteps(task), mirror)
+        saver._steps.owner = owner
         for change in await saver._steps.checkpoints(GRAPH):
             saver._apply(change)
         return saver

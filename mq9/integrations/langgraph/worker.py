@@ -167,6 +167,7 @@ class _Driver:
     own_saver: BaseCheckpointSaver[Any] | None = None
 
     async def run_graph(self, graph: Graph, payload: Any, options: dict[str, Any]) -> StateSnapshot:
+        self.run.recorded_error.check()  # The failed node must not run again.
         breakpoints = {
             f"{name}_nodes": options[name]
             for name in ("interrupt_before", "interrupt_after")
@@ -197,7 +198,7 @@ class _Driver:
         )
         if own is not None and type(own) is not InMemorySaver:
             return await asynchronous(own, config)
-        saver = await TaskSaver.open(self.run.task, mirror=own)
+        saver = await TaskSaver.open(self.run.task, mirror=own, owner=self.run.steps.owner)
         saver.earlier, saver.has_text = self.thread.earlier, self.run.conversation.has_entries
         if own is not None:
             await take_over_newer(saver, own, config)

@@ -16,6 +16,7 @@ from agents import (
     ComputerTool,
     InputGuardrailTripwireTriggered,
     ItemHelpers,
+    ModelTimeoutError,
     RunContextWrapper,
     Runner,
     RunResult,
@@ -49,7 +50,13 @@ from mq9.integrations.openai_agents.history import (
 )
 from mq9.integrations.openai_agents.progress import Progress, current_progress
 
-_FRAMEWORK: Final = Framework("openai-agents", (AgentsException,))
+_FRAMEWORK: Final = Framework(
+    "openai-agents",
+    (AgentsException,),
+    timeouts=(ModelTimeoutError,),
+    live_fields=("run_data",),
+    stop=AgentsException,
+)
 _SESSION: Final = "a session of the SDK would get each message again in each run: submit with `session` and `context`"
 _copies: Final[ContextVar[Copies | None]] = ContextVar("copies", default=None)
 

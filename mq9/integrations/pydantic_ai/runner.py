@@ -48,7 +48,13 @@ _FINAL: Final = (
     exceptions.UsageLimitExceeded,
     exceptions.UserError,
 )
-_FRAMEWORK: Final = Framework("pydantic-ai", _FINAL, upgrade=upgrade)
+_FRAMEWORK: Final = Framework(
+    "pydantic-ai",
+    _FINAL,
+    upgrade=upgrade,
+    live_fields=("_pydantic_ai_conversation", "_pydantic_ai_run_cancelled"),
+    stop=exceptions.AgentRunError,
+)
 # the state of a conversation whose hooks have removed it
 _NO_SYSTEM_PROMPT: Final = "no system prompt"
 _TEXT_HOOKS: Final = (*OUTPUT_HOOKS, "after_model_request", "wrap_model_request")
