@@ -50,7 +50,7 @@ _MEMBER_BYTES: Final = 160  # The estimated size of the MEMBER and END rows of a
 _END_BYTES: Final = 80  # The estimated size of a further END row.
 _ROWS_PER_TASK: Final = 4  # The work for one member, as the reclaimer counts it.
 # So many changes delay other requests for some milliseconds.
-_STEP_TASKS: Final = internal_bound("mailbox.task_groups.step_tasks", 100)
+_STEP_TASKS: Final = internal_bound("reply.task_group_step", 100)
 
 
 class GroupHead(msgspec.Struct, array_like=True):

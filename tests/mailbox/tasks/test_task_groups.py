@@ -13,7 +13,6 @@ import pytest
 import mq9
 from broker_node.storage.interface import Batch, Table
 from mq9.access.principal import Identity, Principal
-from mq9.bounds import shrunk
 from mq9.limits import TASK_DEDUP_WINDOW_S
 from mq9.testing.broker import InProcessClient, header_block
 from tests.conftest import MakeServer
@@ -152,8 +151,6 @@ def test_model(make: type[UnreliableSystem], seed: int) -> None:
             ]
         step()
         model.check()
-    for _ in range(model.COUNT if shrunk else 0):  # Tiny steps cancel a group in several ticks.
-        model.wait()
     assert status(model.client, model.group)["ended"]
     model.world.close()
 
