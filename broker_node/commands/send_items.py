@@ -9,6 +9,7 @@ from typing import Final
 
 from mq9.errors import error
 from mq9.limits import HEADERS_BYTES_MAX
+from mq9.protocol.headers import converted_line, with_lines
 from mq9.protocol.replies import BASE64, TEXT
 from mq9.protocol.requests import SendItem
 
@@ -40,10 +41,10 @@ def headers_block(headers: dict[str, str] | None) -> bytes:
     """Return the NATS header block for these headers, or empty. Raises INVALID_REQUEST."""
     if not headers:
         return b""
-    lines = [f"{name}: {value}" for name, value in headers.items()]
+    lines = [converted_line(name.encode(), value.encode()) for name, value in headers.items()]
     if not all(map(_is_header_name, headers)) or any(map(has_line_end, headers.values())):
         raise error("INVALID_REQUEST", reason="a header in sends contains an invalid character")
-    header = "\r\n".join(["NATS/1.0", *lines, "", ""]).encode()
+    header = with_lines(b"", b"".join(lines))
     if len(header) > HEADERS_BYTES_MAX:
         raise error(
             "INVALID_REQUEST",

@@ -44,6 +44,8 @@ from mq9.protocol.priority import NAMES
 # --- Lines ------------------------------------------------------------------------------------------------------------
 
 _EMPTY: Final = b"NATS/1.0\r\n\r\n"
+# Follows the colon of a `converted_line`. Every parser skips it like a space.
+CONVERTED_SPACE: Final = b"\t"
 _ANY: Final = re.compile(rb"\r\n([^:\r\n]*[^: \t\r\n])[ \t]*:[ \t]*([^\r\n]*)")
 _AFTER_HALF_LINE_END: Final = re.compile(rb"(?s)(?:\r(?!\n)|(?<!\r)\n).*?(?=\r\n|\Z)")
 
@@ -96,6 +98,14 @@ def without_lines(block: bytes, pattern: re.Pattern[bytes]) -> bytes:
 def with_lines(block: bytes, more: bytes) -> bytes:
     """The block with additional header lines, each with its CRLF."""
     return (block or _EMPTY)[:-2] + more + b"\r\n"
+
+
+def converted_line(name: bytes, text: bytes) -> bytes:
+    """The line, with its CRLF, for a header that has not arrived as a NATS header.
+
+    A value that is not ASCII gets a mark, so that the broker encodes it for NATS clients.
+    """
+    return b"%b:%b%b\r\n" % (name, b" " if text.isascii() else CONVERTED_SPACE, text)
 
 
 def with_values(
@@ -252,6 +262,11 @@ def context_in(block: bytes) -> bytes:
     return found[1] if found is not None and found[1].startswith(b"{") else b""
 
 
+def without_context(block: bytes) -> bytes:
+    """The block without the JSON of `context_in`. A request for a context stays."""
+    return _CONTEXT_LINES.sub(lambda line: b"" if line[1].startswith(b"{") else line[0], block)
+
+
 def with_context(block: bytes, context: bytes) -> bytes:
     """A `cleaned` block with the JSON of the earlier messages."""
     return with_lines(block, b"mq9-context: %b\r\n" % context)
@@ -326,7 +341,16 @@ def _sender_lines(stored: bytes) -> bytes:
         for name, text in header_dict(stored).items()
         if name.lower() not in _OF_DELIVERY
     )
-    return "".join(sent).encode()
+    if CONVERTED_SPACE not in stored:
+        return "".join(sent).encode()
+    return b"".join(_with_mark(line.encode(), stored) for line in sent)
+
+
+def _with_mark(line: bytes, stored: bytes) -> bytes:
+    """The line with the mark of `converted_line`, if it has this mark in the stored block."""
+    name, _, rest = line.partition(b": ")
+    start = b"%b:%b" % (name, CONVERTED_SPACE)
+    return start + rest if not rest.isascii() and b"\r\n" + start in stored else line
 
 
 _DELIVERY: Final = (

@@ -22,8 +22,8 @@ class Listener:
         )
         self._clients: list[NatsClient] = []
 
-    def connect(self, key: str = "", address: str = "192.0.2.1") -> NatsClient:
-        self._clients.append(NatsClient(self, key, address))
+    def connect(self, key: str = "", address: str = "192.0.2.1", **options: str) -> NatsClient:
+        self._clients.append(NatsClient(self, key, address, **options))
         return self._clients[-1]
 
     def close(self) -> None:
@@ -39,13 +39,15 @@ class Listener:
 
 
 class NatsClient:
-    def __init__(self, listener: Listener, key: str, address: str) -> None:
+    def __init__(self, listener: Listener, key: str, address: str, **options: str) -> None:
         self.connection = Connection(listener.manager)
         self.wire = Wire(self.connection, address)
         self.errors: list[str] = []
         self._loop, self._parser, self._sids = listener.host.loop, replies.ReplyParser(), 0
         self.connection.connection_made(self.wire)
-        self.write(replies.connect({"verbose": False, "headers": True, "auth_token": key}))
+        self.write(
+            replies.connect({"verbose": False, "headers": True, "auth_token": key, **options})
+        )
         self.inbox = f"_INBOX.{id(self)}"
         self.subscribe(self.inbox)
 

@@ -11,6 +11,7 @@ import msgspec
 from broker_node.protocols.http.caller import HttpCaller
 from broker_node.protocols.http.shapes import Capability
 from mq9.errors import Mq9Error, error
+from mq9.protocol.headers import converted_line
 from mq9.protocol.requests import decode
 from mq9.protocol.routing import CAPABILITY, FILTER
 
@@ -32,9 +33,9 @@ def command_header(caller: HttpCaller, lines: bytes = b"", *, other_key: bytes =
         elif lower == b"mq9-signal" and (event := caller.request.headers.get(WEBHOOK_ID.decode())):
             lines += b"mq9-signal: %b\r\n" % _with_id(value, event)
         elif lower.startswith(_OWN) and lower != _OWN:
-            lines += b"%b: %b\r\n" % (name[len(_OWN) :], value)
+            lines += converted_line(name[len(_OWN) :], value)
         elif lower.startswith(b"mq9-") or lower in (b"traceparent", b"tracestate"):
-            lines += b"%b: %b\r\n" % (lower, value)
+            lines += converted_line(lower, value)
     return lines and b"NATS/1.0\r\n%b\r\n" % lines
 
 

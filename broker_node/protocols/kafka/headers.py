@@ -16,6 +16,7 @@ from urllib.parse import unquote_to_bytes
 from broker_node.protocols.kafka.batches import invalid
 from broker_node.protocols.kafka.records import Record
 from mq9.limits import HEADERS_BYTES_MAX
+from mq9.protocol.headers import converted_line
 from mq9.protocol.message import Fetched
 
 ID_START: Final = b"kafka-record."  # of the idempotency ids that the broker gives to records
@@ -38,7 +39,7 @@ def lines_of(record: Record) -> bytes:
         raise invalid(f"the headers have more than {HEADERS_BYTES_MAX} bytes")
     for name, value in record.headers:
         if value is not None and _is_plain_name(name) and _is_text(value):
-            lines.append(b"%b: %b\r\n" % (name.encode(), value))
+            lines.append(converted_line(name.encode(), value))
         elif _is_reserved(name):
             raise invalid(f"the header {name[:40]!r} needs a line of text")
         else:

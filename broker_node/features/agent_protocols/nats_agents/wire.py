@@ -10,7 +10,7 @@ import msgspec
 
 from mq9.errors import error
 from mq9.json_depth import shallow
-from mq9.protocol.headers import with_lines
+from mq9.protocol.headers import converted_line, with_lines
 
 T = TypeVar("T")
 
@@ -90,9 +90,8 @@ def chunk(kind: str, data: object) -> bytes:
 
 def error_header(code: int, text: str) -> bytes:
     """Return the header block of an error reply (section 9.1)."""
-    return with_lines(
-        b"", f"{ERROR_CODE}: {code}\r\n{ERROR_TEXT}: {' '.join(text.split())}\r\n".encode()
-    )
+    text_line = converted_line(ERROR_TEXT.encode(), " ".join(text.split()).encode())
+    return with_lines(b"", f"{ERROR_CODE}: {code}\r\n".encode() + text_line)
 
 
 def envelope_of(text: str) -> dict[str, Any]:

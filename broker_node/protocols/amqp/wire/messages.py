@@ -31,7 +31,7 @@ from broker_node.protocols.amqp.wire.properties import (
 )
 from mq9.limits import TTL_S_MAX
 from mq9.protocol.broker_headers import looks_like_own_bytes
-from mq9.protocol.headers import with_lines
+from mq9.protocol.headers import converted_line, with_lines
 from mq9.protocol.priority import CRITICAL, URGENT
 
 _PERSISTENT: Final = b"\x02"
@@ -93,7 +93,7 @@ def _table_lines(table: bytes) -> list[bytes]:
             continue
         text = _text_of(value) if _is_name(name) else None
         if text is not None:
-            lines.append(b"%b: %b\r\n" % (name, text))
+            lines.append(converted_line(name, text))
         # it can contain an owner token, which the broker removes only from the line
         if looks_like_own_bytes(name):
             if text is None:

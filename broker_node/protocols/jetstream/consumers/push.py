@@ -159,9 +159,12 @@ class PushSender:
         if self._sent_s + interval_s <= now_s:
             self._sent_s = now_s
             unacked = self._consumer.unacked
-            stalled = (
-                b"Nats-Consumer-Stalled: %b\r\n" % self._flow_subject if self._flow_subject else b""
-            )
+            stalled = b""
+            if not self._flow_subject.isascii():
+                # A header cannot name this subject, so the request itself is repeated.
+                self._outlet.send(self._to, self._to, self._flow_subject, _FLOW_REQUEST, b"")
+            elif self._flow_subject:
+                stalled = b"Nats-Consumer-Stalled: %b\r\n" % self._flow_subject
             self._outlet.send(
                 self._to,
                 self._to,

@@ -1,0 +1,95 @@
+"""Encodes a header block as ASCII, at the moment in which a NATS connection sends it.
+
+NATS headers are ASCII by their specification, and the client for Java stops reading at any other
+byte. Stored headers stay UTF-8, so limits, filters, JSON replies and other protocols never see the
+encoding. docs/design/core.md#ascii-headers has the reasons for these rules.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from base64 import b64encode
+from typing import Final
+from urllib.parse import quote_from_bytes
+
+from mq9.protocol.broker_headers import OF_PLACES, SOURCE
+from mq9.protocol.headers import CONVERTED_SPACE, lines
+
+# The clients of mq9 read UTF-8. They end their inbox like this since release 0.6, and earlier ones
+# are known by their default names.
+OWN_INBOX_END: Final = b"-move.*"
+OWN_CLIENT_NAMES: Final = frozenset(
+    f"mq9-{language}" for language in ("python", "js", "go", "java", "rust", "csharp")
+)
+# The NATS client with this `lang` cannot read the UTF-8 of other NATS clients either.
+_STRICT_LANGUAGE: Final = "java"
+
+_JSON_NAMES: Final = frozenset(
+    (
+        b"mq9-agent-filter",
+        b"mq9-context",
+        b"mq9-dead-letter-history",
+        b"mq9-signal",
+        b"mqtt-user",
+    )
+)
+_NATS_NAMES: Final = frozenset(
+    f"Nats-{name}".lower().encode() for name in (*OF_PLACES, SOURCE, "Scheduler")
+)
+_is_from_other_protocol: Final = lines("mqtt-qos", "amqp-*", "kafka-*").search
+_STATUS: Final = re.compile(rb"(?s)(NATS/1\.0[ \d]*)(.*)")
+_MARKED: Final = re.compile(rb"(\r\n[^:\r\n]++:)%b" % CONVERTED_SPACE)
+_NOT_ASCII: Final = re.compile(r"[^\x00-\x7f]+")
+
+
+def ascii_header(block: bytes, language: str) -> bytes:
+    """Return the block for a NATS client with this `lang`.
+
+    An application header of another NATS client passes unchanged, as it does in nats-server,
+    unless the reader would fail on it.
+    """
+    encodes_all = language == _STRICT_LANGUAGE or _is_from_other_protocol(block) is not None
+    first, *others = block.split(b"\r\n")
+    if not first.isascii() and (status := _STATUS.fullmatch(first)):
+        first = status[1] + _encoded_word(status[2])
+    encoded = [first]
+    for line in others:
+        needs_encoding = not line.isascii() and (encodes_all or _is_of_broker(line))
+        encoded.append(_ascii_line(line) if needs_encoding else line)
+    return b"\r\n".join(encoded)
+
+
+def without_marks(block: bytes) -> bytes:
+    """Return the block for a client that reads UTF-8, with the usual space after each colon."""
+    return _MARKED.sub(rb"\1 ", block) if CONVERTED_SPACE in block else block
+
+
+def _is_of_broker(line: bytes) -> bool:
+    """Whether the broker defines this header, or has converted it from another form."""
+    name, _, text = line.partition(b":")
+    name = name.strip().lower()
+    return name.startswith(b"mq9-") or name in _NATS_NAMES or text.startswith(CONVERTED_SPACE)
+
+
+def _ascii_line(line: bytes) -> bytes:
+    name, _, text = line.partition(b":")
+    name, text = name.strip(), text.strip(b" \t")
+    if name.lower() in _JSON_NAMES:
+        text = _escaped_json(text)
+    elif not text.isascii():
+        text = _encoded_word(text)
+    if not name.isascii():
+        name = quote_from_bytes(name).encode()
+    return b"%b: %b" % (name, text)
+
+
+def _escaped_json(text: bytes) -> bytes:
+    """Return the same JSON value in ASCII. Other characters occur only inside its strings."""
+    decoded = text.decode(errors="replace")
+    return _NOT_ASCII.sub(lambda found: json.dumps(found[0])[1:-1], decoded).encode()
+
+
+def _encoded_word(text: bytes) -> bytes:
+    """Return the text as one encoded word of RFC 2047, without that standard's limit of length."""
+    return b"=?UTF-8?B?%b?=" % b64encode(text)
