@@ -109,7 +109,7 @@ from mq9.limits import (
     STAGED_BYTES_MAX,
 )
 from mq9.nats.frames import Publish
-from mq9.protocol.headers import plain_idempotency_id
+from mq9.protocol.headers import plain_idempotency_id, without_context
 from mq9.settings import Settings
 
 log = logging.getLogger("mq9.broker")
@@ -394,8 +394,11 @@ class Broker:
         route = known_route or self.route(subject)
         request = new_request(self, client, route, reply_to, header, payload)
         if len(header) > request.header_bytes_max:
-            request.reply_error(_headers_too_long(header))
-            return
+            # A context that a client passes on has grown by its escapes, and is dropped anyway.
+            request.header = header = without_context(header)
+            if len(header) > request.header_bytes_max:
+                request.reply_error(_headers_too_long(header))
+                return
         if self.tracing is not None:
             request.span = self.tracing.begin(request)
 
