@@ -108,6 +108,8 @@ Add the level to the list below, and compare the level of the cluster with it wh
    to their --members.
 10. SUCCESSORS: a routed task records how its agent matches, an exclusion can name a successor, and
     an expired agent leaves its card. Brokers of level 9 would give work to that card.
+   LEASE_HOLDERS: the rows of a lease name its connection, for which the next leader asks. Brokers
+   of level 9 would drop the name, and do not know the request.
 """
 
 from __future__ import annotations
@@ -204,3 +206,4 @@ AGENT_WATCHES: Final = 9
 TOPICS: Final = 9
 MEMBER_COMMANDS: Final = 9
 SUCCESSORS: Final = 10
+LEASE_HOLDERS: Final = 10

@@ -516,6 +516,10 @@ class ClusterNode:
         return self.session.node
 
     @property
+    def incarnation(self) -> int:
+        return self.session.incarnation
+
+    @property
     def slots(self) -> int:
         return self.session.slot_count
 
@@ -555,6 +559,10 @@ class ClusterNode:
         # A broker that has settled closes its links soon. A request to it could end with an
         # unknown outcome.
         return None if link in self._peer_statuses.settled else link
+
+    def is_running(self, node: str) -> bool:
+        broker = self.session.brokers.get(node)
+        return broker is not None and broker.state != meta.FENCED
 
     def shortage(self, slot: int | None = None) -> str:
         # Without a lease, the view may be outdated.

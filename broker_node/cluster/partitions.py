@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from weakref import ref
 
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.reading.holders import Holders
 from broker_node.mailbox.reports.description import summarize
 from broker_node.mailbox.writing.mixed_sends import MixedSends
 from broker_node.partitions.partition import Partition
@@ -53,6 +54,10 @@ class SlotLeader(Protocol):
 class PartitionEvents(Protocol):
     """The events of this broker's partitions that concern other brokers and their clients."""
 
+    @property
+    def holders(self) -> Holders:
+        """The connections that hold the leases of the partitions."""
+
     def on_opened(self, partition: Partition) -> None:
         """A slot is served here from now on."""
 
@@ -87,6 +92,10 @@ class ServedPartitions:
         """Return the partition of a slot, but only while the lease of this broker holds."""
         partition = self._by_slot.get(slot)
         return partition if partition is not None and self._view.may_serve() else None
+
+    def opened(self, slot: int) -> Partition | None:
+        """Return the partition of a slot, whatever the state of the lease is."""
+        return self._by_slot.get(slot)
 
     def all(self) -> Collection[Partition]:
         """Return all open partitions, whatever the state of the lease is."""
@@ -182,6 +191,10 @@ class ServedPartitions:
     @property
     def feature_level(self) -> int:
         return self._view.feature_level
+
+    @property
+    def holders(self) -> Holders:
+        return self._events.holders
 
     def may_serve(self) -> bool:
         return self._view.may_serve()

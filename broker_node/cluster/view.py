@@ -59,6 +59,10 @@ class ClusterView(Protocol):
         """The name of this broker."""
 
     @property
+    def incarnation(self) -> int:
+        """The number of this broker's present registration."""
+
+    @property
     def slots(self) -> int:
         """How many slots the cluster has."""
 
@@ -88,6 +92,9 @@ class ClusterView(Protocol):
 
     def link(self, node: str) -> PeerLink | None:
         """Return the link that this broker has opened to another one, if it is up."""
+
+    def is_running(self, node: str) -> bool:
+        """Return whether another broker has a session with the meta service."""
 
     def shortage(self, slot: int | None = None) -> str:
         """Return cause and remedy if too few brokers run for a slot (None: any); else empty."""

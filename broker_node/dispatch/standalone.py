@@ -59,6 +59,7 @@ class Standalone:
     """
 
     feature_level = FEATURE_LEVEL
+    holders = None
 
     def __init__(self, broker: SingleBroker) -> None:
         self._broker = broker

@@ -15,6 +15,7 @@ from broker_node.mailbox.accounts import Accounts
 from broker_node.mailbox.context.histories import Histories
 from broker_node.mailbox.disk_space import DiskSpace
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.reading.holders import Holders
 from broker_node.mailbox.reading.waits import WaitLimiter
 from broker_node.mailbox.reports.flows import Flows
 from broker_node.mailbox.routing.survey import Scout
@@ -33,6 +34,10 @@ class PartitionOwner(Protocol):
     @property
     def feature_level(self) -> int:
         """The feature level of the cluster, see mq9/features.py."""
+
+    @property
+    def holders(self) -> Holders | None:
+        """The connections of the cluster. None on a single server, which no connection outlives."""
 
     def may_serve(self) -> bool:
         """Return whether it is certain that no other broker has taken over the open partitions."""

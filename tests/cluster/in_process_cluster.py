@@ -154,6 +154,13 @@ class ClusterBroker(InProcessBroker):
     def link(self, node: str) -> MemoryLink | None:
         return self.links.link(node)
 
+    @property
+    def incarnation(self) -> int:
+        return self.links.incarnation
+
+    def is_running(self, node: str) -> bool:
+        return node in self.cluster.network.nodes
+
     def shortage(self, slot: int | None = None) -> str:
         return (
             self.shortages.get(slot, "")
@@ -253,6 +260,13 @@ class InProcessCluster:
         name, epoch = self.leaders[slot]
         self.leaders.update(dict.fromkeys(self.shard(slot), ("", epoch + 1)))
         self.brokers[name].close_slot(slot, keeps_memory=keeps_memory)
+
+    def forget_new_leases(self, slot: int) -> None:
+        """The leader stores no lease when it stops serving next, as if it had crashed."""
+        partition = self[self.leaders[slot][0]].partition(slot)
+        assert partition is not None
+        partition.fetcher.leases._unstored.clear()
+        partition.fetcher.leases.groups_of.clear()
 
     def elect(self, slot: int, name: str) -> None:
         """This broker serves the slot from now on. It learns this first, then all others do."""

@@ -218,7 +218,7 @@ def test_second_hop_forgets_a_client(cluster: InProcessCluster) -> None:
 
 
 def test_ack_of_an_earlier_leaders_delivery_fails(cluster: InProcessCluster) -> None:
-    """Leases are in the memory of the leader, so the next leader delivers the message again."""
+    """A crash loses the newest leases, so the next leader delivers the message again."""
     box = cluster.address_at("b")
     alice = cluster["a"].client()
     alice.command("MAILBOX.CREATE", {"name": box})
@@ -229,6 +229,7 @@ def test_ack_of_an_earlier_leaders_delivery_fails(cluster: InProcessCluster) -> 
     assert alice.command(
         f"MSG.ACK.{box}", {"group_name": "g", "msg_ids": [1], "mode": "single"}
     ) == {"error": ""}
+    cluster.forget_new_leases(cluster.slot(box))
     cluster.remove_leader(cluster.slot(box))
     cluster.elect(cluster.slot(box), "b")
     assert (
@@ -240,6 +241,7 @@ def test_ack_of_an_earlier_leaders_delivery_fails(cluster: InProcessCluster) -> 
     assert [message["msg_id"] for message in again] == [2, 3, 4]
     assert alice.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_id": 3}) == {"error": ""}
     assert alice.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_id": 3}) == {"error": ""}
+    cluster.forget_new_leases(cluster.slot(box))
     cluster.remove_leader(cluster.slot(box))
     cluster.elect(cluster.slot(box), "b")
     assert (

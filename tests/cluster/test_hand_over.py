@@ -147,7 +147,7 @@ def test_a_slot_with_something_to_lose_stays(cluster: InProcessCluster) -> None:
     client.command(f"MSG.ACK.{box}", {"group_name": "g", "msg_id": 2, "nack": True, "delay": 30})
     assert hand_over(cluster, cluster.slot(box), "a")
     cluster.advance(29)
-    assert fetch(client, box) == [], "the pause continues"
+    assert fetch(client, box, hold=True) == [], "the pause continues"
     cluster.advance(2)
     assert "not now" in [message["payload"] for message in fetch(client, box)]
 

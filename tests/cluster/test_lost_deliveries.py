@@ -41,6 +41,7 @@ class Failover(InProcessCluster):
         )
 
     def change_leader(self) -> None:
+        self.forget_new_leases(self.slot(self.box))
         self.move(self.slot(self.box), "a")
 
 

@@ -65,6 +65,8 @@ PUSHED: Final = 5  # messages of a window, whose request stays in flight
 
 # Notices about a client.
 ALIVE: Final = b"$mq9.IN.ALIVE"  # the answer to PROBE
+# The client holds leases: see lease_holders.py. The payload is the incarnation in their rows.
+CONNECTED: Final = b"$mq9.IN.CONNECTED"
 SENT_AWAY: Final = b"$mq9.IN.SENT_AWAY"  # the last row of a client: see `Presence.is_sent_away`
 # The client takes no more messages for this reply subject: see relayed_windows.py.
 STOP_WINDOW: Final = b"$mq9.IN.STOP_WINDOW"

@@ -53,6 +53,7 @@ from broker_node.cluster.routing.envelopes import (
     ALIVE,
     ANSWER,
     BURST_BYTES_MAX,
+    CONNECTED,
     MOVED,
     NOT_LEADER,
     PROBE,
@@ -442,7 +443,21 @@ class Forwarder:
         self.in_flight += count
         self._bytes += size
         if client.id and client.id not in self._clients and not _has_closed(client):
-            self._clients[client.id] = _ClientForwards(client.account.name, client.presence)
+            self._add_client(client)
+
+    def _add_client(self, client: Client) -> _ClientForwards:
+        forwards = self._clients[client.id] = _ClientForwards(client.account.name, client.presence)
+        return forwards
+
+    def introduce(self, link: PeerLink, client: Client, incarnation: int) -> None:
+        """Tell a leader that a client is connected, and later that it has gone."""
+        forwards = self._clients.get(client.id) or self._add_client(client)
+        forwards.links.add(link)
+        payload = b"%d" % incarnation
+        row = Forward(
+            0, NO_SLOT, 0, client.id, client.dialect, CONNECTED, b"", b"", payload, client.name
+        )
+        link.send_row("forwards", row, 2 * ROW_BYTES + 4 * len(client.name))
 
     def _send_over(self, link: PeerLink, request: Forwardable) -> int:
         """Send one request over a link, and return its number.
@@ -500,10 +515,7 @@ class Forwarder:
         if not client.id:
             return number
 
-        forwards = self._clients.get(client.id)
-        if forwards is None:
-            forwards = _ClientForwards(client.account.name, client.presence)
-            self._clients[client.id] = forwards
+        forwards = self._clients.get(client.id) or self._add_client(client)
         forwards.links.add(link)
         if is_feed_fetch:
             forwards.feeds[number] = link

@@ -9,6 +9,7 @@ and the links to other brokers.
     ../push/remote_subscribers.py    serves the subscriptions of remote clients
     public_directory.py              lists the public mailboxes of all brokers
     departures.py                    brings the requests of a moving connection to rest
+    lease_holders.py                 finds the connections of leases after a change of leader
     keepalives.py                    takes the heartbeats of agents to all leaders
     watched_agents.py                announces and reads the agents that clients watch
     quota_reports.py                 exchanges the use of quotas
@@ -31,6 +32,7 @@ from broker_node.cluster.routing.departures import END_WAITS, Departures
 from broker_node.cluster.routing.envelopes import RETURNED, RETURNING, Reply, read_replies
 from broker_node.cluster.routing.forwarder import Forwarder
 from broker_node.cluster.routing.keepalives import RENEW, Keepalives
+from broker_node.cluster.routing.lease_holders import FIND_HOLDERS, LeaseHolders
 from broker_node.cluster.routing.public_directory import (
     LIST_PUBLIC,
     MISSED_PUBLIC,
@@ -115,6 +117,7 @@ class MailboxRouter:
         self._leaders: dict[int, tuple[str, int]] = {}  # by slot: the last known leader and epoch
         self.forwarder = Forwarder(view, broker.clock, broker.hooks, self._run, broker.latency)
         self._windows = self.forwarder.windows
+        self.holders = LeaseHolders(view, self.partitions_here, self.forwarder, broker.hooks)
         self.subscriptions = RoutedSubscriptions(view, self.partitions_here, broker.hooks)
         self.subscribers = RemoteSubscribers(self.partitions_here)
         self._lists = PublicMailboxLists(view, self.partitions_here, self.forwarder, broker.scans)
@@ -138,15 +141,12 @@ class MailboxRouter:
             LOOK_UP: self._on_look_up,
             RENEW: self.keepalives.on_request,
             READ_AGENTS: watched_agents.on_request,
+            FIND_HOLDERS: self.holders.on_request,
             OLD_DEAD_LETTER: _reject_dead_letter,
             **self._partition_handlers(),
         }
         self.remote_requests = RemoteRequestHandler(
-            broker,
-            view,
-            self.partitions_here,
-            self.internal_handlers,
-            on_released=self.forwarder.on_client_closed,
+            broker, view, self.partitions_here, self.internal_handlers, self.holders
         )
         self.departures = Departures(
             view.node, self, self.forwarder, self._windows, self.remote_requests
@@ -200,6 +200,8 @@ class MailboxRouter:
 
     def locate(self, request: Request) -> Partition | None:
         """Return the partition of a request here, or pass the request on and return None."""
+        if request.client.id not in self.holders.clients and not request.is_remote:
+            self.holders.on_local_client(request.client)
         if request.slot < 0:  # The slot has not been computed yet.
             request.slot = slot_for(request, self._view.slots)
             if request.command.scope is Scope.AGENT:
@@ -332,6 +334,7 @@ class MailboxRouter:
         for partition in list(self.partitions()):
             partition.client_closed(client)
         self.forwarder.on_client_closed(client)
+        self.holders.on_client_closed(client)
         self.departures.registrants.discard(client.id)
 
     def client_writable(self, client: Client) -> None:
@@ -380,6 +383,7 @@ class MailboxRouter:
         assert partition.shard is not None
         self.subscribers.on_closing(partition)
         self.remote_requests.on_closing(partition)
+        self.holders.on_closing(partition)
         for slot in partition.shard:
             self.subscriptions.on_closing(slot, partition)
 
@@ -438,6 +442,7 @@ class MailboxRouter:
     def on_link_up(self, link: PeerLink) -> None:
         """Begin to use a link that this broker has opened."""
         self._links[link.node] = link
+        self.holders.note_incarnation()
         # Without a link, the other broker has missed the changes of public mailboxes and agents.
         notice = Reply(0, subject=MISSED_PUBLIC)
         link.send_row("replies", notice, notice.size)

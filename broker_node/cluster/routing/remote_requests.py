@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import count, groupby
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from broker_node.base.dialect import Dialect
 from broker_node.base.holdings import holds
@@ -28,6 +28,7 @@ from broker_node.cluster.routing.envelopes import (
     ALIVE,
     ANSWER,
     BURST_BYTES_MAX,
+    CONNECTED,
     DONE,
     MOVED,
     NOT_LEADER,
@@ -49,6 +50,7 @@ from broker_node.commands.handlers.msg_send import SendBurst
 from broker_node.commands.request import Request, id_owner
 from broker_node.commands.table import COMMANDS
 from broker_node.commands.windows import acknowledge
+from broker_node.mailbox.reading.delivery import Holder
 from broker_node.mailbox.writing.mixed_sends import BurstSender
 from broker_node.partitions.partition import Partition
 from broker_node.registry.clients import Presence
@@ -91,6 +93,16 @@ class RemoteClient(NullClient):
         self.name = name
         self.dialect = Dialect(dialect)
         self.partitions: set[Partition] = set()  # where it may wait or have leases
+
+
+class RemoteClientEvents(Protocol):
+    """The beginning and the end of each `RemoteClient`; see lease_holders.py."""
+
+    def on_remote_client(self, holder: Holder, client: RemoteClient) -> None: ...
+
+    def on_introduced(self, holder: Holder, client: RemoteClient) -> None: ...
+
+    def on_released(self, client: RemoteClient) -> None: ...
 
 
 class RemoteRequest(Request):
@@ -257,9 +269,7 @@ def client_error(partition: Partition | None, failure: Mq9Error) -> Mq9Error:
 class RemoteRequestHandler:
     """Runs the requests of other brokers, and knows their clients.
 
-    `internal` contains the handlers of requests between brokers. `on_released` is called for each
-    client that has gone, because this broker may have forwarded one of its requests in turn, after
-    the slot had left.
+    `internal` contains the handlers of requests between brokers.
     """
 
     def __init__(
@@ -268,9 +278,9 @@ class RemoteRequestHandler:
         view: ClusterView,
         partitions: ServedPartitions,
         internal: Mapping[bytes, InternalHandler],
-        on_released: Callable[[RemoteClient], None],
+        events: RemoteClientEvents,
     ) -> None:
-        self._on_released = on_released
+        self._events = events
         self._broker = broker
         self._view = view
         self._partitions = partitions
@@ -488,6 +498,10 @@ class RemoteRequestHandler:
             echo = Reply(0, subject=RETURNED, payload=b"%d" % row.slot)
             link.send_row("replies", echo, ROW_BYTES)
             return
+        if row.subject == CONNECTED:
+            holder = Holder(link.node, int(row.payload), row.client)
+            self._events.on_introduced(holder, self._client(link, row))
+            return
         client = self._clients.get(link, {}).get(row.client)
         if client is None:
             return
@@ -511,6 +525,8 @@ class RemoteRequestHandler:
         if client is None:
             client = clients[forward.client] = RemoteClient(forward.client_name, forward.dialect)
             client.presence = Presence(ping=partial(self._ping, link, forward.client))
+            holder = Holder(link.node, link.incarnation, forward.client)
+            self._events.on_remote_client(holder, client)
         elif forward.dialect and forward.dialect != client.dialect:
             # The comparison saves the slow look-up of an enum member for almost every request.
             client.dialect = Dialect(forward.dialect)
@@ -567,7 +583,7 @@ class RemoteRequestHandler:
             client = clients.pop(each.client, None)
             if client is not None:
                 _release(client)
-                self._on_released(client)
+                self._events.on_released(client)
 
     def on_link_down(self, link: PeerLink) -> None:
         """Release all clients of a closed link, like clients that were sent to another broker."""
@@ -575,7 +591,7 @@ class RemoteRequestHandler:
         for client in self._clients.pop(link, {}).values():
             client.presence.is_sent_away = True
             _release(client)
-            self._on_released(client)
+            self._events.on_released(client)
 
     def on_closing(self, partition: Partition) -> None:
         """Forget a closing partition, and send the delayed replies: the broker may stop next."""

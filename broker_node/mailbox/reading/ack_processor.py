@@ -495,7 +495,7 @@ def _history_entry(row: StoredDelivery | None, ack: Ack) -> str:
         return ""
     if ack.reason:
         return ack.reason
-    has_history = ack.fence or (row is not None and not row.is_bare)
+    has_history = ack.fence or not (row is None or row.is_bare or row.has_only_tenure)
     return ack.outcome.value if has_history else ""
 
 

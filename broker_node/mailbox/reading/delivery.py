@@ -48,6 +48,22 @@ class StoredLease(msgspec.Struct, array_like=True, frozen=True):
     msg_id: int
 
 
+class Holder(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The name of a connection in the whole cluster; see holders.py."""
+
+    node: str
+    incarnation: int  # A broker numbers its clients again after a restart.
+    client: int
+
+
+class Tenure(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Which connection has a lease, and until when. The next leader continues the lease with it."""
+
+    holder: Holder
+    until_ms: int
+    msg_id: int  # One of its messages, which tells the ordinary leases of a connection apart.
+
+
 class StoredDelivery(msgspec.Struct, array_like=True):
     """A DELIVERY row. Stored as a msgpack array: append fields with defaults."""
 
@@ -69,12 +85,20 @@ class StoredDelivery(msgspec.Struct, array_like=True):
     index: int = 0  # The position in that lease, which a cumulative ACK needs.
     dead: str = ""  # For a dead letter that waits for its move: the reason.
     is_ahead: bool = False  # The group has reached the message ahead of its position.
+    tenure: Tenure | None = None  # Set in a cluster, while a connection has the message.
 
     @property
     def is_bare(self) -> bool:
         """Whether the row has only a count and a pause: no lease, task, limits or history."""
         bare = StoredDelivery(self.tier, self.count, due_ms=self.due_ms, is_ahead=self.is_ahead)
         return self == bare
+
+    @property
+    def has_only_tenure(self) -> bool:
+        """Whether the row would be bare without its ordinary lease."""
+        if self.tenure is None:
+            return False
+        return msgspec.structs.replace(self, tenure=None, index=0).is_bare
 
 
 class WorkerVersion(NamedTuple):
@@ -113,6 +137,9 @@ class Lease(msgspec.Struct, eq=False, weakref=True):
     reply_to: bytes = b""
     worker: str = ""  # The name of the client, which the attempts of tasks record.
     release: WorkerVersion = NO_RELEASE
+    tenure: Tenure | None = None  # As its rows have it.
+    is_sent: bool = False  # Its messages have left for the client.
+    is_inherited: bool = False  # An earlier partition has begun it, and no worker has renewed it.
 
     def held_deliveries(self) -> list[Delivery]:
         """Return the deliveries that have not ended, and have not passed to another lease."""

@@ -152,14 +152,18 @@ class FetchBatch:
     def when_durable(self, mailbox: Mailbox, done: FetchDone) -> FetchDone:
         """Return `done`, wrapped to wait for the commit if the batch needs one."""
         if not self.messages or not self.needs_commit:
+            self.lease.is_sent = True
             return done
 
         def reply(_: Mq9Error | None, messages: list[Fetched]) -> None:
             self.params.on_leased(messages)
-            mailbox.after_ack_commit(partial(_reply, done, messages))
+            mailbox.after_ack_commit(partial(_reply, done, self.lease, messages))
 
         return reply
 
 
-def _reply(done: FetchDone, messages: list[Fetched], failure: Mq9Error | None) -> None:
+def _reply(
+    done: FetchDone, lease: Lease, messages: list[Fetched], failure: Mq9Error | None
+) -> None:
+    lease.is_sent = failure is None
     done(failure, messages if failure is None else [])

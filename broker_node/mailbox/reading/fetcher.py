@@ -333,6 +333,7 @@ class Fetcher:
             started_ms=now_ms,
             request=client_key(params.request),
             window=window.name,
+            is_sent=True,
         )
         messages = [Fetched(NORMAL, msg_id, message, 1)]
         group.lease_new(lease, messages)

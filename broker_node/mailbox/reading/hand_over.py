@@ -2,13 +2,14 @@
 
 Without these rows, a new leader forgets failed attempts and the newest leases. That is unavoidable
 after a crash, but not when the leader hands the shard over. It waits for a moment in which no
-ordinary lease exists, because such a lease ends with its connection, which the next leader does not
-know.
+ordinary lease exists, because such a lease ends with its connection, which may close before the
+next leader has found it.
 
 Many busy slots never have such a moment together. So after PATIENCE_S, their ordinary leases become
 lasting (leases.py), long leases continue too, and queue groups of v1 clients pause. If a worker
-then stops, its messages return when its lease expires. If there is still no such moment, the
-cluster stores the deliveries as they are (cluster/membership/hand_overs.py).
+stops before the next leader has found it, its messages return when its lease expires. If there is
+still no such moment, the cluster stores the deliveries as they are
+(cluster/membership/hand_overs.py).
 
 If there are many leases, their rows are stored ahead, in steps, while clients are still served
 (docs/design/cluster.md#hand-over).
@@ -29,7 +30,7 @@ from broker_node.mailbox.reading.leases import Leases
 from broker_node.mailbox.reading.repeated_fetches import request_key
 from mq9.limits import ACK_WAIT_MS_MAX
 
-# Longer leases delay a hand-over: the next leader would not notice soon that a worker has stopped.
+# Longer leases delay a hand-over: the next leader may not notice soon that a worker has stopped.
 LEASE_S_MAX: Final = 60.0
 # Clients wait while the next leader loads the rows. These are the limits for one slot and for many.
 DELIVERIES_MAX: Final = 10_000

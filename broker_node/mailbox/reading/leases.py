@@ -2,13 +2,16 @@
 
 Kinds of leases
 ===============
-An *ordinary* lease exists only in memory, and ends with its connection.
+An *ordinary* lease ends with its connection. On a single server, it exists only in memory.
 
 A *fenced* lease has a fencing token. It gets one DELIVERY row for each message that it still holds
 after STORE_AFTER_S, so that messages which are processed quickly need no row. It continues for
-RECONNECT_S after its connection has closed, and after a restart or a change of leader, so that its
-worker can return. If the reply to the FETCH was lost, no worker has the messages and nobody
-returns: the lease then ends when the FETCH is repeated (repeated_fetches.py).
+RECONNECT_S after its connection has closed, also by a restart, so that its worker can return. If the
+reply to the FETCH was lost, no worker has the messages and nobody returns: the lease then ends when
+the FETCH is repeated (repeated_fetches.py).
+
+In a cluster, a connection can outlive the leader. So leases of both kinds are stored there, with
+their *tenure*: their connection and their end. The next leader finds the connection (holders.py).
 
     event                           ordinary lease     fenced lease
     the FETCH returns messages      in memory          in memory, then stored; for tasks, stored
@@ -16,7 +19,8 @@ returns: the lease then ends when the FETCH is repeated (repeated_fetches.py).
     the connection closes           ends               ends after RECONNECT_S, or when it expires
     a broker ends the connection,   ends               ends after RECONNECT_S
       or loses its link
-    the broker restarts             ends               ends after RECONNECT_S
+    the client's broker restarts    ends               ends after RECONNECT_S
+    the leader changes              continues          continues
     the connection moves            continues          continues
     the shard is handed over        becomes lasting    continues on the next leader (hand_over.py)
     the worker sends `working`      -                  starts again, on the worker's connection
@@ -57,6 +61,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import groupby
 from typing import Final, Protocol
 
@@ -83,6 +88,7 @@ from broker_node.mailbox.reading.delivery import (
     Lease,
     StoredDelivery,
     StoredLease,
+    Tenure,
 )
 from broker_node.mailbox.reading.fair_index import has_keys_after
 from broker_node.mailbox.reading.group import Group
@@ -91,6 +97,7 @@ from broker_node.mailbox.reading.key_turns import reach_stored
 from broker_node.mailbox.reading.repeated_fetches import (
     RepeatedFetches,
     is_same_client,
+    names_request,
     request_key,
 )
 from broker_node.mailbox.writing.replaced import end_replaced
@@ -105,7 +112,7 @@ from mq9.protocol.message import Fetched
 
 EXPIRED: Final = "the lease expired"
 DISCONNECTED: Final = "the worker disconnected"
-# A fenced lease is stored at this age. A crash loses the younger ones.
+# A lease is stored at this age. A crash loses the younger ones.
 STORE_AFTER_S: Final = 1.0
 
 # One ACK moves this many dead letters at once, and one timer ends this many attempts. The rest
@@ -114,6 +121,8 @@ FAILURES_PER_TURN: Final = internal_bound("mailbox.leases.failures_per_turn", 20
 # Times that are closer than this count as equal: the wall clock and the monotonic clock are read a
 # moment apart, and one of them is rounded.
 _SAME_TIME_S: Final = 0.01
+# The end of a tenure is rounded up to this step, so that frequent renewals rarely write rows.
+_END_STEP_MS: Final = 1000
 _PRUNE_SIZE_MIN: Final = 8  # Most connections use fewer groups; see `_ConnectionGroups`.
 _row_decoder: Final = msgspec.msgpack.Decoder(StoredDelivery)
 
@@ -178,11 +187,12 @@ class Leases:
         self.mailboxes = groups.reader.mailboxes
         self.groups_of: dict[ConnectionId, _ConnectionGroups] = {}
         self._groups = groups
+        self._holders = self.mailboxes.owner.holders
         self._wake = wake
         self._on_missed = on_missed
         self._events = events
         self._repeated: RepeatedFetches[Lease] = RepeatedFetches()
-        # The fenced leases that are not stored yet, with their start times, oldest first.
+        # The leases that are not stored yet, with their start times, oldest first.
         self._unstored: deque[tuple[float, Mailbox, Group, Lease]] = deque()
         # The error for the next report on a withdrawn message, by (fence, message id).
         self._withdrawn: dict[tuple[int, int], Mq9Error] = {}
@@ -206,7 +216,7 @@ class Leases:
             )
         if not lease.window:  # A window has no reply that could be lost as a whole.
             self._repeated.add(lease.request, lease)
-        if lease.fence:
+        if lease.fence or self._holders is not None:
             if not self._unstored:
                 self.mailboxes.timers.at(now_s + STORE_AFTER_S, self._store_due)
             # Drop the oldest leases if they have ended, because there is nothing to store.
@@ -269,7 +279,11 @@ class Leases:
         now_s = self.mailboxes.clock.monotonic_s()
         # Use the same sum as the timer does, so that rounding cannot make a due lease look early.
         while self._unstored and self._unstored[0][0] + STORE_AFTER_S <= now_s:
+            _, mailbox, group, lease = self._unstored[0]
             self._store_oldest()
+            if lease.held and not lease.is_sent and self._holders is not None:
+                # Its commit is slow, so it gets its tenure in a later round.
+                self._unstored.append((now_s, mailbox, group, lease))
         if self._unstored:
             self.mailboxes.timers.at(self._unstored[0][0] + STORE_AFTER_S, self._store_due)
 
@@ -280,7 +294,26 @@ class Leases:
             return
         if lease.timer is None:
             self._set_timer(mailbox, group, lease)
-        self._store_held(mailbox, group, lease)
+        if self._update_tenure(mailbox, group, lease) or lease.fence:
+            self._store_held(mailbox, group, lease)
+
+    def _update_tenure(self, mailbox: Mailbox, group: Group, lease: Lease) -> bool:
+        """Set the tenure of a lease. Return whether it has changed, so that its rows must too."""
+        holder = None if self._holders is None else self._holders.name(lease.owner)
+        if holder is None or not _needs_tenure(group, lease):
+            return False
+        # A failed commit would end the leases of all workers, which a tenure is not worth.
+        if not mailbox.backend.is_writable or self.mailboxes.storage_failure:
+            return False
+        clock, known = self.mailboxes.clock, lease.tenure
+        # The row of a task is staged before its lease begins.
+        left_ms = lease.length_ms
+        if lease.deadline_s:
+            left_ms = round((lease.deadline_s - clock.monotonic_s()) * 1000)
+        until_ms = -(-(clock.wall_ms() + left_ms) // _END_STEP_MS) * _END_STEP_MS
+        msg_id = lease.deliveries[0].msg_id if known is None else known.msg_id
+        lease.tenure = Tenure(holder, until_ms, msg_id)
+        return lease.tenure != known
 
     def _store_held(self, mailbox: Mailbox, group: Group, lease: Lease) -> None:
         """Stage a row for each message that the lease still holds."""
@@ -288,7 +321,10 @@ class Leases:
         held = lease.held_deliveries()
         if held and mailbox.has_group(group):
             for delivery in held:
-                self.store(mailbox, group, delivery, fence=lease.fence)
+                if lease.fence:
+                    self.store(mailbox, group, delivery, fence=lease.fence)
+                else:
+                    self.store_leased(mailbox, group, delivery)
             mailbox.after_ack_commit(ignore_result)
 
     def store_new_leases(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery]) -> None:
@@ -302,12 +338,19 @@ class Leases:
         """Store all unstored leases at once, before the partition closes or is handed over."""
         while self._unstored:
             self._store_oldest()
+        # A lease lacks its tenure if it has begun during an upgrade, or while the disk was full.
+        for owner, groups in self.groups_of.items():
+            for mailbox, group in groups:
+                for lease in group.leases.get(owner, ()):
+                    if lease.tenure is None and self._update_tenure(mailbox, group, lease):
+                        self._store_held(mailbox, group, lease)
 
     def renew(
         self, mailbox: Mailbox, group: Group, lease: Lease, owner: ConnectionId, lease_ms: int
     ) -> None:
         """Start a lease again, because its worker has reported, perhaps on another connection."""
-        lease.is_deserted = False
+        lease.is_deserted = lease.is_inherited = False
+        lease.is_sent = True
         if lease.owner != owner:
             if _has_stored_end(group, lease):
                 # Rewrite the rows, so that the next leader does not use the outdated end.
@@ -322,6 +365,8 @@ class Leases:
             lease.lasting = StoredLease(now_ms + lease_ms, lease.fence)
             self._store_held(mailbox, group, lease)
         self._start_timer(mailbox, group, lease, lease_ms / 1000)
+        if self._update_tenure(mailbox, group, lease):
+            self._store_held(mailbox, group, lease)
 
     def first_lost_id(
         self, mailbox: Mailbox, group: Group, fence: int, msg_ids: Iterable[int]
@@ -471,7 +516,7 @@ class Leases:
     def end_lost(self, mailbox: Mailbox, group: Group, params: FetchParams) -> None:
         """End the lease of an earlier attempt of this FETCH, whose reply was lost."""
         lost = self._repeated.find(params.request)
-        if lost is not None and lost.owner != params.owner:
+        if lost is not None and (lost.owner != params.owner or lost.is_inherited):
             is_active = lost in group.leases.get(lost.owner, ())
             if is_active:
                 # The lease is not simply passed on, because this FETCH may ask for fewer messages.
@@ -517,10 +562,13 @@ class Leases:
         Lasting leases continue. Other fenced leases give their worker time to return.
         """
         return_s = self.mailboxes.clock.monotonic_s() + RECONNECT_S
-        for _, group in self.groups_of.get(owner, ()):
+        for mailbox, group in self.groups_of.get(owner, ()):
             for lease in list(group.leases.get(owner, ())):
                 if lease.lasting:
                     group.move_lease(lease, NO_CONNECTION)
+                    if lease.is_inherited:  # Only its connection has given it a later end.
+                        left_s = self._seconds_until(lease.lasting.until_ms)
+                        self._start_timer(mailbox, group, lease, left_s)
                 elif lease.fence:
                     # `on_disconnected` follows, and sets the timer.
                     lease.deadline_s = max(lease.deadline_s, return_s)
@@ -582,7 +630,9 @@ class Leases:
         """
         stored = [delivery for delivery in returned if delivery.msg_id in group.stored]
         for delivery in stored:
-            self.store(mailbox, group, delivery, reason=reason)
+            # As on a single server, an ordinary lease alone gives a message no history.
+            has_history = not group.stored[delivery.msg_id].has_only_tenure
+            self.store(mailbox, group, delivery, reason=reason if has_history else "")
         if stored:
             self.on_returned(mailbox, group, stored)
             mailbox.backend.commit.then(ignore_result)
@@ -662,9 +712,11 @@ class Leases:
         stored.is_ahead = delivery.msg_id > group.tiers[delivery.tier].last_delivered_id
         lease = delivery.lease
         if fence and lease is not None:
-            stored.request, stored.lease = lease.request, lease.lasting
+            if lease.tenure is None and self._holders is not None:
+                self._update_tenure(mailbox, group, lease)
+            stored.request, stored.lease, stored.tenure = lease.request, lease.lasting, lease.tenure
         else:
-            stored.request, stored.lease = b"", None
+            stored.request, stored.lease, stored.tenure, stored.index = b"", None, None, 0
         if reason:
             earlier = stored.attempts[1 - ATTEMPTS_KEPT :]  # This leaves room for the new entry.
             stored.attempts = [*earlier, (self.mailboxes.clock.wall_ms(), reason)]
@@ -684,10 +736,13 @@ class Leases:
         known = group.stored.get(delivery.msg_id)
         # A restart renumbers `delivery.index`, so keep the stored index while the lease is the
         # same.
-        index = known.index if known and known.lease == lease.lasting else delivery.index
+        index, identity = delivery.index, lease.lasting or lease.tenure
+        if known and identity and identity == (known.lease or known.tenure):
+            index = known.index
         stored = self.store(mailbox, group, delivery, fence=lease.fence)
-        if lease.lasting:
+        if lease.lasting or (lease.tenure and not lease.fence):
             stored.lease, stored.index, stored.request = lease.lasting, index, lease.request
+            stored.tenure = lease.tenure
             _put_row(mailbox, group, delivery.msg_id, stored)
 
     def restore(self, mailbox: Mailbox, rows: Iterable[Row]) -> None:
@@ -705,8 +760,8 @@ class Leases:
     ) -> None:
         """Reach the messages that have a row, and give each the state that its row records."""
         now_ms = self.mailboxes.clock.wall_ms()
-        # A lasting lease is identified by its `StoredLease`, and any other by its token.
-        leased: dict[int | StoredLease, list[Delivery]] = {}
+        # A lasting lease is identified by its `StoredLease`, and any other by its token or tenure.
+        leased: dict[int | StoredLease | Tenure, list[Delivery]] = {}
         returned: list[Delivery] = []
         for delivery in self._reach(mailbox, group, rows):
             stored = rows.get(delivery.msg_id)
@@ -717,6 +772,9 @@ class Leases:
             delivery.count = stored.count
             if stored.fence or (stored.lease and stored.lease.until_ms > now_ms):
                 leased.setdefault(stored.lease or stored.fence, []).append(delivery)
+            elif stored.tenure is not None and self._may_continue(stored.tenure):
+                stored.lease = None
+                leased.setdefault(stored.tenure, []).append(delivery)
             elif stored.dead:
                 group.delay([delivery])
                 self._events.on_waiting_letter(mailbox, group, delivery)
@@ -746,8 +804,41 @@ class Leases:
         self._repeated.add(lease.request, lease)
         # The end is known if the lease is lasting, or if the former leader has handed over.
         until_ms = stored.lease.until_ms if stored.lease else stored.due_ms
-        left_s = (until_ms - self.mailboxes.clock.wall_ms()) / 1000
+        left_s = self._seconds_until(until_ms)
         self._start_timer(mailbox, group, lease, left_s if left_s > 0 else RECONNECT_S)
+        lease.tenure, lease.is_inherited = stored.tenure, True
+        if stored.tenure is None or self._holders is None or mailbox.slot is None:
+            return
+        if not 0 <= stored.tenure.until_ms - until_ms <= _END_STEP_MS:
+            until_ms = stored.tenure.until_ms  # Otherwise this is the same end, but rounded.
+        if lease.fence and left_s <= 0:
+            # Its worker could not renew it while there was no leader.
+            until_ms = max(until_ms, self.mailboxes.clock.wall_ms() + round(RECONNECT_S * 1000))
+        on_found = partial(self._on_holder_found, mailbox, group, lease, until_ms)
+        self._holders.find(stored.tenure.holder, mailbox.slot, on_found)
+
+    def _may_continue(self, tenure: Tenure) -> bool:
+        """Whether an ordinary lease has time left, and its connection may still be open."""
+        if self._holders is None or self._holders.is_gone(tenure.holder):
+            return False
+        return self._seconds_until(tenure.until_ms) > 0
+
+    def _seconds_until(self, time_ms: int) -> float:
+        return (time_ms - self.mailboxes.clock.wall_ms()) / 1000
+
+    def _on_holder_found(
+        self, mailbox: Mailbox, group: Group, lease: Lease, until_ms: int, owner: ConnectionId
+    ) -> None:
+        """Give a restored lease its connection and its end back, if it still waits for them."""
+        if not lease.is_inherited or lease not in group.leases.get(NO_CONNECTION, ()):
+            return
+        if owner != NO_CONNECTION:
+            group.move_lease(lease, owner)
+            self.groups_of.setdefault(owner, _ConnectionGroups()).include(mailbox, group, owner)
+            self._start_timer(mailbox, group, lease, self._seconds_until(until_ms))
+        elif not (lease.fence or lease.lasting):
+            self._record_failure(mailbox, group, group.end_lease(lease), "")
+            self._wake(mailbox)
 
     def _reach(
         self, mailbox: Mailbox, group: Group, rows: dict[int, StoredDelivery]
@@ -803,6 +894,18 @@ def _put_row(mailbox: Mailbox, group: Group, msg_id: int, stored: StoredDelivery
         mailbox.backend.commit.batch.put(
             Table.DELIVERY, key, seal(key, msgspec.msgpack.encode(stored))
         )
+
+
+def _needs_tenure(group: Group, lease: Lease) -> bool:
+    """Whether the next leader must bind this lease to its connection.
+
+    A tenure for messages that never arrive would withhold them until it ends. So they must have
+    left, unless the repetition of their FETCH would end the lease.
+    """
+    if lease.fence:
+        return not lease.lasting and (lease.is_sent or names_request(lease.request))
+    # The only reader of a group gets the messages again, in order, and recognizes them.
+    return lease.is_sent and group.reader is None
 
 
 def _has_stored_end(group: Group, lease: Lease) -> bool:

@@ -43,6 +43,11 @@ def is_same_client(key: bytes, other: bytes) -> bool:
     return client == other[:_PART_BYTES] and client not in (b"", _NOBODY)
 
 
+def names_request(key: bytes) -> bool:
+    """Whether a repetition of the FETCH finds the lease with this key."""
+    return len(key) > _PART_BYTES
+
+
 def client_key(key: bytes) -> bytes:
     """Return only the client part of a key, for the leases of a window.
 
