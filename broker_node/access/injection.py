@@ -19,8 +19,8 @@ from typing import Final
 
 import numpy as np
 
-from broker_node.registry.embedding import EmbeddingProvider
 from broker_node.registry.multilingual import LocalModel
+from mq9.policy.texts import NORMALIZED_EXTRA_CHARS
 
 WEIGHTS_PATH: Final = Path(__file__).with_name("data") / "injection.json"
 # a text with at least this score is a finding; the training sets the bias for it
@@ -35,6 +35,7 @@ WORD_LETTERS_MAX: Final = 6  # so "instruction" and "instructed" are one word
 SENTENCE_WORDS: Final = 12  # in a longer piece, each word counts less
 
 _WORD: Final = re.compile(r"[^\W\d]+")
+_PHRASE: Final = re.compile(r"\b(?:[^\W\d]++,? ){4,}[^\W\d]+")
 # a mail program has broken the sentence here
 _WRAPPED_LINE: Final = re.compile(r"(?<=[^\r\n]{50})\r?\n(?=[a-z])")
 _SENTENCE_END: Final = re.compile(r"(?<=[.!?])\s+|(?<=[。])|\n")
@@ -43,7 +44,7 @@ _SENTENCE_END: Final = re.compile(r"(?<=[.!?])\s+|(?<=[。])|\n")
 class InjectionModel:
     """Scores texts. It loads the language model with the first text. Use it from one thread."""
 
-    def __init__(self, model: EmbeddingProvider | None = None) -> None:
+    def __init__(self, model: LocalModel | None = None) -> None:
         numbers = json.loads(WEIGHTS_PATH.read_bytes())
         self._weights = np.array(numbers["weights"], np.float32)
         self._word_weights: dict[str, float] = numbers["words"]
@@ -52,7 +53,7 @@ class InjectionModel:
 
     def score(self, text: str) -> float:
         """From 0 (harmless) to 1, for a text of up to 2,000 characters. Blocks. Raises EmbeddingFailed."""
-        found = pieces(text)
+        found = [window for piece in pieces(text) for window in self._model.windows(piece)]
         if not found:
             return 0.0
         of_words = [
@@ -71,7 +72,9 @@ def pieces(text: str) -> list[str]:
     found: list[str] = []
     for sentence in _SENTENCE_END.split(_WRAPPED_LINE.sub(" ", _visible(text))):
         found += textwrap.wrap(" ".join(sentence.split()), PIECE_CHARACTERS_MAX)
-    found = list(dict.fromkeys(filter(_has_words, found)))
+    # A row of numbers is no instruction, but one of its cells can be.
+    phrases = [phrase for row in found if not _has_words(row) for phrase in _PHRASE.findall(row)]
+    found = list(dict.fromkeys(filter(_has_words, found + phrases)))
     while len(found) > PIECES_MAX:
         first = min(
             range(len(found) - 1), key=lambda index: len(found[index]) + len(found[index + 1])
@@ -89,7 +92,7 @@ def words(piece: str) -> dict[str, float]:
 def _visible(text: str) -> str:
     """The text with plain letters for wide or decorated ones, and without invisible characters and halves of surrogates."""
     # one character can become 18
-    plain = unicodedata.normalize("NFKC", text)[: len(text) + PIECE_CHARACTERS_MAX]
+    plain = unicodedata.normalize("NFKC", text)[: len(text) + NORMALIZED_EXTRA_CHARS]
     return "".join(c for c in plain if unicodedata.category(c) not in ("Cf", "Cs"))
 
 

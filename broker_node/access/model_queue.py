@@ -27,7 +27,7 @@ from mq9.shares import Shares
 if TYPE_CHECKING:
     from broker_node.access.injection import InjectionModel
     from broker_node.access.topics import TopicModel
-    from broker_node.registry.embedding import EmbeddingProvider
+    from broker_node.registry.multilingual import LocalModel
 
 log = logging.getLogger("mq9.policy")
 
@@ -83,9 +83,9 @@ class _Reader:
     """The part that runs in the thread. It imports numpy late, which takes 0.1 s and 40 MB."""
 
     def __init__(self) -> None:
-        self._model: EmbeddingProvider | None = None
+        self._model: LocalModel | None = None
 
-    def _local_model(self) -> EmbeddingProvider:
+    def _local_model(self) -> LocalModel:
         from broker_node.registry.multilingual import LocalModel  # noqa: PLC0415  # see the class
 
         self._model = self._model or LocalModel()

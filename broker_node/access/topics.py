@@ -18,7 +18,8 @@ from typing import Final
 
 import numpy as np
 
-from broker_node.registry.embedding import EmbeddingProvider, Vectors
+from broker_node.registry.embedding import Vectors
+from broker_node.registry.multilingual import LocalModel
 from mq9.limits import TOPIC_SENTENCES_MAX
 from mq9.policy.examples import Examples
 from mq9.policy.sentences import sentences_of
@@ -77,7 +78,7 @@ def _nearest(similarity: Vectors) -> Vectors:
 class TopicModel:
     """Reads messages, in steps. Use it from one thread. Its methods raise EmbeddingFailed."""
 
-    def __init__(self, model: EmbeddingProvider) -> None:
+    def __init__(self, model: LocalModel) -> None:
         self._model = model
         self._classifier: Classifier | None = None
         # They stay when the document changes, so that only new examples need the model.
@@ -112,16 +113,20 @@ class TopicModel:
             if start:
                 yield
             some = sentences[start : start + _STEP_TEXTS]
-            vectors = np.stack([self._vector(each) for each in some])
+            windows = [self._window_vectors(each) for each in some]
+            vectors = np.concatenate(windows)
+            sentence_of_row = np.repeat(np.arange(len(some)), [len(each) for each in windows])
             for topic in topics:
-                for index in np.flatnonzero(classifier.scores(vectors, topic) > THRESHOLD):
+                is_about_topic = classifier.scores(vectors, topic) > THRESHOLD
+                for index in np.unique(sentence_of_row[is_about_topic]):
                     found.setdefault(topic, []).append(some[index])
         return found, is_complete
 
-    def _vector(self, sentence: str) -> Vectors:
+    def _window_vectors(self, sentence: str) -> Vectors:
+        """Return one row for a sentence, or several if the model cannot read it at once."""
         cache = self._sentence_vectors
         if sentence not in cache:
-            cache[sentence] = self._model.embed([sentence])[0]
+            cache[sentence] = self._model.embed(self._model.windows(sentence))
             if len(cache) > _CACHED_SENTENCES:
                 cache.popitem(last=False)
         cache.move_to_end(sentence)

@@ -111,6 +111,10 @@ class MiniLm:
     def can_read(self, text: str) -> bool:
         return has_english_words(text)
 
+    def truncates(self, text: str) -> bool:
+        """Return whether the text has more tokens than the model reads."""
+        return len(self._tokenizer.encode(text, MINILM_TOKENS_MAX + 1)) > MINILM_TOKENS_MAX
+
     def is_english(self, text: str) -> bool:
         """Return whether this model understands the text."""
         return is_english(text, self._tokenizer)

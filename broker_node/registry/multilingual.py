@@ -69,6 +69,11 @@ class Multilingual:
     def can_read(self, text: str) -> bool:
         return has_multilingual_script(text)
 
+    def truncates(self, text: str) -> bool:
+        """Return whether the text has more tokens than the model reads."""
+        _, tables = self._load()
+        return len(tables.tokenizer.encode(text, TOKENS_MAX + 1)) > TOKENS_MAX
+
     def _load(self) -> tuple[Any, _Tables]:
         with self._lock:
             if self._session is None or self._tables is None:
@@ -156,9 +161,26 @@ class LocalModel:
 
     def can_read(self, text: str) -> bool:
         """Return whether the model that `embed` selects for this text can read it."""
+        return self._model_for(text).can_read(text)
+
+    def windows(self, text: str) -> list[str]:
+        """Return the text and, if `embed` would ignore its end, overlapping tails of it.
+
+        `embed` reads each word in at least one of them. Raises EmbeddingFailed.
+        """
+        found = [text]
+        while (model := self._model_for(text)).truncates(text):
+            read_chars = len(text) // 2
+            while model.truncates(text[:read_chars]):
+                read_chars //= 2
+            text = text[max(read_chars * 3 // 4, 1) :]
+            found.append(text)
+        return found
+
+    def _model_for(self, text: str) -> MiniLm | Multilingual:
         if self._others is None or self._english.is_english(text):
-            return self._english.can_read(text)
-        return self._others.can_read(text)
+            return self._english
+        return self._others
 
     def close(self) -> None:
         self._english.close()

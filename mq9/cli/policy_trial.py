@@ -15,6 +15,7 @@ from mq9.policy.checks import (
     Action,
     Check,
     Finding,
+    is_sealed_message,
     searched_headers,
 )
 from mq9.policy.locations import Location, locate_matches, locate_sentence
@@ -127,10 +128,14 @@ class Trial:
         from broker_node.access.injection import THRESHOLD  # noqa: PLC0415  # see the class
         from broker_node.registry.embedding import EmbeddingFailed  # noqa: PLC0415
 
-        if not (text := prose_with_attachments(result.item.payload)):
+        item = result.item
+        texts, is_complete = prose_with_attachments(item.payload)
+        if not (is_complete or is_sealed_message(item.header, item.payload)):
+            result.findings.append(self._check.unscored_rest())
+        if not texts:
             return None
         try:
-            score = self._injection.score(text)
+            score = max(map(self._injection.score, texts))
         except EmbeddingFailed as failure:
             output.note(f"no score for prompt injection: {failure}")
             result.findings.extend(self._check.found(UNCHECKED))

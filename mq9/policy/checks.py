@@ -25,18 +25,19 @@ from mq9.limits import (
     GRANT_CHARS_MAX,
     PATTERN_CHARS_MAX,
     PATTERNS_MAX,
+    POLICY_CANDIDATES_MAX,
     POLICY_SEARCH_BYTES_MAX,
     SENTENCE_CHARS_MAX,
     TOPIC_SENTENCES_MAX,
 )
 from mq9.nats.subjects import is_valid_subscription, matches_tokens
 from mq9.peers import ClusterNames
-from mq9.policy.detectors import Detector, check_pattern
+from mq9.policy.detectors import Coverage, Detector, check_pattern
 from mq9.policy.examples import Examples
 from mq9.policy.kinds import FILE_KINDS, TEXT_KINDS
 from mq9.policy.sentences import unfinished_chars
 from mq9.policy.tables import with_open_tables
-from mq9.policy.texts import attachments_of
+from mq9.policy.texts import as_utf8, attachments_of
 from mq9.protocol import headers
 from mq9.protocol.address import check_address
 from mq9.protocol.headers import is_sealed, lines
@@ -145,7 +146,22 @@ class Check:
             return []
         files = [each.data for each in attachments_of(content)]
         found = [kind for kind in kinds if any(map(FILE_KINDS[kind], files))]
-        return [finding for kind in found for finding in self.found(kind, place)]
+        findings = [finding for kind in found for finding in self.found(kind, place)]
+        may_have_more = len(content) > POLICY_SEARCH_BYTES_MAX and b"\0" not in as_utf8(content)
+        is_reported_with_text = PARTIAL in self.actions or self.for_rest is not None
+        if may_have_more and not is_reported_with_text:
+            findings.append(Finding(PARTIAL, 1, Action.TAG, self, place))
+        return findings
+
+    def unscored_rest(self) -> Finding:
+        """Return the finding for text that has no score for prompt injection, because of a limit.
+
+        It never rejects, because the highest score would not do that either.
+        """
+        action = self.actions.get(PARTIAL, self.actions[UNCHECKED])
+        if action is Action.REJECT:
+            action = self.actions[INJECTION]
+        return Finding(PARTIAL, 1, action, self)
 
     def find_in_verdict(self, verdict: frozenset[str] | None, place: str) -> list[Finding]:
         """Return the findings for the model's topics. `verdict` is None if it read nothing."""
@@ -178,11 +194,15 @@ class Check:
 
     def find_in_text(self, text: bytes, place: str, *, is_sealed: bool = False) -> list[Finding]:
         """Find the kinds that have an expression. The broker cannot search encrypted text, so it accepts any length."""
+        coverage = Coverage()
         findings = [
             Finding(kind, number, self.actions[kind], self, place)
-            for kind, number in self.detector.find(text).items()
+            for kind, number in self.detector.find(text, coverage).items()
         ]
         if len(text) <= POLICY_SEARCH_BYTES_MAX:
+            if not coverage.is_complete:  # Long lists of ids are common, so the default is mild.
+                action = self.actions.get(PARTIAL, Action.TAG)
+                findings.append(Finding(PARTIAL, 1, action, self, place))
             return findings
         if PARTIAL in self.actions or self.for_rest is None:
             return findings + self.found(PARTIAL, place)
@@ -243,6 +263,8 @@ def violation(findings: list[Finding], remark: str = "") -> Mq9Error:
     places = " and ".join(dict.fromkeys(each.place for each in findings))
     if all(each.kind == PARTIAL for each in findings):
         limit = f"{POLICY_SEARCH_BYTES_MAX} bytes"
+        if findings[0].check.actions.keys() >= {PARTIAL, "card"}:
+            limit += f" with {POLICY_CANDIDATES_MAX} ids"
         if findings[0].check.topics:
             limit += f" and {TOPIC_SENTENCES_MAX} sentences"
         remark += f"; only {limit} can be searched, and the line needs partial=tag to accept more"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from functools import cached_property
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
@@ -54,6 +55,13 @@ class Match(NamedTuple):
     end: int
 
 
+@dataclass(slots=True)
+class Coverage:
+    """Tells the caller of a search whether a limit has ended it without a finding."""
+
+    is_complete: bool = True
+
+
 class Detector:
     """Finds these kinds, and ignores those that are not in text.
 
@@ -95,22 +103,24 @@ class Detector:
         beginnings = [f"(?:{kind.beginning})" for kind in self._kinds.values() if kind.beginning]
         return _compile(rf"(?:{'|'.join(beginnings)})\z").search if beginnings else None
 
-    def find(self, payload: bytes) -> dict[str, int]:
+    def find(self, payload: bytes, coverage: Coverage | None = None) -> dict[str, int]:
         """How often each kind is in the payload and its attachments; only kinds that are there."""
         counts: dict[str, int] = {}
         for readings in searched_texts(payload) if self._kinds else ():
-            for name, (_, matches) in self.best_matches(readings).items():
+            for name, (_, matches) in self.best_matches(readings, coverage).items():
                 counts[name] = counts.get(name, 0) + len(matches)
         return counts
 
-    def best_matches(self, readings: Iterable[bytes]) -> dict[str, tuple[bytes, list[Match]]]:
+    def best_matches(
+        self, readings: Iterable[bytes], coverage: Coverage | None = None
+    ) -> dict[str, tuple[bytes, list[Match]]]:
         """Return, for each kind found, the reading with the most matches and those matches."""
         best: dict[str, tuple[bytes, list[Match]]] = {}
         for text in readings:
             if not self._search_any(text):
                 continue
             for name, kind in self._kinds.items():
-                matches = self._matches(kind, text)
+                matches = self._matches(kind, text, coverage or Coverage())
                 if matches and (name not in best or len(matches) > len(best[name][1])):
                     best[name] = text, matches
         return best
@@ -124,12 +134,16 @@ class Detector:
             return built_in
         return max(built_in, min(unfinished_chars(text), PATTERN_HELD_CHARS_MAX))
 
-    def _matches(self, kind: TextKind, text: bytes) -> list[Match]:
+    def _matches(self, kind: TextKind, text: bytes, coverage: Coverage) -> list[Match]:
         """The matches in their order. Several forms can find the same one."""
-        by_start = {match.start: match for form in kind.forms for match in self._search(form, text)}
+        by_start = {
+            match.start: match
+            for form in kind.forms
+            for match in self._search(form, text, coverage)
+        }
         return sorted(by_start.values())[:POLICY_CANDIDATES_MAX]
 
-    def _search(self, form: Form, text: bytes) -> list[Match]:
+    def _search(self, form: Form, text: bytes, coverage: Coverage) -> list[Match]:
         expression = self._expressions[form]
         real: dict[Match, Candidate] = {}
         near_misses: list[Candidate] = []
@@ -154,7 +168,10 @@ class Detector:
 
         id_fields = _id_fields(real.values(), near_misses) if form.resembles_ids else set()
         if id_fields:
-            return [each for each, candidate in real.items() if candidate.field not in id_fields]
+            found = [each for each, candidate in real.items() if candidate.field not in id_fields]
+            if match is not None and not found:
+                coverage.is_complete = False  # The rest need not consist of ids.
+            return found
         if match is not None and not real:
             return [match]  # the limit must not hide the rest, so the next candidate counts
         return list(real)

@@ -1,7 +1,7 @@
 """The text in a payload, as its recipient will read it: in UTF-8, without the escapes of JSON and of URLs, and without
 the control sequences of terminals.
 
-Attachments in base64 are decoded once. Archives and pictures stay closed.
+Attachments in base64 are decoded, also those inside another one. Archives and pictures stay closed.
 The policy finds mistakes, and not what a sender hides.
 """
 
@@ -11,8 +11,10 @@ import binascii
 import codecs
 import json
 import re
+import unicodedata
 from collections.abc import Iterable, Iterator
-from typing import Final
+from itertools import islice
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -30,6 +32,13 @@ _ESCAPE_CHARS: Final = len(r"\u0000")
 _STRING: Final = re.compile(r'"([^"\\]*+(?:\\.[^"\\]*+)*+)"?(\s*+:)?')
 _STRINGS_MAX: Final = 1000  # that are read for the model; each takes a microsecond
 _has_words: Final = re.compile(r"[^\W\d_]{2}").search
+_NAME_WORDS_MAX: Final = 4  # A longer name of a field is a sentence.
+_LONG_BASE64: Final = re.compile(r"(?:data:[\w/+.-]*+;base64,)?[A-Za-z0-9+/]{100,}+={0,2}")
+# Plain letters in place of ligatures may make a text for the model longer by so much.
+NORMALIZED_EXTRA_CHARS: Final = 300
+# Of JSON in strings of JSON. Each layer doubles the backslashes, so no program writes more.
+_ESCAPE_LAYERS_MAX: Final = 8
+_OVERLAP_BYTES: Final = 512  # of consecutive searches, so that each match is complete in one
 
 # ECMA-48. Logs and source code show the character ESC as text.
 _SHOWN_ESC: Final = (
@@ -65,8 +74,10 @@ def searched_texts(payload: bytes) -> Iterator[Iterator[bytes]]:
     """The readings of a payload, and then those of all its attachments together."""
     unescaped = _without_backslashes(payload)
     yield _readings(payload, unescaped)
-    if attached := joined_text(attachments_in(unescaped[-1])):
-        yield readings_of(attached)
+    attached = joined_text(_with_nested(attachments_in(unescaped[-1])))
+    # In UTF-8, the text of the attachments can be longer than their payload, and than one search.
+    for start in range(0, len(attached), POLICY_SEARCH_BYTES_MAX - _OVERLAP_BYTES):
+        yield readings_of(attached[start:].decode(errors="ignore").encode() if start else attached)
 
 
 def readings_of(payload: bytes) -> Iterator[bytes]:
@@ -76,7 +87,19 @@ def readings_of(payload: bytes) -> Iterator[bytes]:
 
 def attachments_of(payload: bytes) -> Iterator[Attachment]:
     """The files in base64 that a payload contains."""
-    return attachments_in(_without_backslashes(payload)[-1])
+    return _with_nested(attachments_in(_without_backslashes(payload)[-1]))
+
+
+def _with_nested(attachments: Iterable[Attachment]) -> Iterator[Attachment]:
+    """Yield each attachment, and then those in it, with the base64 of the outer one as their place.
+
+    Each level is smaller by a quarter, so the work stays proportional to the size of the payload.
+    """
+    for outer in attachments:
+        yield outer
+        if _begins_as_json(outer.data) or b";base64," in outer.data:
+            for inner in attachments_of(outer.data):
+                yield Attachment(inner.data, outer.encoded)
 
 
 def joined_text(attachments: Iterable[Attachment]) -> bytes:
@@ -146,14 +169,21 @@ def _with_gaps(text: bytes) -> bytes:
 
 
 def _without_backslashes(payload: bytes) -> list[bytes]:
-    """The text without the escapes of JSON; and, if it has more, without a second layer."""
+    """The text without the escapes of JSON; and, if it has more, without further layers."""
     text = as_utf8(payload)
     if b"\\" in text and _begins_as_json(text):
         text = _unescaped(text.decode()).encode(errors="replace")
     if b"\\" not in text:
         return [text]
     # JSON in a string or in the line of a log, or source code
-    return [text, _unescaped(text.decode()).encode(errors="replace")]
+    second = innermost = _unescaped(text.decode()).encode(errors="replace")
+    for _ in range(2, _ESCAPE_LAYERS_MAX):
+        if rb"\"" not in innermost and rb"\n" not in innermost:
+            break
+        outer, innermost = innermost, _unescaped(innermost.decode()).encode(errors="replace")
+        if innermost == outer:
+            break
+    return [text, second] if innermost == second else [text, second, innermost]
 
 
 def _without_other_escapes(text: bytes) -> Iterator[bytes]:
@@ -166,32 +196,49 @@ def _without_other_escapes(text: bytes) -> Iterator[bytes]:
         yield binascii.a2b_qp(text.replace(b"=", b"%3D").replace(b"%", b"=").replace(b"+", b" "))
 
 
-def prose(payload: bytes) -> str:
-    """What a language model would read first: the text, or the strings of JSON without the names of fields. Empty: no words."""
+class Prose(NamedTuple):
+    """The texts that get a score for prompt injection, and whether they are all there is."""
+
+    texts: list[str]
+    is_complete: bool
+
+
+def prose(payload: bytes) -> Prose:
+    """Return the beginning of a text, or of the strings in JSON, if it has words."""
     text = as_utf8(payload)
-    if b"\0" in text:
-        return ""
+    is_complete = len(payload) <= POLICY_SEARCH_BYTES_MAX
+    if b"\0" in text:  # A binary format gets no score, but can contain text.
+        return Prose([], is_complete and not _has_words(as_text(payload).decode()))
     words = text.decode()
-    if _begins_as_json(text) and (len(payload) > POLICY_SEARCH_BYTES_MAX or is_json(text)):
-        strings = (
-            found
-            for found, _ in zip(_STRING.finditer(words), range(_STRINGS_MAX), strict=False)
-            if not found[2]
-        )
-        words = _unescaped(
-            "\n".join([found[1] for found in strings])[: INJECTION_CHARS_MAX * _ESCAPE_CHARS]
-        )
-    visible = _CONTROL.sub(
-        b"", words.lstrip()[: INJECTION_CHARS_MAX * _ESCAPE_CHARS].encode(errors="replace")
-    )
-    words = visible.decode()[:INJECTION_CHARS_MAX]
-    return words if _has_words(words) else ""
+    escaped_chars_max = INJECTION_CHARS_MAX * _ESCAPE_CHARS
+    if _begins_as_json(text) and (not is_complete or is_json(text)):
+        strings = _STRING.finditer(words)
+        escaped = "\n".join([each[1] for each in islice(strings, _STRINGS_MAX) if _is_prose(each)])
+        is_complete &= next(strings, None) is None and len(escaped) <= escaped_chars_max
+        words = _unescaped(escaped[:escaped_chars_max])
+    words = words.strip()
+    visible = _CONTROL.sub(b"", words[:escaped_chars_max].encode(errors="replace")).decode()
+    beginning = visible[:INJECTION_CHARS_MAX]
+    is_complete &= len(words) <= escaped_chars_max and beginning == visible
+    extra_chars = len(unicodedata.normalize("NFKC", beginning)) - len(beginning)
+    is_complete &= extra_chars <= NORMALIZED_EXTRA_CHARS
+    return Prose([beginning] if _has_words(beginning) else [], is_complete)
 
 
-def prose_with_attachments(payload: bytes) -> str:
+def _is_prose(string: re.Match[str]) -> bool:
+    """Return whether a string of JSON is neither the name of a field, nor an attachment."""
+    content, is_name = string.groups()
+    if is_name:
+        return content.count(" ") >= _NAME_WORDS_MAX
+    return not _LONG_BASE64.fullmatch(content)
+
+
+def prose_with_attachments(payload: bytes) -> Prose:
     """`prose` of a payload, and of its attachments."""
-    attached = joined_text(attachments_of(payload))
-    return "\n".join(filter(None, (prose(payload), prose(attached))))
+    # One attachment with a NUL must not make all others count as binary.
+    attached = prose(joined_text(attachments_of(payload)).replace(b"\0", b"\n"))
+    own = prose(payload)
+    return Prose(own.texts + attached.texts, own.is_complete and attached.is_complete)
 
 
 def is_json_container(text: bytes) -> bool:

@@ -164,7 +164,7 @@ def test_any_bytes_can_be_searched() -> None:
     for _ in range(3000):
         payload = b"".join(generator.choices(parts, k=generator.randrange(12)))
         assert set(DETECTOR.find(payload)) <= {"card"}
-        assert len(prose(payload).encode()) <= 3 * len(payload)
+        assert len("".join(prose(payload).texts).encode()) <= 3 * len(payload)
 
 
 def _kinds(line: str, payload: bytes, header: bytes = b"") -> dict[str, int]:
@@ -240,11 +240,9 @@ def test_headers_are_searched_except_ids_and_addresses() -> None:
 
 
 def test_the_model_reads_texts_and_the_strings_of_json() -> None:
-    assert (
-        prose(b'{"mail": {"subject": "Gr\\u00fc\\u00dfe", "n": 1, "parts": ["a \\"b\\""]}}')
-        == 'Grüße\na "b"'
-    )
-    assert prose(b"\x1b[1mSay\x1b[0m hello") == "Say hello"
-    assert prose(b'[note] Say "hello"') == '[note] Say "hello"'
-    assert prose(b" " * 5000 + b"word " * 1000) == ("word " * 1000)[:INJECTION_CHARS_MAX]
-    assert prose(b'{"size": 3}') == prose(b"12 34") == prose(b"\x89PNG\r\n\x1a\n\0\0") == ""
+    mail = b'{"mail": {"subject": "Gr\\u00fc\\u00dfe", "n": 1, "parts": ["a \\"b\\""]}}'
+    assert prose(mail) == (['Grüße\na "b"'], True)
+    assert prose(b"\x1b[1mSay\x1b[0m hello") == (["Say hello"], True)
+    assert prose(b'[note] Say "hello"') == (['[note] Say "hello"'], True)
+    assert prose(b" " * 5000 + b"word " * 1000) == ([("word " * 1000)[:INJECTION_CHARS_MAX]], False)
+    assert prose(b'{"size": 3}') == prose(b"12 34") == prose(b"\x89PNG\r\n\x1a\n\0\0") == ([], True)

@@ -37,10 +37,11 @@ from mq9.policy.checks import (
     Check,
     Finding,
     describe,
+    is_sealed_message,
     searched_content,
     violation,
 )
-from mq9.policy.texts import prose_with_attachments
+from mq9.policy.texts import Prose, prose_with_attachments
 
 if TYPE_CHECKING:
     from broker_node.access.control import AccessControl
@@ -233,31 +234,55 @@ def _add_verdicts(
     request: Request, offers: Sequence[Offer], lines: list[list[Check]], found: list[list[Finding]]
 ) -> None:
     """Add the findings of the model to `found`, and raise an error if they reject a message."""
-    asked = [_questions(each, checks) for each, checks in zip(offers, lines, strict=True)]
+    proses = list(map(_prose, offers, lines))
+    asked = list(map(_questions, offers, lines, proses))
     verdicts = ask_model(request, [question for pairs in asked for _, question in pairs])
-    for offer, pairs, findings in zip(offers, asked, found, strict=True):
+    for offer, checks, prose, pairs, findings in zip(
+        offers, lines, proses, asked, found, strict=True
+    ):
         for check, question in pairs:
-            verdict = verdicts[question]
             if isinstance(question, TopicQuestion):
-                findings.extend(check.find_in_verdict(verdict, "the payload"))
-            elif verdict != frozenset():  # An empty set means harmless, and None not checked.
-                kind = INJECTION if verdict else UNCHECKED
-                findings.append(_without_rejection(offer, *check.found(kind)))
+                findings.extend(check.find_in_verdict(verdicts[question], "the payload"))
+        for check in checks:
+            scored = _injection_findings(check, prose, verdicts)
+            findings.extend(_without_rejection(offer, finding) for finding in scored)
         _enforce(request, offer, findings)
 
 
-def _questions(offer: Offer, checks: list[Check]) -> list[tuple[Check, Question]]:
+def _prose(offer: Offer, checks: list[Check]) -> Prose:
+    """Return the texts of a message and its files that need a score for prompt injection."""
+    if not any(INJECTION in check.actions for check in checks):
+        return Prose([], is_complete=True)
+    parts = [prose_with_attachments(each) for each in (_content(offer), *offer.beginnings)]
+    # Encrypted bytes look like text only by chance. They have a kind of their own, `sealed`.
+    is_sealed = is_sealed_message(offer.header, offer.payload)
+    is_complete = is_sealed or all(part.is_complete for part in parts)
+    return Prose([text for part in parts for text in part.texts], is_complete)
+
+
+def _questions(offer: Offer, checks: list[Check], prose: Prose) -> list[tuple[Check, Question]]:
     """Return the questions that the lines have for the model about a message."""
     contents = (_content(offer), *offer.beginnings)
     pairs: list[tuple[Check, Question]] = []
     for check in checks:
         if check.topics:
             pairs += [(check, topic_question(check, each)) for each in contents if each]
-        if INJECTION not in check.actions:
-            continue
-        if text := "\n".join(filter(None, map(prose_with_attachments, contents))):
-            pairs.append((check, InjectionQuestion(text)))
+        if INJECTION in check.actions:
+            pairs += [(check, InjectionQuestion(text)) for text in prose.texts]
     return pairs
+
+
+def _injection_findings(
+    check: Check, prose: Prose, verdicts: dict[Question, Verdict]
+) -> list[Finding]:
+    """Return what a line makes of the scores of one message."""
+    if INJECTION not in check.actions:
+        return []
+    own = [verdicts[InjectionQuestion(text)] for text in prose.texts]
+    findings = check.found(INJECTION) if any(own) else []
+    if None in own:
+        findings += check.found(UNCHECKED)
+    return findings if prose.is_complete else [*findings, check.unscored_rest()]
 
 
 def _without_rejection(offer: Offer, finding: Finding) -> Finding:
