@@ -102,6 +102,10 @@ LAME_DUCK_CLOSE_S: Final = 30.0
 # --- Access ---------------------------------------------------------------------------------------
 #: half a command of the meta service
 ACCESS_DOCUMENT_BYTES_MAX: Final = 256 * 1024
+#: of a file that is read whole, such as settings or cards, and of one line of standard input
+TEXT_FILE_BYTES_MAX: Final = 64 * 1024 * 1024
+#: of a file with a token, a password or NATS credentials: the longest CONNECT fits in any encoding
+SECRET_FILE_BYTES_MAX: Final = 64 * 1024
 #: credentials of users; the broker reads all of them in 0.2 s
 IDENTITIES_MAX: Final = 10_000
 # one credential with the groups of its user
@@ -191,7 +195,7 @@ TOPIC_SENTENCES_MAX: Final = 500
 PATTERN_HELD_CHARS_MAX: Final = 64
 #: parts of live output that wait for the content policy; a sentence has fewer tokens
 OUTPUT_HELD_PARTS_MAX: Final = 256
-#: of a message that the model reads, in about 70 ms
+#: of a message that the model reads, in about 70 ms; more are `partial`
 INJECTION_CHARS_MAX: Final = 2000
 # messages that wait for the model: 7 s of long texts. More get the tag policy:unchecked
 INJECTION_WAITING_MAX: Final = 100
@@ -820,6 +824,8 @@ DISK_HARD_FLOOR_FRACTION: Final = 0.25
 DISK_SMALL_WRITE_BYTES: Final = 4 * 1024
 #: history keeps this part of the capacity free, which is more than ACCOUNT_SHARE leaves
 DISK_WATERMARK_FRACTION: Final = 0.125
+#: the same with several worker processes, which cannot use the free pages of each other's files
+DISK_WORKER_WATERMARK_FRACTION: Final = 0.5
 #: of the reserve: with less room, although all history is deleted, an operator must act
 DISK_ALERT_FRACTION: Final = 0.5
 #: of the stored bytes: unread results and failed tasks keep so much when a disk needs room
