@@ -15,6 +15,7 @@ import msgspec
 
 from mq9.errors import error
 from mq9.file_systems import own_entries
+from mq9.text_files import read_bytes
 
 MANIFEST: Final = "backup.json"
 # the job of the Helm chart writes it beside the parts, and lists the brokers in it
@@ -47,7 +48,7 @@ class _Listing(msgspec.Struct):
 def _listed_files(root: Path) -> dict[Path, File]:
     """The files that the manifest in `root` names; none if it is missing or damaged."""
     try:
-        listing = msgspec.json.decode((root / MANIFEST).read_bytes(), type=_Listing)
+        listing = msgspec.json.decode(read_bytes(root / MANIFEST), type=_Listing)
     except (OSError, msgspec.DecodeError):
         return {}
     return {root / name: file for name, file in listing.files.items()}

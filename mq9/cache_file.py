@@ -13,6 +13,8 @@ from typing import Generic, TypeVar
 
 import msgspec
 
+from mq9.text_files import read_bytes
+
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
@@ -28,7 +30,7 @@ class CacheFile(Generic[T]):
         if path is None:
             return
         try:
-            self.value = msgspec.json.decode(path.read_bytes(), type=kind)
+            self.value = msgspec.json.decode(read_bytes(path), type=kind)
         except FileNotFoundError:
             pass
         except (OSError, ValueError, RecursionError, msgspec.MsgspecError) as failure:

@@ -22,7 +22,7 @@ from tempfile import TemporaryDirectory
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from mq9.errors import Mq9Error, error
-from mq9.text_files import utf8
+from mq9.text_files import read_bytes, reading, utf8
 
 log = logging.getLogger("mq9.tls")
 
@@ -76,12 +76,8 @@ class Contents(NamedTuple):
 
 
 def _read(path: str) -> bytes:
-    try:
-        return utf8(Path(path).read_bytes())
-    except OSError as failure:
-        raise error(
-            "INVALID_REQUEST", reason=f"cannot read {path}: {failure.strerror}"
-        ) from failure
+    with reading(path):
+        return utf8(read_bytes(path))
 
 
 @contextmanager
@@ -89,7 +85,7 @@ def _pem_file(path: str) -> Iterator[str]:
     """The path of this file for OpenSSL, or of a copy: OpenSSL cannot read UTF-16, which the PowerShell writes, and skips a
     certificate after a byte-order mark."""
     content = _read(path)
-    if content == Path(path).read_bytes():
+    if content == read_bytes(path):
         yield path
         return
     with TemporaryDirectory() as folder:  # only this user can read it

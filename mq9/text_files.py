@@ -2,20 +2,28 @@
 
 Editors and spreadsheets on Windows write a mark at the beginning of a file, which is no part of the text. Everything that reads
 files of people uses this module, so that the same file means the same everywhere.
+
+Each read has a limit, because a wrong path can name a disk image, a device or an endless pipe.
 """
 
 from __future__ import annotations
 
+import errno
 import io
 import json
+import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from os import PathLike
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
 from mq9.errors import error
+from mq9.limits import TEXT_FILE_BYTES_MAX
 
 MARK: Final = "\ufeff"  # the byte-order mark as a character
+STDIN: Final = "-"  # the argument of a command that stands for standard input
+_CHUNK_BYTES: Final = 64 * 1024
 
 
 def decode_text(data: bytes) -> str:
@@ -55,21 +63,65 @@ def lines_of(text: str) -> Iterator[str]:
         yield line.removesuffix("\n").removeprefix(MARK)
 
 
-def read_text(path: str | PathLike[str]) -> str:
-    """The text of a file; see `decode_text`. Raises INVALID_REQUEST, which names the file and the reason."""
+def read_beginning(stream: BinaryIO, bytes_max: int) -> bytes:
+    """Return all of a stream, or else `bytes_max` bytes and one more. Raises OSError."""
+    content = io.BytesIO()
+    # A single read would allocate the whole limit, also for a small file.
+    while (wanted := min(bytes_max + 1 - content.tell(), _CHUNK_BYTES)) > 0:
+        # A buffered stream returns less only at its end. A terminal would wait again after that.
+        if content.write(stream.read(wanted)) < wanted:
+            break
+    return content.getvalue()
+
+
+def read_bytes(path: str | PathLike[str], bytes_max: int = TEXT_FILE_BYTES_MAX) -> bytes:
+    """Return the content of a file. Raises OSError, also if it is too large."""
+    with Path(path).open("rb") as file:
+        return _read_all(file, str(path), bytes_max)
+
+
+def read_stdin(bytes_max: int = TEXT_FILE_BYTES_MAX) -> bytes:
+    """Return the rest of standard input. Raises INVALID_REQUEST, also if it is too large."""
+    with reading("standard input"):
+        return _read_all(sys.stdin.buffer, STDIN, bytes_max)
+
+
+def read_text(path: str | PathLike[str], bytes_max: int = TEXT_FILE_BYTES_MAX) -> str:
+    """Return the text of a file; see `decode_text`. Raises INVALID_REQUEST."""
+    with reading(path):
+        return decode_text(read_bytes(path, bytes_max))
+
+
+def read_end(path: Path, bytes_max: int) -> str:
+    """Return the last bytes of a log as text. Raises OSError."""
+    with path.open("rb") as file:
+        file.seek(max(path.stat().st_size - bytes_max, 0))
+        return file.read(bytes_max).decode(errors="replace")
+
+
+@contextmanager
+def reading(name: str | PathLike[str]) -> Iterator[None]:
+    """Turn a failure to read or decode into INVALID_REQUEST, with this name and the reason."""
     try:
-        return decode_text(Path(path).read_bytes())
+        yield
     except OSError as failure:
         raise error(
-            "INVALID_REQUEST", reason=f"cannot read {path}: {failure.strerror}"
+            "INVALID_REQUEST", reason=f"cannot read {name}: {failure.strerror}"
         ) from failure
     except ValueError as failure:
-        raise error("INVALID_REQUEST", reason=f"cannot read {path}: {failure}") from None
+        raise error("INVALID_REQUEST", reason=f"cannot read {name}: {failure}") from None
+
+
+def _read_all(stream: BinaryIO, name: str, bytes_max: int) -> bytes:
+    content = read_beginning(stream, bytes_max)
+    if len(content) > bytes_max:
+        raise OSError(errno.EFBIG, f"it exceeds the limit of {bytes_max:,} bytes", name)
+    return content
 
 
 def _line_number(before: str) -> int:
     """The number of the line that follows this text, or continues it."""
-    return len(list(lines_of(before + "x")))
+    return before.count("\n") + before.count("\r") - before.count("\r\n") + 1
 
 
 def without_line_break(secret: str) -> str:

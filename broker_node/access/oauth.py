@@ -34,7 +34,7 @@ from mq9.limits import (
     ISSUER_KEYS_TIMEOUT_S,
 )
 from mq9.settings import Settings, is_local
-from mq9.text_files import utf8
+from mq9.text_files import read_bytes, utf8
 
 log = logging.getLogger("mq9.access")
 
@@ -185,7 +185,7 @@ class TokenVerifier:
             document = await (
                 download_keys(self._key_set)
                 if self._is_remote
-                else anyio.Path(self._key_set).read_bytes()
+                else anyio.to_thread.run_sync(read_bytes, self._key_set)
             )
             if document == self._document:
                 return

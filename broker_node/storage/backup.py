@@ -29,6 +29,7 @@ from mq9.extras import install_command
 from mq9.features import FEATURE_LEVEL
 from mq9.file_systems import OF_FILE_SYSTEM, own_entries
 from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file
+from mq9.text_files import read_bytes
 
 # The version of the manifest; `restore` rejects newer ones. Data without a feature level still gets
 # version 1, so that the release that wrote the data can restore it.
@@ -306,7 +307,7 @@ def find_backups(url: str, folder: Path, warn: Callable[[str], None]) -> list[Ba
     # This file names the parts, so that the credentials need no permission to list them.
     if _has_file(source, STATUS, folder):
         with suppress(msgspec.MsgspecError):
-            status = msgspec.json.decode((folder / STATUS).read_bytes(), type=_Status)
+            status = msgspec.json.decode(read_bytes(folder / STATUS), type=_Status)
             names = list(status.brokers)
             if status.cluster is not None:
                 names.append("meta")
@@ -375,7 +376,7 @@ def _read_manifest(source: Target, url: str, path: Path, advice: str) -> Manifes
                 "INVALID_REQUEST",
                 reason=f"{url} contains no complete backup: it has no {MANIFEST}{advice}",
             )
-        return parse_manifest(path.read_bytes(), url)
+        return parse_manifest(read_bytes(path), url)
     finally:
         path.unlink(missing_ok=True)
 

@@ -13,7 +13,9 @@ from pathlib import Path
 from typing import Final
 
 from mq9.backups import check_no_backup
+from mq9.limits import SECRET_FILE_BYTES_MAX
 from mq9.settings import WILDCARDS
+from mq9.text_files import read_bytes
 
 FILE: Final = "operator.key"
 MONITOR_FILE: Final = "monitor.url"
@@ -32,7 +34,7 @@ def read_or_create(data_dir: Path) -> str:
             # the broker may run as another user
             os.fchown(file.fileno(), owner.st_uid, owner.st_gid)
         file.write(PREFIX + secrets.token_urlsafe(32))
-    return path.read_text()
+    return read_bytes(path, SECRET_FILE_BYTES_MAX).decode(errors="replace")
 
 
 def save_monitor(data_dir: Path, host: str, port: int) -> None:
@@ -44,5 +46,5 @@ def save_monitor(data_dir: Path, host: str, port: int) -> None:
 def monitor_of(data_dir: Path) -> str:
     """The URL of the monitoring pages; empty if the broker has never had any."""
     with suppress(OSError):
-        return (data_dir / MONITOR_FILE).read_text().strip()
+        return read_bytes(data_dir / MONITOR_FILE).decode(errors="replace").strip()
     return ""

@@ -18,7 +18,8 @@ from mq9.cli import output
 from mq9.cli.command import Session, command
 from mq9.cli.parameters import Verbs, argument, option
 from mq9.errors import Forbidden, Mq9Error, RequestError, error
-from mq9.text_files import decode_text, lines_of
+from mq9.limits import SECRET_FILE_BYTES_MAX
+from mq9.text_files import decode_text, lines_of, read_stdin
 
 if TYPE_CHECKING:
     from mq9.access.grants import Grant
@@ -186,10 +187,13 @@ def _hash_of_new_password() -> str:
         return hash_password(
             click.prompt("New password", hide_input=True, confirmation_prompt=True, err=True)
         )
-    line = sys.stdin.buffer.readline()
+    line = sys.stdin.buffer.readline(SECRET_FILE_BYTES_MAX + 1)
+    if len(line) > SECRET_FILE_BYTES_MAX:
+        reason = f"the password exceeds the limit of {SECRET_FILE_BYTES_MAX:,} bytes"
+        raise error("INVALID_REQUEST", reason=reason)
     # a line end in UTF-16 is more than one byte
     if detect_encoding(line) not in ("utf-8", "utf-8-sig"):
-        line += sys.stdin.buffer.read()
+        line += read_stdin(SECRET_FILE_BYTES_MAX)
     try:
         password = next(lines_of(decode_text(line)), "")
     except ValueError as failure:

@@ -6,7 +6,6 @@ A problem with one definition does not stop the others. Its place is the file wi
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -20,12 +19,11 @@ from mq9.cli import exits, output
 from mq9.clock import SystemClock
 from mq9.errors import Mq9Error, error
 from mq9.protocol.agent_names import clean_name
-from mq9.text_files import decode_text
+from mq9.text_files import STDIN, decode_text, read_bytes, read_stdin
 
 if TYPE_CHECKING:
     from mq9.cards.download import Download
 
-STDIN: Final = "-"
 PAGES_MAX: Final = 1000  # of a list of the MCP registry
 _OTHER_FOLDERS: Final = frozenset((".git", ".venv", "__pycache__", "node_modules", "venv"))
 # They have a name and a description too.
@@ -83,7 +81,7 @@ class DefinitionReader:
         """Read all definitions. `is_host`: a source that is neither a file nor a folder is the name of a host."""
         path = Path(source)
         if source == STDIN:
-            self._add(STDIN, "", sys.stdin.buffer.read())
+            self._add(STDIN, "", read_stdin())
         elif "://" in source or (is_host and not path.exists()):
             self._read_url(source)
         elif path.is_dir():
@@ -94,7 +92,7 @@ class DefinitionReader:
 
     def _read_file(self, path: Path, *, is_alone: bool) -> None:
         try:
-            data = path.read_bytes()
+            data = read_bytes(path)
         except OSError as failure:
             self._fail(str(path), "", f"cannot read the file: {failure.strerror}")
             return

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import re
 import sys
@@ -10,6 +11,8 @@ from typing import Annotated, Any, Final
 import click
 
 from mq9.cli.parameters import option
+from mq9.limits import TEXT_FILE_BYTES_MAX
+from mq9.text_files import read_beginning, read_stdin
 
 _UNITS_S: Final = {
     "": 1.0,
@@ -105,4 +108,29 @@ def read_payload(word: str | None) -> bytes:
         return word.encode()
     if sys.stdin.isatty():
         sys.stderr.write("reading the payload from the terminal; press Ctrl-D at its end\n")
-    return sys.stdin.buffer.read()
+    from mq9.client.data.content import LOADED_BYTES_MAX  # noqa: PLC0415  # slow for --help
+
+    return read_stdin(LOADED_BYTES_MAX)  # A receiver would not load a larger value either.
+
+
+def read_value(word: str | None, kind: str | None) -> Any:
+    """Return a typed payload. Long binary input is a stream, which the client uploads in parts."""
+    if kind is not None or word not in (None, "-") or sys.stdin.isatty():
+        return typed(read_payload(word), kind)
+    beginning = read_beginning(sys.stdin.buffer, TEXT_FILE_BYTES_MAX)
+    return beginning if len(beginning) <= TEXT_FILE_BYTES_MAX else _ResumedInput(beginning)
+
+
+class _ResumedInput(io.RawIOBase):
+    """Standard input, including the beginning that has been read already."""
+
+    def __init__(self, beginning: bytes) -> None:
+        self._beginning = io.BytesIO(beginning)
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        chunk = self._beginning.read(len(buffer)) or sys.stdin.buffer.read(len(buffer))
+        buffer[: len(chunk)] = chunk
+        return len(chunk)

@@ -19,6 +19,7 @@ from mq9.errors import error
 from mq9.limits import REBUILD_AFTER_S_MAX
 from mq9.listeners import OPTIONAL_FOR_CLIENTS
 from mq9.settings import FIELDS, env
+from mq9.text_files import read_end
 
 if TYPE_CHECKING:
     from mq9.meta.client import MetaClient
@@ -182,7 +183,8 @@ def _detach(data_dir: Path) -> int:
                 process.returncode = exits.OK
                 return exits.OK
     code = process.wait()
-    reason = (data_dir / "up.log").read_bytes()[start:].decode(errors="replace").splitlines()
+    path = data_dir / "up.log"
+    reason = read_end(path, max(path.stat().st_size - start, 0)).splitlines()
     for line in reason or [f"error: the cluster did not start; see the logs in {data_dir}"]:
         output.note(line)
     return code or exits.FAILED

@@ -25,6 +25,8 @@ from broker_node.storage.directory import check_no_restore, make_directory, sync
 from mq9.backups import check_no_backup
 from mq9.disk import sync_file
 from mq9.errors import error
+from mq9.limits import SECRET_FILE_BYTES_MAX
+from mq9.text_files import read_bytes, read_text
 
 HOST: Final = "127.0.0.1"
 # below the ports that Linux (32768) and others (49152) use for outgoing connections
@@ -76,7 +78,7 @@ class ClusterFiles:
                 file.write(secrets.token_urlsafe(32))
         except FileExistsError:
             pass
-        return path.read_text().strip()
+        return read_text(path, SECRET_FILE_BYTES_MAX).strip()
 
     def save(self) -> None:
         """Replace cluster.json atomically."""
@@ -100,7 +102,7 @@ def load(root: Path) -> ClusterFiles:
     Raises INVALID_REQUEST if there is none, or if another release created it."""
     path = root / FILE
     try:
-        content: dict[str, Any] = json.loads(path.read_text())
+        content: dict[str, Any] = json.loads(read_bytes(path))
         if content["version"] != VERSION:
             raise error(
                 "INVALID_REQUEST",

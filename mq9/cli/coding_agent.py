@@ -13,6 +13,7 @@ from mq9.cli import output
 from mq9.cli.command import Session, command
 from mq9.cli.parameters import option
 from mq9.errors import error
+from mq9.text_files import read_stdin
 
 app = click.Group()
 
@@ -121,8 +122,9 @@ async def inbox(
 
 
 def _hook_event() -> dict[str, Any]:
+    content = read_stdin()
     try:
-        return dict(json.load(sys.stdin.buffer))
+        return dict(json.loads(content))
     except (TypeError, ValueError):
         raise error(
             "INVALID_REQUEST", reason="standard input contains no event of a hook"

@@ -24,7 +24,7 @@ from mq9.cli import nats_contexts
 from mq9.cli.parameters import ConnectionOption
 from mq9.cli.secrets import MOVED_VARIABLE
 from mq9.errors import error
-from mq9.text_files import decode_text
+from mq9.text_files import decode_text, read_bytes
 
 # the options that select a server
 TARGETS: Final = frozenset({"server", "meta", "monitor", "data_dir"})
@@ -120,7 +120,7 @@ def read_contexts() -> Contexts:
         Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "mq9" / "contexts.json"
     )
     try:
-        content = json.loads(decode_text(path.read_bytes()))
+        content = json.loads(decode_text(read_bytes(path)))
         return Contexts(
             path,
             {name: dict(saved) for name, saved in content["contexts"].items()},

@@ -13,7 +13,9 @@ from broker_node.storage.directory import make_directory, sync_directory
 from mq9.cli.container_volumes import TOKEN_FILE
 from mq9.disk import sync_file
 from mq9.errors import error
+from mq9.limits import SECRET_FILE_BYTES_MAX
 from mq9.settings import is_local, split_list, url_host
+from mq9.text_files import read_bytes
 
 # The name while the server runs with other credentials, or with none. Commands then neither send nor print the token.
 _UNUSED_FILE: Final = f"{TOKEN_FILE}.unused"
@@ -31,7 +33,11 @@ _CREDENTIAL_VARIABLES: Final = (
 def read(directory: Path) -> str:
     """The generated token that the server uses; empty if it uses none. Raises OSError."""
     try:
-        return (directory / TOKEN_FILE).read_text(errors="replace").strip()
+        return (
+            read_bytes(directory / TOKEN_FILE, SECRET_FILE_BYTES_MAX)
+            .decode(errors="replace")
+            .strip()
+        )
     except FileNotFoundError:
         return ""
 

@@ -6,7 +6,6 @@ import csv
 import json
 import os
 import re
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
@@ -14,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from mq9.errors import error
 from mq9.limits import CAPABILITY_BYTES_MAX
-from mq9.text_files import decode_text, lines_of, read_text
+from mq9.text_files import decode_text, lines_of, read_stdin, read_text
 
 # Of several such columns, the one that is first here counts.
 REQUEST_COLUMNS: Final = (
@@ -79,7 +78,7 @@ def read(file: str) -> list[LabelledRequest]:
     Raises INVALID_REQUEST with the line and the cause.
     """
     try:
-        return parse(decode_text(sys.stdin.buffer.read()) if file == "-" else read_text(file))
+        return parse(decode_text(read_stdin()) if file == "-" else read_text(file))
     except ValueError as failure:
         raise error(
             "INVALID_REQUEST", reason=f"{'standard input' if file == '-' else file}: {failure}"
@@ -152,7 +151,10 @@ def _from_table(lines: list[str], schema: Schema) -> Iterator[LabelledRequest]:
                 yield _labelled(line, cells[request], cells[agent], schema)
             line = above + reader.line_num + 1
     except csv.Error as failure:
-        raise ValueError(f"line {line} has a wrong quotation mark: {failure}") from None
+        row_chars = sum(map(len, lines[line - 1 : above + reader.line_num]))
+        is_long = row_chars > csv.field_size_limit()
+        cause = "too long a cell, or an open quote" if is_long else "a wrong quotation mark"
+        raise ValueError(f"line {line} has {cause}: {failure}") from None
 
 
 def _find_header(lines: list[str], schema: Schema) -> tuple[int, str, tuple[int, int]]:

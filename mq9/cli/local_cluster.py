@@ -35,6 +35,7 @@ from mq9.cli.cluster_session import change_cluster
 from mq9.errors import Mq9Error, error
 from mq9.lmdb_format.lmdb_file import DATA_FILE
 from mq9.meta.client import Access, MetaClient
+from mq9.text_files import read_end
 from mq9.v1 import meta_pb2 as meta
 
 META_TIMEOUT_S: Final = 60.0  # for each request to the meta service
@@ -113,7 +114,7 @@ class SupervisedProcess:
         self._supervisor = asyncio.create_task(self._supervise(stdout))
 
     def _end_of_log(self) -> str:
-        tail = self._plan.log.read_bytes()[-LOG_TAIL_BYTES:].decode(errors="replace").strip()
+        tail = read_end(self._plan.log, LOG_TAIL_BYTES).strip()
         return f"the end of {self._plan.log}:\n{tail}"
 
     async def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> None:

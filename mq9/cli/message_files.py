@@ -23,6 +23,7 @@ from mq9.client.requests.commands import EncodedMessage
 from mq9.client.requests.objects import PARTS_IN_FLIGHT, all_results
 from mq9.errors import NotFound, error
 from mq9.protocol.address import public_address
+from mq9.text_files import read_bytes
 
 _match_header: Final = re.compile(r"([0-9a-f]{32}) ([1-9][0-9]{0,8})").fullmatch
 
@@ -99,7 +100,7 @@ async def _read_parts(
             return await client.objects.get_parts(reference, first, PARTS_IN_FLIGHT)
         numbers = range(first, min(first + PARTS_IN_FLIGHT, reference.parts))
         return [
-            await asyncio.to_thread(Path(directory, f"{reference.id}.{number}").read_bytes)
+            await asyncio.to_thread(read_bytes, Path(directory, f"{reference.id}.{number}"))
             for number in numbers
         ]
     except NotFound:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from mq9.errors import Mq9Error, error
-from mq9.text_files import decode_text
+from mq9.text_files import decode_text, read_bytes
 
 URL_DEFAULT: Final = "nats://127.0.0.1:4222"
 # These select the server or the credentials in a way that mq9 does not know. Without them, a command could use the wrong ones.
@@ -24,7 +24,7 @@ def read(name: str) -> dict[str, Any]:
     """The context as connection options of mq9. Raises INVALID_REQUEST if it cannot be used."""
     path = _folder() / f"{name}.json"
     try:
-        found = dict(json.loads(decode_text(path.read_bytes())))
+        found = dict(json.loads(decode_text(read_bytes(path))))
     except (OSError, ValueError, TypeError) as failure:  # TypeError: this is no JSON object
         raise error(
             "INVALID_REQUEST", reason=f"cannot read the NATS context {path}: {failure}"

@@ -17,7 +17,8 @@ from mq9.cli.access import NO_PEERS, Lines, change_document, read_lines, read_na
 from mq9.cli.command import Session, command
 from mq9.cli.parameters import Verbs, argument, option
 from mq9.errors import Mq9Error, error
-from mq9.text_files import lines_of, read_text
+from mq9.limits import PAYLOAD_BYTES_HARD_MAX
+from mq9.text_files import STDIN, lines_of, read_beginning, read_text, reading
 
 if TYPE_CHECKING:
     from mq9.access.policy import Policy
@@ -368,7 +369,9 @@ def _paths(names: tuple[str, ...]) -> Iterator[str]:
 
 
 def _read(file: str) -> bytes:
-    try:
-        return sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()
-    except OSError as failure:
-        raise error("INVALID_REQUEST", reason=f"cannot read {file}: {failure.strerror}") from None
+    """Return a file up to the size of the largest payload. No rule reads more of a longer one."""
+    with reading(file):
+        if file == STDIN:
+            return read_beginning(sys.stdin.buffer, PAYLOAD_BYTES_HARD_MAX)
+        with Path(file).open("rb") as stream:
+            return read_beginning(stream, PAYLOAD_BYTES_HARD_MAX)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import re
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -66,7 +67,9 @@ def _list_rows(topic: str, text: str) -> Iterator[tuple[int, str, str]]:
     for number, line in enumerate(lines_of(text), 1):
         example = line.strip().strip(DELIMITERS).strip()
         if example.startswith('"') and example.endswith('"'):
-            example = " ".join(next(csv.reader([example])))
+            # The parser refuses a huge field. `_example_line` then reports its length and line.
+            with suppress(csv.Error):
+                example = " ".join(next(csv.reader([example])))
         is_header = example.casefold().removesuffix("s") in _TEXT_COLUMNS
         if example and not (is_header or example.startswith(("#", "sep="))):
             yield number, topic, example

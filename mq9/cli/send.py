@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import click
 
 from mq9.cli import output
-from mq9.cli.arguments import Type, duration, header, read_payload, typed
+from mq9.cli.arguments import Type, duration, header, read_value, typed
 from mq9.cli.capability import (
     AgentTags,
     IsCapability,
@@ -146,16 +146,19 @@ async def send(
     }
     options |= work_options(fair_key, attempt_timeout, max_deliver, retry_delay)
     source = None if file is None else file_payload(file, payload, type_, lines)
-    body = b"" if lines or source else read_payload(payload)
+    body = source if lines or source else read_value(payload, type_)
     async with session.client() as client:
 
-        async def send_one(content: bytes) -> None:
+        async def send_one(value: object) -> None:
             with file_errors():
-                receipt = await client.send(address, source or typed(content, type_), **options)
+                receipt = await client.send(address, value, **options)
             _print_receipt(session, receipt, is_routed=capability)
 
+        async def send_line(line: bytes) -> None:
+            await send_one(typed(line, type_))
+
         if lines:
-            await pipelined(stdin_lines(), send_one, WINDOW)
+            await pipelined(stdin_lines(), send_line, WINDOW)
         else:
             await send_one(body)
 

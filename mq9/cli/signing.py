@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -25,7 +24,7 @@ from mq9.cli import output
 from mq9.json_depth import shallow
 from mq9.limits import GRANT_CHARS_MAX
 from mq9.protocol.address import hide_owner_tokens
-from mq9.text_files import decode_text, lines_of, read_text
+from mq9.text_files import decode_text, lines_of, read_stdin, read_text
 
 _REST_CHARS: Final = 72  # of a `trust` line beside its keys
 # A block without its end is a damaged key, and not an explanation.
@@ -122,7 +121,7 @@ def _public_part(key: Any) -> Any:
 
 
 def _read_card(file: str) -> dict[str, Any]:
-    text = decode_text(sys.stdin.buffer.read()) if file == "-" else read_text(file)
+    text = decode_text(read_stdin()) if file == "-" else read_text(file)
     card = msgspec.json.decode(shallow(text)) if text.lstrip().startswith("{") else {}
     if not (isinstance(card.get("name"), str) and card["name"].strip()):
         raise ValueError("a card is one JSON object with a name")

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from mq9.bounds import internal_bound
 from mq9.errors import error
+from mq9.limits import TEXT_FILE_BYTES_MAX
 
 if TYPE_CHECKING:
     from asyncio import Future
@@ -40,11 +41,19 @@ class StandardInput:
     async def blocks(self) -> AsyncIterator[list[bytes]]:
         """Yield the lines in blocks as they arrive, in the form that `stdin_lines` describes.
 
-        Raises INVALID_REQUEST if the text is damaged.
+        Raises INVALID_REQUEST if the text is damaged, or if a line is too long.
         """
-        rest, empty_lines = b"", 0
+        rest, empty_lines, line_number = bytearray(), 0, 1
         async for data in self._utf8():
-            *lines, rest = (rest + data).split(b"\n")
+            *lines, unfinished = data.split(b"\n")
+            if lines:
+                lines[0] = bytes(rest) + lines[0]
+                rest.clear()
+            rest += unfinished
+            line_number += len(lines)
+            if len(rest) > TEXT_FILE_BYTES_MAX:
+                reason = f"line {line_number} exceeds the limit of {TEXT_FILE_BYTES_MAX:,} bytes"
+                raise error("INVALID_REQUEST", reason=f"cannot read standard input: {reason}")
             block = []
             for line in map(_without_marks, lines):
                 if line:
@@ -53,7 +62,7 @@ class StandardInput:
                 else:
                     empty_lines += 1
             yield block
-        if last := _without_marks(rest):
+        if last := _without_marks(bytes(rest)):
             yield [*[b""] * empty_lines, last]
 
     async def _utf8(self) -> AsyncIterator[bytes]:

@@ -21,7 +21,7 @@ from mq9.cli import (
     task_stream,
     task_watch,
 )
-from mq9.cli.arguments import Type, duration, read_payload, typed
+from mq9.cli.arguments import Type, duration, read_payload, read_value, typed
 from mq9.cli.bulk import Bulk
 from mq9.cli.capability import (
     AgentTags,
@@ -67,7 +67,7 @@ from mq9.cli.task_values import (
 from mq9.cli.task_watch import Save, Wait, wait_for_result
 from mq9.errors import NotFound, TaskChanged, error
 from mq9.protocol.task_states import ASKING
-from mq9.text_files import decode_text, lines_of, read_text
+from mq9.text_files import decode_text, lines_of, read_stdin, read_text
 
 if TYPE_CHECKING:
     from mq9.client.client import Client
@@ -144,9 +144,7 @@ async def submit(
         wait_for_offline=wait_for_offline,
     )
     address = choice.recipient(address, is_capability=capability)
-    value = (
-        typed(read_payload(payload), type_) if file is None else file_payload(file, payload, type_)
-    )
+    value = read_value(payload, type_) if file is None else file_payload(file, payload, type_)
     options = work_options(fair_key, attempt_timeout, max_deliver, retry_delay)
     options |= {
         "priority": priority,
@@ -229,9 +227,7 @@ def _read_lines(file: str, kind: str | None) -> list[Any]:
     if file == "-" and sys.stdin.isatty():
         output.note("reading one input from each line of the terminal; press Ctrl-D at the end")
     try:
-        lines = list(
-            lines_of(decode_text(sys.stdin.buffer.read()) if file == "-" else read_text(file))
-        )
+        lines = list(lines_of(decode_text(read_stdin()) if file == "-" else read_text(file)))
     except ValueError as failure:
         raise error("INVALID_REQUEST", reason=f"cannot read {name}: {failure}") from None
     while lines and not lines[-1]:

@@ -13,6 +13,7 @@ from meta_service.integrity import TABLE_NAMES, read_tables
 from mq9.backups import MANIFEST, backup_of, is_backup, parts_in
 from mq9.errors import Mq9Error, error
 from mq9.lmdb_format.lmdb_file import DATA_FILE
+from mq9.text_files import read_bytes, reading
 
 
 def verify_backups(directory: Path) -> VerificationReport | None:
@@ -35,7 +36,9 @@ def verify_backups(directory: Path) -> VerificationReport | None:
 
 def _verify_backup(folder: Path, report: VerificationReport) -> None:
     root = backup_of(folder) or folder
-    manifest = parse_manifest((root / MANIFEST).read_bytes(), str(root))
+    with reading(root / MANIFEST):
+        content = read_bytes(root / MANIFEST)
+    manifest = parse_manifest(content, str(root))
     for name, file in manifest.files.items():
         path = root / name
         if not path.is_relative_to(folder):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Annotated, Any
 
 import click
@@ -11,6 +10,7 @@ from mq9.cli import output
 from mq9.cli.command import MailboxSession, Session, command
 from mq9.cli.mailbox_search import mailboxes_having
 from mq9.cli.parameters import Verbs, argument, option
+from mq9.limits import SECRET_FILE_BYTES_MAX
 
 app = Verbs(help="Call a URL when a mailbox has work and no waiting worker.")
 
@@ -44,14 +44,16 @@ def _read_secret(path: str) -> str:
 
     The secret itself is refused as an argument, because the process list shows arguments.
     """
-    from mq9.text_files import read_text, utf8  # noqa: PLC0415  # --help does not need it
+    from mq9.text_files import read_stdin, read_text, utf8  # noqa: PLC0415  # --help does not need it
 
     if path.startswith("whsec_"):
         raise click.UsageError(
             "--secret-file needs the name of a file, or - for standard input, and not the secret"
         )
     secret = (
-        utf8(sys.stdin.buffer.read()).decode(errors="replace") if path == "-" else read_text(path)
+        utf8(read_stdin(SECRET_FILE_BYTES_MAX)).decode(errors="replace")
+        if path == "-"
+        else read_text(path, SECRET_FILE_BYTES_MAX)
     ).strip()
     if not secret:
         raise click.UsageError("--secret-file is empty")

@@ -24,6 +24,7 @@ from mq9.errors import Mq9Error, error
 
 # The client holds at most this much in memory without an explicit request.
 LOADED_BYTES_MAX: Final = 256 * 1024 * 1024
+_FILE_CHUNK_BYTES: Final = 256 * 1024  # of a local file; reading them hardly delays an event loop
 
 
 class ObjectSource(Protocol):
@@ -92,11 +93,21 @@ def may_block(store: ObjectSource | None) -> bool:
 
 
 class _Source(io.RawIOBase):
-    """Inline bytes or a download, as the raw stream of a `Content`."""
+    """Inline bytes, a local file or a download, as the raw stream of a `Content`."""
 
-    def __init__(self, source: bytes | Download) -> None:
+    def __init__(self, source: bytes | Path | Download) -> None:
         self.rest = memoryview(source if isinstance(source, bytes) else b"")
-        self.download = None if isinstance(source, bytes) else source
+        self.download = None if isinstance(source, bytes | Path) else source
+        self.file: BinaryIO | None = None
+        self.size = len(self.rest) if self.download is None else self.download.reference.size
+        if isinstance(source, Path):
+            self.file = source.open("rb")
+            self.size = os.fstat(self.file.fileno()).st_size
+
+    def close(self) -> None:
+        if self.file is not None:
+            self.file.close()
+        super().close()
 
     def readable(self) -> bool:
         return True
@@ -104,6 +115,8 @@ class _Source(io.RawIOBase):
     def readinto(self, buffer: Any) -> int:
         if not self.rest and self.download is not None:
             self.rest = memoryview(self.download.read_sync())
+        elif self.file is not None:
+            self.rest = memoryview(self.file.read(len(buffer)))
         count = min(len(buffer), len(self.rest))
         buffer[:count], self.rest = self.rest[:count], self.rest[count:]
         return count
@@ -118,15 +131,17 @@ class Content(io.BufferedReader):
     Instead of the last bytes, it raises DATA_DAMAGED if the size or the SHA-256 is wrong.
     """
 
-    def __init__(self, source: bytes | Download) -> None:
+    def __init__(self, source: bytes | Path | Download) -> None:
         self._source = _Source(source)
-        self.size = len(source) if isinstance(source, bytes) else source.reference.size
+        self.size = self._source.size
         super().__init__(self._source)
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
         source = self._source
         if source.rest:
             chunk, source.rest = bytes(source.rest), memoryview(b"")
+            yield chunk
+        while source.file is not None and (chunk := source.file.read(_FILE_CHUNK_BYTES)):
             yield chunk
         while source.download is not None and (chunk := await source.download.read()):
             yield chunk

@@ -52,7 +52,7 @@ class File:
         if self.store is not None:
             return Content(Download(self.store, self.source))
         if isinstance(self.source, os.PathLike):
-            return Content(Path(self.source).read_bytes())
+            return Content(Path(self.source))
         if not isinstance(self.source, bytes):
             raise error(
                 "INVALID_REQUEST",

@@ -20,6 +20,7 @@ from typing import Final
 from mq9.client.runtime.background import as_coroutine, run_on
 from mq9.client.runtime.threads import FunctionThreads
 from mq9.errors import error
+from mq9.limits import SECRET_FILE_BYTES_MAX
 from mq9.nats.seeds import private_key, sign
 from mq9.protocol.reason import describe
 from mq9.text_files import MARK, lines_of, read_text
@@ -36,7 +37,7 @@ def signed_fields(path: str, nonce: str) -> dict[str, str]:
 
     Raises INVALID_REQUEST if the file cannot be used.
     """
-    text = "\n".join(lines_of(read_text(path)))
+    text = "\n".join(lines_of(read_text(path, SECRET_FILE_BYTES_MAX)))
     parts, seeds = _ARMORED_TEXT.findall(text), _SEED_LINE.findall(text)
     seed = private_key(seeds[0]) if seeds else None
     if seed is None:
@@ -51,7 +52,7 @@ def signed_fields(path: str, nonce: str) -> dict[str, str]:
 
 def read_token(path: str | PathLike[str]) -> str:
     """Return the token in a file. Raises INVALID_REQUEST if the file is missing or empty."""
-    token = read_text(path).strip()
+    token = read_text(path, SECRET_FILE_BYTES_MAX).strip()
     if not token:
         raise error("INVALID_REQUEST", reason=f"the token file {path} is empty")
     return token
@@ -62,7 +63,7 @@ def read_password(path: str | PathLike[str]) -> str:
 
     Raises INVALID_REQUEST if the file is missing or empty.
     """
-    password = read_text(path).removesuffix("\n").removesuffix("\r")
+    password = read_text(path, SECRET_FILE_BYTES_MAX).removesuffix("\n").removesuffix("\r")
     if not password:
         raise error("INVALID_REQUEST", reason=f"the password file {path} is empty")
     return password
