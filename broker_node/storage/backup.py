@@ -130,8 +130,8 @@ class S3Target:
     def publish(self, name: str, file: File) -> None:
         """Upload a file, read what the store has saved, and only then delete the local copy."""
         path, key = self.folder / name, self._prefix + name
-        self._sent_keys.append(key)  # The store may save it even if its reply is lost.
         self._call(self._bucket.upload, path, key)
+        self._sent_keys.append(key)
         stored = _DigestWriter()
         exists = self._call(self._bucket.download, key, stored.write)
         if not exists or stored.result() != file:
@@ -143,9 +143,13 @@ class S3Target:
     def discard(self) -> None:
         """Delete what `publish` has sent, as far as the store permits.
 
-        The manifest goes first, so it never names a file that is missing.
+        The manifest goes first, so it never names a file that is missing. If there is one that
+        this run has not stored, a concurrent run may have finished, and all files stay.
         """
-        self._bucket.discard(reversed(self._sent_keys))
+        manifest = self._prefix + MANIFEST
+        foreign_manifest = None if manifest in self._sent_keys else manifest
+        if self._sent_keys:
+            self._bucket.discard(reversed(self._sent_keys), unless_exists=foreign_manifest)
 
     def read(self, name: str, destination: Path) -> bool:
         exists = False

@@ -90,7 +90,7 @@ class Bucket:
             for folder in page.get("CommonPrefixes", ())
         ]
 
-    def discard(self, keys: Iterable[str]) -> None:
+    def discard(self, keys: Iterable[str], unless_exists: str | None = None) -> None:
         """Delete objects in order, until the store refuses one or is silent. Raises nothing."""
         with suppress(*FAILURES):
             client = s3.create_client(
@@ -98,9 +98,19 @@ class Bucket:
                 read_timeout=_DISCARD_TIMEOUT_S,
                 retries={"total_max_attempts": 1},
             )
+            if unless_exists is not None and self._may_exist(client, unless_exists):
+                return
             for key in keys:
                 with suppress(client.exceptions.NoSuchKey):
                     client.delete_object(Bucket=self._name, Key=key)
+
+    def _may_exist(self, client: Any, key: str) -> bool:
+        try:
+            client.head_object(Bucket=self._name, Key=key)
+        except ClientError as failure:
+            # Without the permission to list, a missing object is reported as forbidden.
+            return failure.response["ResponseMetadata"]["HTTPStatusCode"] not in {403, 404}
+        return True
 
     def _read_range(self, key: str, start: int) -> tuple[bytes, int]:
         """Return the range of an object that begins at `start`, and the size of the reply.

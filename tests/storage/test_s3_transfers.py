@@ -106,3 +106,12 @@ def test_refused_backup_leaves_the_earlier_one(store: AwkwardStore) -> None:
     with pytest.raises(Mq9Error, match="already contains a backup"):
         _back_up(data=b"tuesday")
     assert store.objects == objects
+
+
+def test_failed_backup_leaves_a_concurrent_one(store: AwkwardStore, tmp_path: Path) -> None:
+    (tmp_path / "data").write_bytes(b"loser")
+    loser = S3Target(URL, tmp_path)
+    loser.publish("data", File.of(tmp_path / "data"))
+    _back_up(data=b"winner")
+    loser.discard()
+    assert store.objects[f"{BUCKET}/daily/data"] == b"winner"
