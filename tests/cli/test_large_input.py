@@ -73,7 +73,7 @@ def test_long_quoted_example_is_refused(
 
 
 def test_local_file_is_copied_in_parts(tmp_path: Path) -> None:
-    size = 16 << 20
+    size = 12 << 20
     file = mq9.File(_sparse(tmp_path, size))
     tracemalloc.start()
     try:

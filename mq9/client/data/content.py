@@ -116,7 +116,7 @@ class _Source(io.RawIOBase):
         if not self.rest and self.download is not None:
             self.rest = memoryview(self.download.read_sync())
         elif self.file is not None:
-            self.rest = memoryview(self.file.read(len(buffer)))
+            self.rest = memoryview(self.file.read(min(len(buffer), _FILE_CHUNK_BYTES)))
         count = min(len(buffer), len(self.rest))
         buffer[:count], self.rest = self.rest[:count], self.rest[count:]
         return count
