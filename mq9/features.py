@@ -110,6 +110,7 @@ Add the level to the list below, and compare the level of the cluster with it wh
     an expired agent leaves its card. Brokers of level 9 would give work to that card.
    LEASE_HOLDERS: the rows of a lease name its connection, for which the next leader asks. Brokers
    of level 9 would drop the name, and do not know the request.
+    FIXED_TAGS: a group can have a filter. Brokers of level 9 would drop it from the group's row.
 """
 
 from __future__ import annotations
@@ -207,3 +208,4 @@ TOPICS: Final = 9
 MEMBER_COMMANDS: Final = 9
 SUCCESSORS: Final = 10
 LEASE_HOLDERS: Final = 10
+FIXED_TAGS: Final = 10

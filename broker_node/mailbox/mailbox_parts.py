@@ -62,6 +62,7 @@ class GroupUpkeep(msgspec.Struct):
     next_id: int = 1
     use_step_ms: int = 0  # the last use in the row of a group is at most this much too early
     timer: Timer | None = None  # for the group that may be unused first
+    has_fixed_tags: bool = False  # a loaded group has or had them: see fixed_tags.py
 
 
 @dataclass(slots=True, eq=False)

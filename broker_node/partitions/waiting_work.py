@@ -37,6 +37,7 @@ def find_work(partition: Partition, mailbox: Mailbox) -> WaitingWork:
     groups, fair = partition.groups, partition.fetcher.taker.fair
     if not mailbox.groups_loaded:
         groups.load(mailbox)
+    groups.fixed_tags.catch_up(mailbox)
     readers = [group for group in mailbox.groups.values() if group.name.encode() != REDRIVE_GROUP]
     if not readers:
         return _work_without_groups(mailbox)

@@ -100,6 +100,12 @@ class FetchConfig(msgspec.Struct):
     mailbox_ack_wait: bool | None = None
 
 
+class GroupFilter(msgspec.Struct, forbid_unknown_fields=True):
+    """`tags` of MSG.FETCH as an object, which brokers that would ignore its meaning reject."""
+
+    fixed: list[str] | str  # mq9 extension: the whole group gets only messages with these tags
+
+
 class FetchRequest(msgspec.Struct):
     """The body of MSG.FETCH."""
 
@@ -108,7 +114,7 @@ class FetchRequest(msgspec.Struct):
     from_time: float | UnsetType | None = UNSET
     from_id: int | None = None
     force_deliver: bool | UnsetType | None = UNSET
-    tags: list[str] | str | None = None
+    tags: list[str] | str | GroupFilter | None = None
     encoding: str | None = None
     config: FetchConfig | None = None
 

@@ -26,11 +26,13 @@ from broker_node.registry.clients import DISCONNECTED
 from mq9 import limits
 from mq9.clock import stored_ms
 from mq9.errors import Mq9Error, error
+from mq9.features import FIXED_TAGS
 from mq9.protocol.message import Fetched, shifted
 from mq9.protocol.replies import fetch_encoding, messages_reply
 from mq9.protocol.requests import (
     FetchConfig,
     FetchRequest,
+    GroupFilter,
     bounded,
     decode,
     fetch_decoder,
@@ -166,7 +168,8 @@ def _params(
         deliver=deliver,
         start=start,
         restart_group=body.force_deliver is True,
-        tags=tag_list(body.tags),
+        tags=_tags(partition, body),
+        has_fixed_tags=isinstance(body.tags, GroupFilter),
         lease_ms=lease_ms(request, mailbox, config.ack_wait_ms),
         keep_leases=config.hold is True,
         request=request_key(request.reply_to) if needs_request_key else b"",
@@ -179,6 +182,19 @@ def _params(
         is_lasting=config.lasting is True,
         release=_release(config),
     )
+
+
+def _tags(partition: Partition, body: FetchRequest) -> tuple[bytes, ...]:
+    """Return the tags of the request, or those that it fixes for its group."""
+    if not isinstance(body.tags, GroupFilter):
+        return tag_list(body.tags)
+    tags = tag_list(body.tags.fixed)
+    if not (tags and body.group_name):
+        raise error("INVALID_REQUEST", reason="fixed tags need group_name and at least one tag")
+    if max(map(len, tags)) > limits.TAG_BYTES_MAX:
+        raise error("INVALID_REQUEST", reason=f"a tag is longer than {limits.TAG_BYTES_MAX} bytes")
+    partition.check_level(FIXED_TAGS, "groups with fixed tags")
+    return tags
 
 
 def _release(config: FetchConfig) -> WorkerVersion:

@@ -31,6 +31,7 @@ from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import ConnectionId, Mailbox
 from broker_node.mailbox.reading.delivery import NO_CONNECTION, Lease
 from broker_node.mailbox.reading.fetch_batch import Credit, FetchBatch, FetchDone, LongPoll, Window
+from broker_node.mailbox.reading.fixed_tags import check_tags
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import ALL_TIERS, FetchParams, GroupStore
 from broker_node.mailbox.reading.leases import Leases
@@ -108,6 +109,12 @@ class Fetcher:
             self._search(poll)
             return
         group = self.groups.find(mailbox, params.group)
+        if (
+            group is not None
+            and params.tags
+            and not (params.restart_group and params.has_fixed_tags)
+        ):
+            check_tags(group, params)
         if group is None:
             group = self.groups.create_group(mailbox, None, params)
         elif params.restart_group:
@@ -322,7 +329,7 @@ class Fetcher:
             return False
         if self._room(group, poll) <= 0 or group.unacked_count >= UNACKED_PER_GROUP_MAX:
             return False
-        if mailbox.definition.rate_limit:
+        if mailbox.definition.rate_limit or group.tags:
             return False
 
         now_ms = self.mailboxes.clock.wall_ms()
@@ -468,7 +475,8 @@ class Fetcher:
                 share = share_of_reader(mailbox, group, others + 1)
                 params = params._replace(limit=min(params.limit, share))
         if params.tags:
-            poll.position = group.ensure_filters().position_of(params.tags)
+            check_tags(group, params)  # The group may have restarted while the request waited.
+            poll.position = None if group.tags else group.ensure_filters().position_of(params.tags)
         batch = self.taker.take(mailbox, group, params, poll.position)
         # A window also gets new tasks in the commit that stores them; see staged_tasks.py.
         if poll.window is not None and mailbox.staged.openings:
@@ -648,6 +656,7 @@ class Fetcher:
     def close(self) -> None:
         """Reject all waiting requests because the partition closes, so that their clients retry."""
         self.is_closed = True
+        self.groups.fixed_tags.close()
         for fetch in self.postponed.pop_all():
             fetch.fail(_stopping_error())
         for polls in list(self.long_polls_of.values()):

@@ -146,6 +146,8 @@ class TierCursor:
     # The ranges (low, high) after the position. They do not overlap.
     unread_ranges: SortedList = field(default_factory=lambda: _NO_RANGES)
     ahead_id: int = 0  # The highest id that the group has reached ahead of its position.
+    checked_id: int = 0  # With fixed tags: no other message up to this id waits; see fixed_tags.py.
+    all_checked_at: int = 0  # The mailbox's latest id when no message followed `checked_id`.
     continued_id: int = 0  # The group has read the rows of continued.py up to this id.
     holder_id: int = 0  # Like `continued_id`, for the tasks that hold a place of `key_limit`.
 
@@ -236,7 +238,8 @@ class Group:
     __slots__ = (
         "_by_id", "_joined", "_joined_more", "account", "claimed", "fair", "filters", "group_id",
         "is_loaded", "is_start_durable", "leases", "name", "pace", "paced_ms", "pauses", "read_id",
-        "read_returned", "reader", "reserved", "returned", "saved_ms", "stored", "tiers", "used_ms",
+        "read_returned", "reader", "reserved", "returned", "saved_ms", "stored", "tags", "tiers",
+        "used_ms",
     )  # fmt: skip
 
     def __init__(
@@ -248,6 +251,7 @@ class Group:
     ) -> None:
         self.name = name
         self.account = ""  # See `GroupRow.account`.
+        self.tags: tuple[bytes, ...] = ()  # See `GroupRow.tags`.
         self.group_id = group_id  # Names the group in the keys of its ACKED and DELIVERY rows.
         self.is_loaded = False  # It comes from the store, so an earlier leader may have used it.
         self.fair: Fairness | None = None  # Only with fair keys or limits.
@@ -712,8 +716,25 @@ class Group:
         else:
             # A message that was acknowledged ahead may have left a range with the same start.
             high = max(high, cursor.ranges.get(low, 0))
+            if self.tags and high < cursor.ranges.get(high, 0) <= cursor.last_delivered_id:
+                # Dismissed messages follow, which would otherwise keep a row for each match.
+                changes.delete.append((tier, high))
+                high = cursor.ranges.pop(high)
             low = self._merge_range(cursor, low, high)
         changes.put.append((tier, low, high))
+
+    def dismiss(self, tier: int, low: int, high: int) -> AckChanges:
+        """Count the messages in (low, high] as acknowledged. None of them may have a delivery."""
+        changes = AckChanges(is_group_changed=True)
+        cursor = self.tiers[tier]
+        position = cursor.unread_after(0)
+        if low <= position:
+            cursor.last_delivered_id = max(position, high)
+            cursor.acked_until(cursor.last_delivered_id + 1)  # This discards the passed ranges.
+            self._advance(tier, changes)
+        if high > max(cursor.floor, position):
+            self._add_range(tier, max(low, position), high, changes)
+        return changes
 
     def untrack(self, msg_id: int) -> AckChanges:
         """Forget a message that no longer exists, and return the rows that this changes."""

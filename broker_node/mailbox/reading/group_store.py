@@ -25,6 +25,7 @@ from broker_node.mailbox.model import (
     StorageBackend,
 )
 from broker_node.mailbox.reading.delivery import NO_RELEASE, WorkerVersion
+from broker_node.mailbox.reading.fixed_tags import FixedTags
 from broker_node.mailbox.reading.group import AckChanges, Group
 from broker_node.mailbox.reading.reader import MessageReader
 from broker_node.registry.clients import DISCONNECTED, Presence
@@ -98,6 +99,7 @@ class FetchParams(NamedTuple):
     is_lasting: bool = False  # With `fence`: the lease does not depend on a connection.
     shares: bool = False  # Divide the messages equally among all such waiting requests.
     release: WorkerVersion = NO_RELEASE
+    has_fixed_tags: bool = False  # `tags` is the filter of the whole group; see fixed_tags.py.
 
 
 class GroupSummary(msgspec.Struct):
@@ -107,6 +109,7 @@ class GroupSummary(msgspec.Struct):
     lag: int  # The unacknowledged messages, counted up to a limit.
     unacked: int  # How many of these the group has reached.
     used_at: int = 0  # When a client last used the group, in seconds since 1970.
+    tags: list[str] | msgspec.UnsetType = msgspec.UNSET  # Only if they are fixed.
 
 
 class GroupStore:
@@ -114,6 +117,7 @@ class GroupStore:
 
     def __init__(self, reader: MessageReader) -> None:
         self.reader = reader
+        self.fixed_tags = FixedTags(reader, self.stage_changes)
         self._opened_ms = reader.mailboxes.clock.wall_ms()
         # The ranges that an earlier process has pushed, until their ACKED rows are durable. The key
         # is (mailbox id, group id).
@@ -148,6 +152,7 @@ class GroupStore:
             group.is_start_durable = group.is_loaded = True
             group.paced_ms = stored.paced_ms
             group.account = stored.account
+            self._set_tags(mailbox, group, stored.tags)
             group.saved_ms = stored.used_ms
             if stored.used_ms:
                 group.used_ms = min(stored.used_ms + mailbox.group_upkeep.use_step_ms, now_ms)
@@ -166,6 +171,13 @@ class GroupStore:
             mailbox.group_upkeep.timer = timers.at(
                 clock.monotonic_s(), self._remove_unused, mailbox
             )
+
+    def _set_tags(self, mailbox: Mailbox, group: Group, tags: tuple[bytes, ...]) -> None:
+        """Give a new or loaded group its fixed tags, if it has any."""
+        if tags:
+            group.tags = tags
+            mailbox.group_upkeep.has_fixed_tags = True
+            self.fixed_tags.plan(mailbox)
 
     def _load_ranges(self, mailbox: Mailbox, group: Group) -> None:
         """Give a group the ranges of its ACKED rows, and those of recovered receipts."""
@@ -193,6 +205,10 @@ class GroupStore:
         group.account = params.account if old is None else old.account
         if old is not None:
             group.is_loaded, group.pace, group.paced_ms = old.is_loaded, old.pace, old.paced_ms
+        if params.has_fixed_tags:
+            self._set_tags(mailbox, group, tuple(sorted(set(params.tags))))
+        elif old is not None:
+            self._set_tags(mailbox, group, old.tags)
         group.used_ms = self.reader.mailboxes.clock.wall_ms()
         mailbox.group_upkeep.next_id += 1
         self.stage(mailbox, group)
@@ -320,6 +336,7 @@ class GroupStore:
         """Return the summary of each group of the mailbox."""
         if not mailbox.groups_loaded:
             self.load(mailbox)
+        self.fixed_tags.catch_up(mailbox)
         unread = self._count_unread(mailbox)
         return [
             GroupSummary(
@@ -327,6 +344,7 @@ class GroupStore:
                 group.unacked_count + unread[group.name],
                 group.unacked_count,
                 group.used_ms // 1000,
+                [tag.decode() for tag in group.tags] or msgspec.UNSET,
             )
             for group in mailbox.groups.values()
         ]
@@ -340,6 +358,8 @@ class GroupStore:
         """
         unread = dict.fromkeys(mailbox.groups, 0)
         rows_left = 2 * GROUP_LAG_COUNT_MAX
+        if any(group.tags or group.filters for group in mailbox.groups.values()):
+            rows_left *= 1 + _SEEK_ROWS  # With tags, each waiting message can need its own lookup.
         for tier in range(TIERS):
             count, until_id = 0, mailbox.visible_id
             if not mailbox.counts[tier]:
@@ -383,6 +403,8 @@ def _count_between(
     position, count, rows = cursor.last_delivered_id, 0, 0
     # An empty range at `ahead_id` closes the last gap.
     for low, high in chain(cursor.unread_ranges, [(cursor.ahead_id, cursor.ahead_id)]):
+        if count >= GROUP_LAG_COUNT_MAX:
+            break
         if position < low:
             keys = mailbox.store.keys(
                 Table.MESSAGE, *tier_range(mailbox.id, tier, position, low), rows_max - rows

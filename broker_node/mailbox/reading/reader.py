@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 from broker_node.base.scans import Scan
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.reading.tag_gaps import TagGaps
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, message_key, tier_range
 from broker_node.storage.records import unpack_message
@@ -45,6 +46,7 @@ class MessageReader:
 
     def __init__(self, mailboxes: Mailboxes) -> None:
         self.mailboxes = mailboxes
+        self._gaps = TagGaps()
 
     def live(
         self, mailbox: Mailbox, row_key: bytes, row: bytes, now_ms: int
@@ -87,7 +89,7 @@ class MessageReader:
         return None if row is None else self.live(mailbox, row_key, row, now_ms)
 
     def tier(
-        self, mailbox: Mailbox, tier: int, after_id: int
+        self, mailbox: Mailbox, tier: int, after_id: int, until_id: int | None = None
     ) -> Iterator[tuple[int, int, StoredMessage | NotLoaded | None, int]]:
         """Yield (msg_id, tier, message, record size) for the rows of a tier after `after_id`.
 
@@ -98,9 +100,9 @@ class MessageReader:
         if not mailbox.counts[tier]:
             return
         now_ms = self.mailboxes.clock.wall_ms()
-        visible_id = mailbox.visible_id
-        while after_id < visible_id:
-            start, stop = tier_range(mailbox.id, tier, after_id, visible_id)
+        until_id = mailbox.visible_id if until_id is None else until_id
+        while after_id < until_id:
+            start, stop = tier_range(mailbox.id, tier, after_id, until_id)
             try:
                 rows = mailbox.store.scan(Table.MESSAGE, start, stop, _CHUNK, FETCH_BYTES_MAX)
             except NotLoaded as missing:
@@ -117,6 +119,29 @@ class MessageReader:
             if not rows:
                 return
 
+    def _matches(
+        self, mailbox: Mailbox, tier: int, after_id: int, until_id: int, tags: tuple[bytes, ...]
+    ) -> Iterator[tuple[int, int, StoredMessage | NotLoaded | None, int]]:
+        """Like `tier`, with None for a message without the tags. It skips and records gaps."""
+        if not mailbox.counts[tier]:
+            return
+        gaps = self._gaps.of(mailbox.id, tier, tags)
+        while after_id < until_id and mailbox.counts[tier]:
+            low, high = gaps.next_after(after_id) or (until_id, until_id)
+            stop_id = min(low, until_id)
+            matched_id = after_id
+            for msg_id, _, message, size in self.tier(mailbox, tier, after_id, stop_id):
+                if not isinstance(message, StoredMessage):
+                    yield msg_id, tier, message, size
+                elif has_tags(message, tags):
+                    gaps.add(matched_id, msg_id - 1)
+                    matched_id = msg_id
+                    yield msg_id, tier, message, size
+                else:
+                    yield msg_id, tier, None, size
+            gaps.add(matched_id, stop_id)
+            after_id = high
+
     def stateless(
         self, mailbox: Mailbox, after_id: int, params: FetchParams, messages: list[Fetched]
     ) -> Scan:
@@ -130,13 +155,15 @@ class MessageReader:
             if not (params.tiers >> tier) & 1:
                 continue
             tier_after_id = max(after_id, params.after[tier])
-            for msg_id, _, message, size in self.tier(mailbox, tier, tier_after_id):
-                if msg_id > until_id:
-                    break
+            if params.tags:
+                found = self._matches(mailbox, tier, tier_after_id, until_id, params.tags)
+            else:
+                found = self.tier(mailbox, tier, tier_after_id, until_id)
+            for msg_id, _, message, size in found:
                 rows += 1 + size // SCAN_ROW_BYTES
                 if isinstance(message, NotLoaded):
                     yield message
-                elif message is not None and has_tags(message, params.tags):
+                elif message is not None:
                     messages.append(Fetched(tier, msg_id, message, 0))
                     budget -= size
                     if len(messages) >= params.limit or budget <= 0:

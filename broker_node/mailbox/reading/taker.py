@@ -103,6 +103,8 @@ class Taker:
 
         A request with tags needs the `position` of its filter.
         """
+        if group.tags:  # The group has no other messages, so the request needs no filter.
+            params = params._replace(tags=())
         lease = Lease(params.owner, params.fence, worker=params.worker or params.account)
         lease.length_ms, lease.release = params.lease_ms, params.release
         batch = FetchBatch(params, lease, self.mailboxes.clock.wall_ms())
@@ -168,8 +170,10 @@ class Taker:
         else:
             if cursor.ready:
                 self._take_reached(mailbox, group, tier, batch, is_in_order=True)
-            if mailbox.counts[tier] and not batch.is_full:
-                self._take_new(mailbox, group, tier, batch)
+            if group.tags and mailbox.counts[tier]:
+                self._take_checked(mailbox, group, tier, batch)
+            elif mailbox.counts[tier] and not batch.is_full:
+                self._take_new(mailbox, group, tier, batch, mailbox.visible_id)
         if cursor.ahead_id > cursor.last_delivered_id:
             reach_in_order(mailbox, group, tier, 0)
 
@@ -211,6 +215,10 @@ class Taker:
         if message is None:
             batch.rows_skipped += 1
             self.groups.stage_changes(mailbox, group, group.untrack(msg_id))
+        elif group.tags and not has_tags(message, group.tags):
+            # The group has reached the message by its id alone, for example through its fair key.
+            batch.rows_skipped += 1 + len(message.payload) // SCAN_ROW_BYTES
+            self.groups.stage_changes(mailbox, group, group.ack([delivery]))
         elif not batch.take_place(delivery, message.header):
             batch.rows_skipped += 1
         elif not has_tags(message, batch.params.tags):
@@ -258,19 +266,33 @@ class Taker:
             len(message.header) + len(message.payload),
         )
 
-    def _take_new(self, mailbox: Mailbox, group: Group, tier: int, batch: FetchBatch) -> None:
-        """Lease messages that the group reaches for the first time."""
+    def _take_checked(self, mailbox: Mailbox, group: Group, tier: int, batch: FetchBatch) -> None:
+        """Like `_take_new`, for a group with fixed tags, which first dismisses other messages."""
         cursor = group.tiers[tier]
-        visible_id = mailbox.visible_id
+        while not batch.is_full and group.unacked_count < UNACKED_PER_GROUP_MAX:
+            cursor.last_delivered_id = cursor.unread_after(0)
+            if cursor.last_delivered_id < cursor.checked_id:
+                self._take_new(mailbox, group, tier, batch, cursor.checked_id)
+                continue
+            work, matches = self.groups.fixed_tags.check_next(mailbox, [group], tier)
+            if not work:
+                return
+            batch.rows_skipped += work - matches
+
+    def _take_new(
+        self, mailbox: Mailbox, group: Group, tier: int, batch: FetchBatch, until_id: int
+    ) -> None:
+        """Lease messages up to `until_id` that the group reaches for the first time."""
+        cursor = group.tiers[tier]
         while (
             not batch.is_full
-            and cursor.last_delivered_id < visible_id
+            and cursor.last_delivered_id < until_id
             and group.unacked_count < UNACKED_PER_GROUP_MAX
         ):
-            start, stop = tier_range(mailbox.id, tier, cursor.last_delivered_id, visible_id)
+            start, stop = tier_range(mailbox.id, tier, cursor.last_delivered_id, until_id)
             rows = mailbox.store.scan(Table.MESSAGE, start, stop, batch.room, batch.budget)
             if not rows:
-                cursor.last_delivered_id = visible_id
+                cursor.last_delivered_id = until_id
                 return
 
             # This shortcut decodes the rows in one call, and leases them as one joined delivery. It

@@ -55,7 +55,7 @@ def describe(
         "bytes": mailbox.size_bytes,
         "last_msg_id": mailbox.visible_id,
         "removed_msg_id": definition.removed_id,
-        "groups": [msgspec.structs.asdict(group) for group in groups.summaries(mailbox)],
+        "groups": msgspec.to_builtins(groups.summaries(mailbox)),
     }
 
 

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import heapq
 import logging
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -552,7 +553,7 @@ class LagReporter:
         """Count the unacknowledged messages of one group, and find the oldest that is due."""
         lag = 0
         oldest: list[bytes] = []  # For each tier, the key of the oldest message that is due.
-        acked = self._acked(mailbox, group.group_id)
+        acked = self._acked(mailbox, group)
         yield SEEK_ROWS + sum(map(len, acked))
         purged_id = 0
         if state.address.startswith(STREAM_PREFIX):
@@ -570,7 +571,8 @@ class LagReporter:
                 lag += len(unacked)
                 if not first:
                     first = yield from self._first_due(unacked, group.group_id)
-                start = keys[-1] + b"\0"
+                after_id = _end_of_range(unpack_message_key(keys[-1])[2], acked[tier])
+                start, _ = tier_range(mailbox, tier, after_id, state.last_id)
             if first:
                 oldest.append(first)
         oldest_ms = min(filter(None, map(self._messages.created_ms, oldest)), default=0)
@@ -578,9 +580,24 @@ class LagReporter:
         self._sums.add(lag, oldest_ms)
         if lag:
             self._watch_lagging(mailbox)
+        if lag and group.tags:
+            self._plan_tag_check(mailbox)
         heapq.heappush(self._lags, _Lag(lag, oldest_ms, mailbox, name, state.address))
         if len(self._lags) > REPORTED_GROUPS_MAX:
             heapq.heappop(self._lags)
+
+    def _plan_tag_check(self, mailbox_id: int) -> None:
+        """Let groups with fixed tags dismiss other messages, even if no client has loaded them."""
+        for partition in self._partitions():
+            durable = partition.mailboxes.durable
+            if durable.shard and mailbox_id >> SEQUENCE_BITS not in durable.shard:
+                continue
+            mailbox = partition.mailboxes.by_mailbox_id(durable, mailbox_id)
+            if mailbox is None:
+                return
+            if not mailbox.groups_loaded:
+                partition.groups.load(mailbox)
+            partition.groups.fixed_tags.plan(mailbox)
 
     def _first_due(self, keys: list[bytes], group_id: int) -> Generator[int, None, bytes]:
         """Return the first of these keys whose message no worker has postponed, or b"".
@@ -608,10 +625,12 @@ class LagReporter:
             return ""
         return lag.address.decode("utf-8", "replace") if is_public else f"id {lag.mailbox}"
 
-    def _acked(self, mailbox: int, group_id: int) -> list[list[Range]]:
+    def _acked(self, mailbox: int, group: GroupRow) -> list[list[Range]]:
         """Return the ranges that a group has acknowledged in each tier, in ascending order."""
         ranges: list[list[Range]] = [[] for _ in range(TIERS)]
-        for key, row in self._store.scan(Table.ACKED, *acked_range(mailbox, group_id), _RANGES_MAX):
+        # With fixed tags, a range of other messages can follow each message of the lag.
+        limit = _RANGES_MAX + (GROUP_LAG_COUNT_MAX if group.tags else 0)
+        for key, row in self._store.scan(Table.ACKED, *acked_range(mailbox, group.group_id), limit):
             _, _, tier, low = unpack_acked_key(key)
             ranges[tier].append((low, unpack_u64(unseal(key, row))))
         return ranges
@@ -631,6 +650,12 @@ def _add_to_sample(samples: dict[int, Sample], mailbox: int, key: bytes) -> None
             return
         sample = samples[mailbox] = Sample()
     sample.add(key)
+
+
+def _end_of_range(msg_id: int, ranges: list[Range]) -> int:
+    """Return the end of the range that contains an id, or else the id. The ranges must ascend."""
+    index = bisect_left(ranges, (msg_id, 0))
+    return max(msg_id, ranges[index - 1][1]) if index else msg_id
 
 
 def _outside(keys: list[bytes], ranges: list[Range]) -> list[bytes]:

@@ -31,7 +31,7 @@ def reach_staged(
     has_other_staged = len(staged) < mailbox.last_id - mailbox.visible_id
     if has_other_staged or not group.has_read(mailbox.visible_id):
         return  # Another message may have to come first.
-    if batch.params.tags or batch.params.tiers != ALL_TIERS:
+    if group.tags or batch.params.tags or batch.params.tiers != ALL_TIERS:
         return
     if definition.rate_limit or definition.overtake_limit or last_fair_ids(mailbox):
         return

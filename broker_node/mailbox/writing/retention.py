@@ -7,7 +7,8 @@
 
 A group that is created later reads what is left. These messages always stay:
 
-- those that a group has not acknowledged, and all messages of a mailbox without groups;
+- those that a group has not acknowledged, unless they lack its fixed tags;
+- all messages of a mailbox without groups;
 - those with a key, except with `until_acked`, because clients use the newest one as a state;
 - the first message and the waiting messages of a task that has not ended;
 - those with `mq9-storage: archive`, and all messages of a mailbox with an archive.
@@ -33,6 +34,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 import msgspec
@@ -42,18 +44,18 @@ from broker_node.mailbox.host import ArchivePace
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import UNTIL_ACKED, Mailbox, StorageBackend
 from broker_node.mailbox.quota_use import Fill
-from broker_node.mailbox.reading.group import Group, TierCursor
+from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.writing.deleter import MessageDeleter
 from broker_node.mailbox.writing.opened_tasks import remember_task
 from broker_node.mailbox.writing.unused import read_unused, unused_of
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import TIERS, mailbox_range, shard_range, tier_range, unpack_u64
-from broker_node.storage.records import MessageHead, unpack_head
+from broker_node.storage.records import MessageHead, unpack_head, unpack_message
 from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.features import COUNTED_USERS
-from mq9.limits import ACCOUNT_SHARE, RECLAIM_PER_TICK, TRIM_FRACTION
+from mq9.limits import ACCOUNT_SHARE, GROUP_LAG_COUNT_MAX, RECLAIM_PER_TICK, TRIM_FRACTION
 from mq9.protocol.headers import TASK_START, is_for_archive, task_in
 
 _SPARE: Final = 16  # the reclaimer keeps a sixteenth of a mailbox free
@@ -70,6 +72,7 @@ _OPEN_TASKS: Final = (
     "Open tasks use the space, with their inputs and steps: "
     "run their agent, answer them, or cancel some"
 )
+_WITHOUT_FIXED_TAGS: Final = "It fetches by tags, but only fixed tags release the other messages. "
 _MAILBOX_ROWS: Final = 10  # loading a mailbox takes as long as reading this many messages
 
 # Evicts finished tasks of a mailbox for a request. It gets the size of the request, and the bytes
@@ -273,10 +276,15 @@ class Retention:
         """
         if not mailbox.groups_loaded:
             self._groups.load(mailbox)
-        has_acks = any(map(_sum_of_floors, mailbox.groups.values()))
+        has_fixed_tags = mailbox.group_upkeep.has_fixed_tags and bool(mailbox.groups)
+        has_acks = has_fixed_tags or any(map(_sum_of_floors, mailbox.groups.values()))
         is_searched = mailbox.sweep.found_none_at == mailbox.sweep.acks
         if mailbox.keeps_all or not has_acks or is_searched:
             return mailbox.limited_messages
+        if has_fixed_tags:  # The position of such a group says little about its backlog.
+            lags = [summary.lag for summary in self._groups.summaries(mailbox)]
+            if max(lags) < GROUP_LAG_COUNT_MAX:
+                return min(sum(lags) + mailbox.delayed, mailbox.limited_messages)
         tier = _largest_tier(mailbox)
         delivered_id = min(group.tiers[tier].last_delivered_id for group in mailbox.groups.values())
         return min(mailbox.last_id - delivered_id + mailbox.delayed, mailbox.limited_messages)
@@ -325,9 +333,10 @@ class Retention:
             return "No group reads it: delete messages, or read and acknowledge them with a group"
         slowest = min(mailbox.groups.values(), key=_sum_of_floors)
         used = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(slowest.used_ms / 1000))
+        tags_note = _WITHOUT_FIXED_TAGS if slowest.filters is not None else ""
         return (
             f"The group {slowest.name!r}, last used {used}, "
-            "has not acknowledged the oldest messages. "
+            f"has not acknowledged the oldest messages. {tags_note}"
             "If nobody needs this group, remove it with GROUP.REMOVE or `mq9 mailbox rm-group`"
         )
 
@@ -483,6 +492,7 @@ class Retention:
 
         Returns the number of removed messages.
         """
+        self._groups.fixed_tags.catch_up(mailbox, _STEP)
         sweep, started_s = mailbox.sweep, self._now_s()
         if not sweep.after_id:  # A new search begins.
             sweep.acks_at_start = sweep.acks
@@ -537,7 +547,7 @@ class Retention:
         for tier in range(TIERS):
             if not mailbox.counts[tier]:
                 continue
-            last_id = min(_last_acked_id(group.tiers[tier]) for group in groups)
+            last_id = min(_last_acked_id(mailbox, group, tier) for group in groups)
             if last_id <= after_id:
                 continue
             rows = mailbox.backend.store.scan(
@@ -606,12 +616,28 @@ def _largest_tier(mailbox: Mailbox) -> int:
 def _acked_by_all(groups: Iterable[Group], tier: int, rows: list[Row]) -> list[Row]:
     """Return the rows that no group needs. They are of one tier, in the order of their ids."""
     msg_ids = [int.from_bytes(key[-8:]) for key, _ in rows]
+    tags_by_id: dict[int, set[bytes]] = {}
     for group in groups:
-        msg_ids = _acked_of(group, tier, msg_ids)
+        acked = _acked_of(group, tier, msg_ids)
+        if group.tags and len(acked) < len(msg_ids):
+            # A group that is far behind has not dismissed the other messages yet.
+            tags_by_id = tags_by_id or _tags_by_id(rows)
+            others = {each for each, tags in tags_by_id.items() if not tags.issuperset(group.tags)}
+            acked = sorted(others.intersection(msg_ids).union(acked))
+        msg_ids = acked
     if len(msg_ids) == len(rows):
         return rows
     acked_ids = set(msg_ids)
     return [row for row in rows if int.from_bytes(row[0][-8:]) in acked_ids]
+
+
+def _tags_by_id(rows: list[Row]) -> dict[int, set[bytes]]:
+    """Return the tags of the intact messages. A reader reports the damaged ones."""
+    tags_by_id = {}
+    for key, row in rows:
+        with suppress(StorageError):
+            tags_by_id[int.from_bytes(key[-8:])] = set(unpack_message(key, row).tags.split(b","))
+    return tags_by_id
 
 
 def _acked_of(group: Group, tier: int, msg_ids: list[int]) -> list[int]:
@@ -630,6 +656,9 @@ def _acked_of(group: Group, tier: int, msg_ids: list[int]) -> list[int]:
     ]
 
 
-def _last_acked_id(cursor: TierCursor) -> int:
-    """Return an id above which the group has acknowledged no message of the tier."""
+def _last_acked_id(mailbox: Mailbox, group: Group, tier: int) -> int:
+    """Return an id above which the group needs every message of the tier."""
+    cursor = group.tiers[tier]
+    if group.tags and cursor.all_checked_at < mailbox.visible_id:
+        return mailbox.visible_id
     return max(cursor.last_delivered_id, cursor.unread_ranges[-1][1] if cursor.unread_ranges else 0)

@@ -25,6 +25,7 @@ SEEDS = (
 @dataclass
 class ModelGroup:
     name: str
+    fixed_tags: str = ""
     open_ids: set[int] = field(default_factory=set)  # Neither acknowledged nor deleted.
     fences: dict[int, str] = field(default_factory=dict)  # Those of the leased messages.
 
@@ -37,7 +38,7 @@ class World:
         self.cluster = InProcessCluster("ab") if seed % 2 else None
         self.broker = CrashingBroker() if self.cluster is None else self.cluster["a"]
         self.client = self.broker.client()
-        self.groups = [ModelGroup("g"), ModelGroup("h")]
+        self.groups = [ModelGroup("g"), ModelGroup("h", "a"), ModelGroup("i", "bc")]
         self.tags: dict[int, set[str]] = {}
         self.ranks: dict[int, tuple[int, int]] = {}
         retention = self.random.choice(("until_full", "until_acked"))
@@ -55,7 +56,8 @@ class World:
         msg_id = self.client.send("box", b"m", priority=priority, tags=",".join(tags))["msg_id"]
         self.tags[msg_id], self.ranks[msg_id] = set(tags), (PRIORITIES.index(priority), msg_id)
         for group in self.groups:
-            group.open_ids.add(msg_id)
+            if set(group.fixed_tags) <= set(tags):
+                group.open_ids.add(msg_id)
 
     def matching(self, msg_ids: set[int], tags: str) -> list[int]:
         """Return the ids with all these tags, in the order of delivery."""
@@ -63,14 +65,25 @@ class World:
         return sorted(wanted, key=self.ranks.__getitem__)
 
     def fetch(self, group: ModelGroup) -> None:
-        tags, count = self.random.choice(TAGS), self.random.randint(1, 3)
+        tags, count = group.fixed_tags or self.random.choice(TAGS), self.random.randint(1, 3)
+        sent_tags = {"fixed": list(tags)} if group.fixed_tags else list(tags)
         expected = self.matching(group.open_ids - group.fences.keys(), tags)[:count]
         config = {"num_msgs": count, "max_wait_ms": 0, "hold": True, "fence": True}
-        reply = self.command("MSG.FETCH.box", group_name=group.name, tags=list(tags), config=config)
+        reply = self.command("MSG.FETCH.box", group_name=group.name, tags=sent_tags, config=config)
         fences = {each["msg_id"]: each["fence"] for each in reply["messages"]}
         # A reply can end early at the limit of its work, but not before its first message.
         assert list(fences) == expected[: max(len(fences), 1)]
         group.fences |= fences
+
+    def read_without_group(self, _: ModelGroup) -> None:
+        tags, from_id = self.random.choice(TAGS), self.random.randint(1, len(self.tags) + 1)
+        config = {"num_msgs": 3, "max_wait_ms": 0}
+        reply = self.command("MSG.FETCH.box", from_id=from_id, tags=list(tags), config=config)
+        msg_ids = [each["msg_id"] for each in reply["messages"]]
+        # Retention may have removed any message that no group needs.
+        stored_ids = set(msg_ids).union(*(group.open_ids for group in self.groups))
+        expected = self.matching({each for each in stored_ids if each >= from_id}, tags)
+        assert msg_ids == expected[: max(len(msg_ids), 1)]
 
     def report(self, group: ModelGroup, msg_id: int, outcome: str) -> None:
         body = {"group_name": group.name, "msg_id": msg_id, "fence": group.fences[msg_id]}
@@ -121,6 +134,7 @@ def test_each_group_gets_its_messages_once_and_in_order(seed: int) -> None:
             world.send: 12,
             world.fetch: 12,
             world.finish_one: 16,
+            world.read_without_group: 4,
             world.check_lag: 2,
             world.delete_one: 1,
             world.change_leader: 1,

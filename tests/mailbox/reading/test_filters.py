@@ -42,6 +42,17 @@ def test_other_messages_take_no_memory_and_are_read_once(
     assert box.fetch("other", 1) == [1]
 
 
+def test_reader_without_a_group_reads_other_messages_once(box: TaggedBox) -> None:
+    first_id = box.send(*OTHERS, "mine")
+    box.send(*OTHERS)
+    assert box.fetch("mine", group="", from_id=1) == [first_id]
+    box.take_reads()
+    assert box.fetch("mine", group="", from_id=first_id + 1) == []
+    last_id = box.send("mine")
+    assert box.fetch("mine", group="", from_id=1) == [first_id, last_id]
+    assert box.take_reads() < FEW_READS
+
+
 def test_returned_messages_of_other_members_are_read_once(box: TaggedBox) -> None:
     box.send("mine", *OTHERS)
     box.ack(box.fetch("other"), nack=True)
