@@ -35,6 +35,10 @@ FromTime = Annotated[
 Tags = Annotated[
     tuple[str, ...], option("--tag", "-t", help="Only messages with this tag; can be repeated.")
 ]
+FixedTags = Annotated[
+    bool,
+    option(help="The whole group ignores messages without these tags; needs --group and --tag."),
+]
 Raw = Annotated[bool, option(help="Print only payloads, each followed by a newline.")]
 
 
@@ -46,6 +50,13 @@ def fetch_options(
         raise click.UsageError("--from-id and --from-time exclude each other")
     start = "from_id" if from_id is not None else "from_time" if from_time is not None else deliver
     return {"deliver": start, "from_id": from_id, "from_time": from_time, "tags": tags}
+
+
+def fixed_tags_option(group: str | None, tags: tuple[str, ...]) -> dict[str, bool]:
+    """Return --fixed-tags as an option of `Client.fetch`."""
+    if not (group and tags):
+        raise click.UsageError("--fixed-tags needs --group and --tag")
+    return {"fixed_tags": True}
 
 
 @command(app, "fetch")
@@ -63,6 +74,7 @@ async def fetch(
     from_id: FromId = None,
     from_time: FromTime = None,
     tag: Tags = (),
+    fixed_tags: FixedTags = False,
     force: Annotated[bool, option(help="Reset the group to the start position.")] = False,
     ack: Annotated[bool, option(help="Acknowledge the printed messages; needs --group.")] = False,
     raw: Raw = False,
@@ -72,6 +84,8 @@ async def fetch(
     if ack and not group:
         raise click.UsageError("--ack needs --group")
     options = fetch_options(deliver, from_id, from_time, tag)
+    if fixed_tags:
+        options |= fixed_tags_option(group, tag)
     async with session.open(address) as client:
         messages = await client.fetch(
             address,

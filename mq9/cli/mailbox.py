@@ -319,11 +319,18 @@ def _describe(
     )
     if mailbox.groups:
         output.line("")
-        rows = [
+        rows: list[tuple[object, ...]] = [
             (group.name, group.lag, group.unacked, output.time_text(group.used_at))
             for group in mailbox.groups
         ]
-        output.table(("GROUP", "LAG", "UNACKED", "LAST USED"), rows)
+        titles = ["GROUP", "LAG", "UNACKED", "LAST USED"]
+        if any(group.tags for group in mailbox.groups):
+            titles.append("FIXED TAGS")
+            rows = [
+                (*row, ",".join(group.tags or ()) or "-")
+                for row, group in zip(rows, mailbox.groups, strict=True)
+            ]
+        output.table(titles, rows)
 
 
 def _problems(mailbox: MailboxReport) -> dict[str, str]:

@@ -16,7 +16,17 @@ import click
 
 from mq9.cli import files, output
 from mq9.cli.command import MailboxSession, command
-from mq9.cli.fetch import Deliver, FromId, FromTime, Group, Raw, Tags, fetch_options
+from mq9.cli.fetch import (
+    Deliver,
+    FixedTags,
+    FromId,
+    FromTime,
+    Group,
+    Raw,
+    Tags,
+    fetch_options,
+    fixed_tags_option,
+)
 from mq9.cli.parameters import argument, option
 from mq9.protocol.address import is_pattern
 
@@ -44,6 +54,7 @@ async def watch(
     from_id: FromId = None,
     from_time: FromTime = None,
     tag: Tags = (),
+    fixed_tags: FixedTags = False,
     raw: Raw = False,
     save: files.SaveIn = None,
 ) -> None:
@@ -52,6 +63,8 @@ async def watch(
     import asyncio  # noqa: PLC0415  # --help does not need it
 
     options = fetch_options(deliver, from_id, from_time, tag)
+    if fixed_tags:
+        options |= fixed_tags_option(group, tag)
     has_several = is_pattern(address)
     is_push = not (group or has_several) and save is None and options == ALL_MESSAGES
     messages = (

@@ -68,6 +68,17 @@ def test_send_lines_sends_every_line_of_a_pipe(cli: Cli, box: str) -> None:
     assert sorted(stored) == sorted(lines)
 
 
+def test_group_with_fixed_tags(cli: Cli, box: str) -> None:
+    for tag in ("logs", "alerts", "logs"):
+        cli.ok("send", box, tag, "-t", tag)
+    options = ("-t", "alerts", "--fixed-tags", "--raw", "-n", "1")
+    assert cli.ok("fetch", box, "-g", "a", "--ack", *options).lines == ["alerts"]
+    assert cli.ok("watch", box, "-g", "b", *options).lines == ["alerts"]
+    rows = [line.split() for line in cli.ok("mailbox", "info", box).lines[-2:]]
+    assert [(row[1], row[-1]) for row in rows] == [("0", "alerts")] * 2
+    assert "--fixed-tags needs --group and --tag" in cli("fetch", box, *options).err
+
+
 def test_fetch_prints_the_most_urgent_first(cli: Cli, box: str) -> None:
     cli.ok("send", box, "one", "-H", "X-A: 1")
     cli.ok("send", box, "two", "-p", "critical", "-t", "a")

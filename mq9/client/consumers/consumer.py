@@ -50,7 +50,7 @@ from mq9.client.consumers.window import Window
 from mq9.client.data.message import Message
 from mq9.client.data.sealing import refusal
 from mq9.client.data.times import Moment
-from mq9.client.data.wire import FetchOptions, check_options
+from mq9.client.data.wire import FetchOptions, check_options, tags_field
 from mq9.client.requests.channel import Batch
 from mq9.client.requests.commands import CommandClient
 from mq9.client.runtime.background import Signal, call_on, run_on
@@ -115,7 +115,7 @@ class ConsumeOptions(TypedDict, total=False):
     """The options of a consumer, with their defaults in brackets.
 
     group_name ["default"]  each message goes to one member of this group
-    deliver ["earliest"], from_time, from_id, force_deliver, tags: as in `Client.fetch`
+    deliver ["earliest"], from_time, from_id, force_deliver, tags, fixed_tags: as in `Client.fetch`
     ack_wait_s [30]         another member gets the messages of a program that does not respond
                             for this time
     auto_ack [True]         acknowledge when the loop requests the next message, or when the
@@ -139,6 +139,7 @@ class ConsumeOptions(TypedDict, total=False):
     from_id: int | None
     force_deliver: bool
     tags: Iterable[str] | None
+    fixed_tags: bool
     ack_wait_s: float
     auto_ack: bool
     num_msgs: int
@@ -200,7 +201,7 @@ class Consumer:
         # Whether the last FETCH got no reply. It may have leased messages to this connection.
         self._is_reply_missing = False
         self._fetch_options = FetchOptions(fence=True, ack_wait_s=self._lease_s)
-        for name in ("deliver", "from_time", "from_id", "force_deliver"):
+        for name in ("deliver", "from_time", "from_id", "force_deliver", "fixed_tags"):
             if name in options:
                 self._fetch_options[name] = options[name]
         self._concurrency = function.concurrency if function else 1
@@ -255,7 +256,8 @@ class Consumer:
             self._concurrency,
             self._on_pushed,
         )
-        self._window.tags = self._fetch_options["tags"] = list(self._options.get("tags") or ())
+        tags = self._fetch_options["tags"] = list(self._options.get("tags") or ())
+        self._window.tags = tags_field(tags, are_fixed=self._options.get("fixed_tags", False))
         self._program = asyncio.get_running_loop()
         self.is_running = True
         if self._function is not None:

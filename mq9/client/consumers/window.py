@@ -31,6 +31,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from mq9.client.consumers.inflight import STALLED_S
+from mq9.client.data.wire import TagsField
 from mq9.client.runtime.background import Signal
 from mq9.limits import FETCH_MESSAGES_MAX
 
@@ -61,7 +62,7 @@ class Window:
         self.is_open = False
         self.worker: str | None = None
         self.version: str | None = None
-        self.tags: list[str] = []
+        self.tags: TagsField = None
         self._client = client
         self._mail_address = mail_address
         self._group_name = group_name

@@ -434,13 +434,14 @@ class GroupInfo(msgspec.Struct, frozen=True):
     """One consumer group.
 
     `lag` counts the unacknowledged messages; `unacked` counts those of them that are delivered.
-    `used_at` is when a client last used it, in seconds since 1970.
+    `used_at` is when a client last used it, in seconds since 1970. `tags` are its fixed tags.
     """
 
     name: str
     lag: int = 0
     unacked: int = 0
     used_at: int = 0
+    tags: tuple[str, ...] | None = None
 
 
 class MailboxInfo(msgspec.Struct, frozen=True):

@@ -172,10 +172,12 @@ class FetchOptions(StartOptions, total=False):
     With `force_deliver`, the group starts again. `stream` selects the form of the reply; with None,
     the client selects it. With `hold`, the reply omits messages that are already leased to this
     connection. With `fence`, each message has a fencing token. `worker` names this program in the
-    attempts of tasks.
+    attempts of tasks. With `fixed_tags`, `tags` are the filter of the whole group, so other
+    messages count neither for its lag nor for retention.
     """
 
     force_deliver: bool
+    fixed_tags: bool
     ack_wait_s: float | None
     hold: bool | None
     fence: bool | None
@@ -501,6 +503,22 @@ def _seconds(name: str, value: object) -> str:
     if not isinstance(value, int | float) or not 0 <= value < 1e12:
         raise error("INVALID_HEADER", name=name, reason="not a number of seconds")
     return str(int(value)) if isinstance(value, int) else f"{milliseconds(value) / 1000:.3f}"
+
+
+TagsField = list[str] | dict[str, list[str]] | None
+
+
+def tags_field(tags: Iterable[str] | None, *, are_fixed: bool) -> TagsField:
+    """Return `tags` of a FETCH."""
+    listed = list(tags or ())
+    return {"fixed": listed} if are_fixed else listed or None
+
+
+def check_fixed_tags_known(refusal: Mq9Error) -> None:
+    """Raise a clearer error if an older broker has rejected the form of fixed tags."""
+    if refusal.text.endswith("got `object` - at `$.tags`"):
+        reason = "the broker knows no fixed tags, and must be upgraded"
+        raise error("INVALID_REQUEST", reason=reason) from refusal
 
 
 class Reply(dict[str, Any]):

@@ -19,6 +19,7 @@ from mq9.client.data.wire import (
     STATUS,
     STREAM_END,
     SendOptions,
+    TagsField,
     check_mailbox,
     is_streamed,
     json_body,
@@ -56,7 +57,7 @@ class WindowEvents(Protocol):
 
     worker: str | None  # the name of the program, if it runs a function
     version: str | None
-    tags: list[str]
+    tags: TagsField
 
     def on_messages(self, batches: list[Batch]) -> None:
         """Messages have arrived."""

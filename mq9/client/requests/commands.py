@@ -43,6 +43,7 @@ from mq9.client.data.wire import (
     SendOptions,
     ack_selections,
     as_receipt,
+    check_fixed_tags_known,
     check_options,
     encode_message,
     fetched_messages,
@@ -56,6 +57,7 @@ from mq9.client.data.wire import (
     send_headers,
     send_subject,
     subject,
+    tags_field,
     update_fields,
 )
 from mq9.client.requests.ack_ids import AckIds
@@ -486,7 +488,7 @@ class CommandClient:
         check_options(options, FetchOptions)
         stream = options.pop("stream", None)
         hold = options.pop("hold", None)
-        tags = options.pop("tags", None)
+        tags = tags_field(options.pop("tags", None), are_fixed=options.pop("fixed_tags", False))
         if stream is None:
             # Ask for a streamed reply if the latest messages of this mailbox were large.
             stream = self._reply_form.is_stream(mail_address)
@@ -506,7 +508,7 @@ class CommandClient:
             "deliver": "earliest",
             "force_deliver": False,
             "encoding": "base64",
-            "tags": list(tags) if tags else None,
+            "tags": tags,
             **options,
         }
         attempts = self.channel.attempts(
@@ -527,7 +529,11 @@ class CommandClient:
             fetched = fetched_messages(last, parts)
             return Leased(fetched, lease_length_s(last, config["ack_wait_ms"]))
 
-        messages = await attempts.run(attempt)
+        try:
+            messages = await attempts.run(attempt)
+        except RequestError as refusal:
+            check_fixed_tags_known(refusal)
+            raise
         self._reply_form.update(mail_address, messages)
         if group_name and not hold:
             # Without `hold`, another task of the program can get the same messages: see repeats.py.
