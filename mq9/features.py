@@ -111,6 +111,7 @@ Add the level to the list below, and compare the level of the cluster with it wh
    LEASE_HOLDERS: the rows of a lease name its connection, for which the next leader asks. Brokers
    of level 9 would drop the name, and do not know the request.
     FIXED_TAGS: a group can have a filter. Brokers of level 9 would drop it from the group's row.
+   SHARED_AUDIT: brokers report the sizes of their audit logs, and an audit event names its task.
 """
 
 from __future__ import annotations
@@ -209,3 +210,4 @@ MEMBER_COMMANDS: Final = 9
 SUCCESSORS: Final = 10
 LEASE_HOLDERS: Final = 10
 FIXED_TAGS: Final = 10
+SHARED_AUDIT: Final = 10

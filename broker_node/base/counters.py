@@ -57,6 +57,7 @@ class Counters:
     archived: int = 0
     attempts_timed_out: int = 0
     audit_events: int = 0
+    audit_events_evicted: int = 0
     cleanup_tasks: int = 0
     commands: int = 0
     damaged_records: int = 0

@@ -20,8 +20,26 @@ def task_in(request: Request) -> bytes:
     """Return the id of the task that the request names. Raises an Mq9Error.
 
     An existing task with this id comes first, and then a task with this msg_id. Otherwise, a name
-    in the form of an id is returned, although no such task exists.
+    in the form of an id is returned, although no such task exists. The audit event of the
+    request names the result.
     """
+    task_id = _find_id(request)
+    if request.event is not None:
+        request.event.set_task(task_id)
+    return task_id
+
+
+def audit_first_message(request: Request, task_id: bytes) -> None:
+    """Add a task's first message to the audit event. The event of its SEND has the same id."""
+    if request.event is None:
+        return
+    task = request.partition.tasks.store.find(request.mailbox(), task_id)
+    if task is not None and task.head.first_message is not None:
+        _, msg_id = task.head.first_message
+        request.event.add_id(msg_id)
+
+
+def _find_id(request: Request) -> bytes:
     name, mailbox, partition = id_in(request.argument), request.mailbox(), request.partition
     is_id = is_task_id(name)
     if is_id and partition.tasks.store.find(mailbox, name) is not None:

@@ -230,7 +230,7 @@ class Broker:
         self.flows = Flows(self.counters)
         self.lag_reporter = LagReporter(self.store, clock, self._partitions)
         self.commit.on_committed = self.lag_reporter.changed.add
-        self.disk = DiskSpace()
+        self.disk = DiskSpace(is_worker=settings.reuse_port)
         history_host = HistoryHost(self.disk, self.scans, clock, self._partitions)
         self._housekeeping = Housekeeping(self.store, self.commit, self.accounts, history_host)
 

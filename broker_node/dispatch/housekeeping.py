@@ -17,6 +17,7 @@ from broker_node.partitions.history.walk import HistoryHost
 from broker_node.partitions.partition import Partition
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Store, StoreStat
+from mq9.features import SHARED_AUDIT
 
 log = logging.getLogger("mq9.broker")
 
@@ -50,6 +51,7 @@ class Housekeeping:
         self._commit.then(ignore_result)
         stat = self._check_space()
         self._accounts.update(stat)
+        self._share_audit_budget()
         self._keep_room(stat)
         self._visit_partitions()
 
@@ -58,6 +60,7 @@ class Housekeeping:
         self._history_count.close()
         self._history_deletion.close()
         self._disk.deletions.flush()
+        self._disk.audit.flush()
 
     def _check_space(self) -> StoreStat:
         """Tell each partition whether it has room for new messages."""
@@ -72,6 +75,23 @@ class Housekeeping:
                 self.is_writable and partition.durable.commit.have_replicas_room()
             )
         return stat
+
+    def _share_audit_budget(self) -> None:
+        """Update the sizes of the audit logs, from which each partition derives its limit."""
+        budget, now_s = self._disk.audit, self._clock.monotonic_s()
+        partitions = self._partitions()
+        sizes = {
+            slot: slot_log.size_bytes
+            for partition in partitions
+            if partition.audit is not None
+            for slot, slot_log in partition.audit.logs.items()
+        }
+        budget.tick(now_s)
+        if not (sizes or budget.report):
+            return  # This broker has no audit log, and no report to withdraw.
+        budget.update(sizes, (peer.audit_bytes for peer in self._disk.peers.values()))
+        if all(partition.feature_level >= SHARED_AUDIT for partition in partitions):
+            budget.publish(sizes, now_s)
 
     def _keep_room(self, stat: StoreStat) -> None:
         """Update how much history must go (mailbox/disk_space.py), and continue deleting it."""

@@ -20,6 +20,7 @@ An event is first in `AuditLog._events`. Its log becomes *due* when the open bat
 
 from __future__ import annotations
 
+import hashlib
 import re
 import struct
 from collections import deque
@@ -46,7 +47,7 @@ from broker_node.storage.records import seal, unseal
 from mq9.access.principal import NO_ACTOR, Actor
 from mq9.clock import shown_ms, stored_ms
 from mq9.errors import Mq9Error, StorageError
-from mq9.features import AUDIT
+from mq9.features import AUDIT, SHARED_AUDIT
 from mq9.limits import AUDIT_EVENTS_PER_ROW, AUDIT_WAIT_MS, GENERATED_ADDRESS_CHARS
 from mq9.nats.frames import Sent
 from mq9.protocol.message import Fetched
@@ -59,6 +60,7 @@ _HEAD: Final = struct.Struct("<QQI")  # see `_Head`
 _SEAL_BYTES: Final = len(seal(b"", b""))
 _DELETE_BYTES_MAX: Final = 4 * 1024 * 1024  # of the rows that one step reads and deletes
 _ID_END: Final = 1 << 63  # no message has this id, or a higher one
+_TASK_DIGEST_BYTES: Final = 8
 _SLOT_NUMBER: Final = re.compile(rb"\d{1,5}")
 _TRACE_ID: Final = re.compile(rb"(?i)\r\ntraceparent[ \t]*:[ \t]*[0-9a-f]{2}-([0-9a-f]{32})-")
 # The name of `target` in JSON, by the first word of the command; for others, it is "mailbox".
@@ -79,6 +81,11 @@ class AuditEvent(msgspec.Struct, array_like=True, gc=False):
     group: str = ""  # consumer group
     detail: str = ""
     time_ms: int = 0
+    task_digest: bytes = b""
+
+    def set_task(self, task_id: bytes) -> None:
+        """Name a task by a digest, because its id is a permission."""
+        self.task_digest = hashlib.sha256(task_id).digest()[:_TASK_DIGEST_BYTES]
 
     def set_ids(self, ids: Iterable[int]) -> None:
         """Set the messages that the event concerns. Impossible ids from a client are left out."""
@@ -91,6 +98,11 @@ class AuditEvent(msgspec.Struct, array_like=True, gc=False):
             else:
                 ranges.append((msg_id, msg_id))
         self.msg_ids = ranges
+
+    def add_id(self, msg_id: int) -> None:
+        """Add one message to those that the event concerns."""
+        if (msg_id, msg_id) not in self.msg_ids:  # A request that had to wait runs again.
+            self.msg_ids = [*self.msg_ids, (msg_id, msg_id)]
 
     def set_duplicate(self, msg_id: int) -> None:
         """Record that the SEND has stored nothing, because this message exists."""
@@ -144,17 +156,17 @@ class AuditLog:
         slots: int,
         on_damaged: Callable[[StorageError], None],
     ) -> None:
-        """`backend` is the partition's durable one. All `slots` share `audit_max_bytes` equally."""
+        """`backend` is the partition's durable one. `slots` is their number in a cluster."""
         self.is_closed = False
         self._backend = backend
         self._clock = host.clock
         self._owner = host.owner
         self._counters = host.counters
         self._slots = 1 if backend.shard is None else slots
-        bytes_max = host.settings.audit_max_bytes // self._slots
+        self._budget = host.disk.audit
+        self._budget_bytes = host.settings.audit_max_bytes
         self.logs = {
-            slot: SlotAudit(backend.store, slot, host, bytes_max, on_damaged)
-            for slot in backend.shard or (0,)
+            slot: SlotAudit(backend.store, slot, host, on_damaged) for slot in backend.shard or (0,)
         }
         self._first = next(iter(self.logs.values()))
         self._events: dict[SlotAudit, list[AuditEvent]] = {}  # the events that are in no row yet
@@ -322,6 +334,9 @@ class AuditLog:
             events = self._events.pop(log)
             if self._owner.feature_level < AUDIT:
                 continue  # An older replica does not know the table.
+            if self._owner.feature_level < SHARED_AUDIT:
+                for event in events:
+                    event.task_digest = b""
             self._counters.audit_events += len(events)
             for start in range(0, len(events), AUDIT_EVENTS_PER_ROW):
                 key, value = log.new_row(events[start : start + AUDIT_EVENTS_PER_ROW])
@@ -359,19 +374,29 @@ class AuditLog:
         if self._clock.wall_ms() >= self._expiry_ms:
             self._unchecked = dict.fromkeys(self.logs.values())
             self._expiry_ms = inf
+        bytes_max = self._budget.log_bytes_max(self._budget_bytes)
+        if bytes_max < self._budget_bytes:  # An idle log can have to make room for the others.
+            too_large = (log for log in self.logs.values() if log.size_bytes > bytes_max)
+            self._unchecked.update(dict.fromkeys(too_large))
 
         deleted = size_bytes = 0
         for log in list(self._unchecked):
             del self._unchecked[log]
-            for row in log.old_rows():
+            for row in log.old_rows(bytes_max):
                 self._unchecked[log] = None  # Check this log again, after the others.
                 self._backend.commit.batch.delete(Table.AUDIT, row[0])
+                self._count_if_evicted(log, _head(row))
                 deleted += 1
                 size_bytes += _size(row)
                 if deleted >= limit or size_bytes >= _DELETE_BYTES_MAX:
                     return deleted
             self._expiry_ms = min(self._expiry_ms, log.expiry_ms)
         return deleted
+
+    def _count_if_evicted(self, log: SlotAudit, deleted: _Head) -> None:
+        if not log.is_expired(deleted):
+            self._counters.audit_events_evicted += deleted.events
+            self._budget.on_evicted(deleted.events)
 
     @property
     def size_bytes(self) -> int:
@@ -387,7 +412,6 @@ class SlotAudit:
         store: Store,
         slot: int,
         host: PartitionHost,
-        bytes_max: int,
         on_damaged: Callable[[StorageError], None],
     ) -> None:
         self.next_offset = 0  # the events before this offset are durable
@@ -399,9 +423,8 @@ class SlotAudit:
         self._clock = host.clock
         self._on_damaged = on_damaged
         self._retention_ms = host.settings.audit_retention_s * 1000
-        self._bytes_max = bytes_max
         self._bytes = 0  # the size of all rows, including deleted ones
-        self._oldest: _Head | None = None  # of the oldest row, as the last deletion has found it
+        self._oldest: _Head | None = None  # of the oldest row, as it was last read
         self.load()
 
     def load(self) -> None:
@@ -411,17 +434,18 @@ class SlotAudit:
         if row is None:
             return
         self.next_offset = self.staged_offset = _offset_after(row)
+        self._oldest = _head(self._scan(0, 1)[0])
         try:
             unseal(*row)
         except StorageError as failure:
             self._on_damaged(failure)
-            # The size in the damaged head cannot be trusted, so assume that the log is full.
-            first_row = self._scan(0, 1)[0]
-            self._bytes = _head(first_row).bytes_before + self._bytes_max
+            # The size in the damaged head cannot be trusted, so the row before it gives that.
+            previous = self._store.last(Table.AUDIT, audit_key(self._slot, 0), row[0])
+            self._bytes = _size(row) + (_bytes_after(previous) if previous else 0)
             return
         head = _head(row)
         self.last_ms = max(self.last_ms, head.time_ms)
-        self._bytes = head.bytes_before + _size(row)
+        self._bytes = _bytes_after(row)
 
     def new_row(self, events: list[AuditEvent]) -> Row:
         """Give the events the next offsets, and return their row."""
@@ -432,31 +456,36 @@ class SlotAudit:
         self._bytes += _size(row)
         return row
 
-    def old_rows(self) -> Iterator[Row]:
+    def old_rows(self, bytes_max: int) -> Iterator[Row]:
         """Yield the rows to delete. The newest one always stays, as it has the next offset."""
-        if self._oldest is not None and not self._is_old(self._oldest):
+        if self._oldest is not None and not self._is_old(self._oldest, bytes_max):
+            self.expiry_ms = self._oldest.time_ms + self._retention_ms
             return
         self.expiry_ms = inf
         offset, limit = 0, 2  # Usually few rows are old, so the scans begin small and double.
         while rows := self._scan(offset, limit, _DELETE_BYTES_MAX):
             for row in rows:
                 self._oldest, offset = _head(row), _offset_after(row)
-                if not self._is_old(self._oldest):
+                if not self._is_old(self._oldest, bytes_max):
                     self.expiry_ms = self._oldest.time_ms + self._retention_ms
                     return
                 if offset < self.next_offset:
                     yield row
             limit *= 2
 
-    def _is_old(self, head: _Head) -> bool:
+    def _is_old(self, head: _Head, bytes_max: int) -> bool:
         """Return whether a row has expired, or must go because the log is too large."""
-        is_expired = head.time_ms <= self._clock.wall_ms() - self._retention_ms
-        return is_expired or self._bytes - head.bytes_before > self._bytes_max
+        return self.is_expired(head) or self._bytes - head.bytes_before > bytes_max
+
+    def is_expired(self, head: _Head) -> bool:
+        """Return whether all events of a row are older than the retention."""
+        return head.time_ms <= self._clock.wall_ms() - self._retention_ms
 
     @property
     def size_bytes(self) -> int:
         """The size of all rows."""
-        return self._bytes - (self._oldest.bytes_before if self._oldest is not None else 0)
+        deleted_bytes = self._oldest.bytes_before if self._oldest is not None else 0
+        return max(self._bytes - deleted_bytes, 0)  # A damaged head can contain any number.
 
     # --- Reading ----------------------------------------------------------------------------------
 
@@ -543,6 +572,11 @@ def _size(row: Row) -> int:
     return len(row[0]) + len(row[1])
 
 
+def _bytes_after(row: Row) -> int:
+    """Return the size of a row and of all earlier ones."""
+    return _head(row).bytes_before + _size(row)
+
+
 def _offset_after(row: Row) -> int:
     """Return the offset that follows the last event of a row."""
     return unpack_audit_key(row[0])[1] + 1
@@ -582,6 +616,7 @@ def _record(offset: int, event: AuditEvent) -> AuditRecord:
         "address": actor.address,
         "command": event.command,
         target_field: event.target.decode("utf-8", "replace"),
+        "task": event.task_digest.hex(),
         "msg_ids": ids,
         "count": event.count or sum(last - first + 1 for first, last in ids),
         "bytes": event.size,

@@ -13,6 +13,9 @@ reasons for the rule:
 
 So an idle broker deletes nothing, whatever happens to its disk.
 
+No worker process can use the free pages in the data file of another one. So workers have a higher
+watermark, which leaves each of them room for a backlog.
+
 Each broker decides for its own disk, but only the leader of a shard can delete in it. Brokers
 therefore exchange a `DiskReport`.
 """
@@ -25,10 +28,16 @@ from typing import Final
 
 import msgspec
 
+from broker_node.mailbox.audit_budget import AuditBudget
 from broker_node.mailbox.writing.deletion_log import DeletionLog
 from broker_node.storage.commit import Commit
 from broker_node.storage.interface import StoreStat
-from mq9.limits import DISK_ALERT_FRACTION, DISK_HARD_FLOOR_FRACTION, DISK_STEP_BYTES
+from mq9.limits import (
+    DISK_ALERT_FRACTION,
+    DISK_HARD_FLOOR_FRACTION,
+    DISK_STEP_BYTES,
+    DISK_WORKER_WATERMARK_FRACTION,
+)
 
 # The name of this broker in all maps by broker. In a cluster, no broker has an empty name.
 HERE: Final = ""
@@ -55,14 +64,18 @@ class DiskReport(msgspec.Struct, frozen=True):
     # About the shards that it leads, for the brokers that store them.
     history_bytes: dict[str, int] = {}  # by broker: the result of its `count_bytes`
     has_refused: bool = False  # a client has recently got STORAGE_FULL
+    audit_bytes: dict[int, int] = {}  # by slot: the size of its audit log
 
 
 class DiskSpace:
     """The state of the rule for one broker. Its owner calls `update` a few times a second."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_worker: bool = False) -> None:
+        """`is_worker`: the other brokers are processes of the same server, on the same disk."""
+        self._is_worker = is_worker
         self.report = DiskReport()
         self.deletions = DeletionLog()
+        self.audit = AuditBudget()
         # The cluster sets these two: the name of this broker, and the reports of the others.
         self.node = HERE
         self.peers: Mapping[str, DiskReport] = {}
@@ -118,7 +131,7 @@ class DiskSpace:
         history_bytes = sum(histories)
 
         # Rule 1. Below the watermark, the limit can only fall.
-        missing_bytes = stat.watermark_bytes - stat.room_bytes
+        missing_bytes = self._watermark_bytes(stat) - stat.room_bytes
         if self._used_bytes_max is None or missing_bytes <= 0:
             self._used_bytes_max = stat.used_bytes
         self._used_bytes_max = min(self._used_bytes_max, stat.used_bytes)
@@ -154,12 +167,21 @@ class DiskSpace:
             reserve_left=math.floor(stat.reserve_left * _RESERVE_PARTS) / _RESERVE_PARTS,
             history_bytes={name or self.node: size for name, size in self.history_bytes.items()},
             has_refused=has_refused,
+            audit_bytes=self.audit.report,
         )
+
+    def _watermark_bytes(self, stat: StoreStat) -> int:
+        """Return the room below which new data replaces history."""
+        shares_disk = self._is_worker and bool(self.peers)
+        # Filling the free pages of the own file takes nothing from the other workers.
+        if not shares_disk or stat.reusable_bytes > 2 * stat.safe_room_bytes:
+            return stat.watermark_bytes
+        return stat.safe_room_bytes + int(DISK_WORKER_WATERMARK_FRACTION * stat.capacity_bytes)
 
     def _notice_growth(self, stat: StoreStat, step_bytes: int, now_s: float) -> None:
         """Record demand for a while, each time the store grows by a step below the watermark."""
         used_bytes = stat.used_bytes
-        has_room = stat.room_bytes >= stat.watermark_bytes
+        has_room = stat.room_bytes >= self._watermark_bytes(stat)
         if has_room or self._used_bytes_before is None or used_bytes < self._used_bytes_before:
             self._used_bytes_before = used_bytes
         elif used_bytes - self._used_bytes_before >= step_bytes:

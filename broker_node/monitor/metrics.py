@@ -108,6 +108,7 @@ COUNTERS: Final = {
     "archived": "Messages that were compressed into blocks of the archive.",
     "attempts_timed_out": "Attempts that timed out.",
     "audit_events": "Events that were written to the audit log.",
+    "audit_events_evicted": "Audit events that were deleted early, because the log was full.",
     "cleanup_tasks": "Compensation tasks opened.",
     "commands": "Requests that the broker has received as commands.",
     "damaged_records": "Reads that hit a corrupt record.",

@@ -160,6 +160,14 @@ tests:
         exp_samples:
           - { labels: '{instance="backlog"}', value: 1 }
           - { labels: '{instance="shared"}', value: 1 }
+  - interval: 1m
+    input_series:
+      - { series: 'mq9_audit_events_evicted_total{instance="full"}', values: "0+10x20" }
+      - { series: 'mq9_audit_events_evicted_total{instance="enlarged"}', values: "50x20" }
+    promql_expr_test:
+      - expr: 'count by (instance) (ALERTS{alertstate="firing", alertname="Mq9AuditEventsEvicted"})'
+        eval_time: 15m
+        exp_samples: [{ labels: '{instance="full"}', value: 1 }]
   # Three meta nodes in two zones, in three zones, and without zones.
   - interval: 1m
     input_series:

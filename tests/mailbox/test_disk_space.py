@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
+from contextlib import closing
 
 import pytest
 
@@ -22,9 +23,9 @@ NOW = {"max_wait_ms": 0}
 class Machine:
     """A broker on a disk with ROOM above its reserve, and one client."""
 
-    def __init__(self):
+    def __init__(self, **settings):
         self.disk = SharedDisk(RESERVE + ROOM, RESERVE, SLACK)
-        self.host = InProcessBroker(store=self.disk, embedding="none")
+        self.host = InProcessBroker(store=self.disk, embedding="none", **settings)
         self.connect()
 
     def connect(self):
@@ -111,6 +112,18 @@ def machine():
 
 
 # --- The watermark --------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", [1, 2])
+def test_history_leaves_half_of_the_disk_to_other_workers(workers):
+    machine = Machine(reuse_port=True)
+    with closing(machine.host):
+        machine.host.broker.disk.peers = {"other": DiskReport()} if workers > 1 else {}
+        machine.process("jobs", 100)
+        assert (machine.disk.free_bytes > RESERVE + ROOM // 2) == (workers > 1)
+        assert machine.stored_bytes("jobs") > ROOM // 5
+        machine.backlog("waiting", 3 * ROOM // 4 // SIZE)  # Only history has this limit.
 
 
 @pytest.mark.slow

@@ -156,7 +156,7 @@ def _distribute_ids(store: LmdbStore) -> Iterator[Batch]:
 
 
 def _distribute_audit_log(store: LmdbStore) -> Iterator[Batch]:
-    """Spread the audit rows over all slots, as each log has an equal part of the size limit."""
+    """Spread the audit rows over all slots, so that no single broker gets all of them."""
     offsets, sizes, slot = [0] * SLOTS, [0] * SLOTS, 0
     for rows in _chunks(store, Table.AUDIT):
         batch = Batch()

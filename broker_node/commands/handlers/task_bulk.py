@@ -286,7 +286,7 @@ class _Batch:
     def _change_all(self, batch: list[_Entry]) -> Scan:
         """Apply the action to each task, and count the successes and failures."""
         cursor = self._cursor
-        for *_, task_id in batch:
+        for _, msg_id, task_id in batch:
             yield _ROWS_PER_CHANGE
             mailbox = self._request.mailbox()
             # The task may have changed since the search.
@@ -298,6 +298,8 @@ class _Batch:
             try:
                 yield from self._change(task)
                 cursor.done += 1
+                if self._request.event is not None and msg_id:
+                    self._request.event.add_id(msg_id)
             except NotLoaded:
                 raise  # The broker repeats the request when the data is loaded.
             except Mq9Error as failure:

@@ -10,7 +10,7 @@ import msgspec
 
 from broker_node.commands.content import TaskScreening, mark_task
 from broker_node.commands.request import Request
-from broker_node.commands.task_names import task_in
+from broker_node.commands.task_names import audit_first_message, task_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.notes import Signal
 from broker_node.mailbox.tasks.overdraft import check_task_room
@@ -45,6 +45,7 @@ def handle(request: Request) -> None:
     """Reply: `{error, number, duplicate?}`, once the signal is durable."""
     body = decode(_decoder, request.payload)
     partition, task_id, mailbox = request.partition, task_in(request), request.mailbox()
+    audit_first_message(request, task_id)
     partition.check_level(STEPS, "signals")
     signal = parse_signal(request, body, request.request_id())
     # The task's first message must be visible, because it shows whether the task is sealed.
