@@ -111,6 +111,11 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "To free space, {{ $labels.instance }} has evicted failed tasks or results that nobody had read"
+      - alert: Mq9AuditEventsEvicted
+        expr: increase(mq9_audit_events_evicted_total[15m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} deletes audit events before the end of their retention: raise --audit-max-bytes"
       - alert: Mq9ArchiveFails
         expr: mq9_archive_works == 0
         for: 10m
