@@ -40,6 +40,16 @@ export function formPrograms(tryStep) {
         return "expired";
       }
     },
+    async checkout(task, items) {
+      for (const item of items) {
+        try {
+          await step(task, item, item);
+        } catch (failure) {
+          await step(task, "fallback", "fallback");
+          if (item === items.at(-1)) throw new RetryLater(0, failure);
+        }
+      }
+    },
     async deadline(task, items) {
       const arrived = [];
       try {

@@ -2,7 +2,7 @@
 
 import { text } from "node:stream/consumers";
 import { setTimeout } from "node:timers/promises";
-import { connect, RetryLater, TaskFailed } from "mq9";
+import { connect, RetryLater, TaskFailed, TimeoutExpired } from "mq9";
 
 const JITTER_MS = 20;
 const FEATURES = [
@@ -68,6 +68,8 @@ class Run {
       await this.#run(this.program.root);
     } catch (failure) {
       if (!isExpected(failure)) throw failure;
+      if (this.program.in_contract)
+        throw this.program.retries ? new RetryLater(0, failure) : failure;
       this.#retryOnce(failure);
       await this.#decide("failure", failure.constructor.name);
     }
@@ -82,7 +84,7 @@ class Run {
     retriedSeeds.add(seed);
     this.#print("retry", "", null);
     this.#hasEnded = true;
-    throw Object.assign(new RetryLater(0), { cause });
+    throw new RetryLater(0, cause);
   }
 
   #print(kind, path, value) {
@@ -231,7 +233,30 @@ class Run {
         ),
       finally: () => run(children[0]).finally(() => this.#run(children[1])),
     };
-    return blocks[kind]();
+    return kind in blocks ? blocks[kind]() : this.#form(node);
+  }
+
+  /** The blocks of the contract. */
+  #form({ kind, name, path, children, limit, take, ms, from_run: fromRun }) {
+    const { task } = this;
+    const run = (child) => this.#run(child);
+    const fallbackFor = (type) => (failure) =>
+      failure instanceof type ? run(children[1]) : Promise.reject(failure);
+    const forms = {
+      map: () => task.map(name, children, run, { limit }),
+      completions: async () => {
+        let place = 0;
+        for await (const [, winner] of task.asCompleted(name, children, run, { limit })) {
+          await this.#decide(`${path}.${++place}`, winner);
+          if (place === take) break;
+        }
+      },
+      timeout: () =>
+        task.timeout(name, ms, () => run(children[0])).catch(fallbackFor(TimeoutExpired)),
+      fallback: () => run(children[0]).catch(fallbackFor(TaskFailed)),
+      patch: () => this.#number >= fromRun && task.patched(name) && run(children[0]),
+    };
+    return forms[kind]();
   }
 }
 

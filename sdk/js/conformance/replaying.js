@@ -38,7 +38,7 @@ export async function twice(work) {
   const replayed = async (task, run) => {
     results.push(await work(task, run));
     await task.sleep("replay", 1);
-    if (results.length < 2) throw new Error("crash"); // RetryLater would repeat the failed calls
+    if (results.length < 2) throw new Error("crash");
   };
   await (await start(replayed, { strict: true })).task.result(DEADLINE);
   assert.deepEqual(results[1], results[0]);

@@ -433,6 +433,18 @@ describe("replay", { concurrency: true }, () => {
     assert.deepEqual([/CardDeclined is gone/.test(waiting), effects], [true, ["remind"]]);
   });
 
+  test("a key with another input gets a notice, and pauses no strict worker", async () => {
+    const notices = async (...amounts) => {
+      const bill = async (task) => {
+        for (const input of amounts) await task.step("charge", () => input, { key: "ann", input });
+      };
+      const { task } = await start(bill, { strict: true });
+      await task.result(DEADLINE);
+      return (await task.steps()).filter(({ error }) => /"charge" reuses a `key`/.test(error));
+    };
+    assert.deepEqual([(await notices(5, 70)).length, (await notices(5, 5)).length], [1, 0]);
+  });
+
   test("a signal that cannot fire is reported, unless it ends a race", async () => {
     const warnings = async (work) => {
       const { task } = await start(work);

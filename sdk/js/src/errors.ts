@@ -128,6 +128,9 @@ export class TaskFailed extends Mq9Error {
  *
  * The group gets the message again after `delayMs`, or at the time of a Date. This does not count as an attempt, so it can
  * last for days.
+ *
+ * An error as the `reason` becomes the `cause`. If it is that of a step, this step runs again, even
+ * if a later call has succeeded.
  */
 export class RetryLater extends Error {
   override name = "RetryLater";
@@ -141,7 +144,8 @@ export class RetryLater extends Error {
     if (!(delayMs >= 0 && delayMs <= DELAY_MS_MAX))
       throw new RangeError(`delayMs must be 0 to ${DELAY_MS_MAX}, or a Date within this range`);
     const text = describe(reason);
-    super(text || `again in ${delayMs / 1000} s`);
+    const isError = typeof reason === "object" && reason !== null;
+    super(text || `again in ${delayMs / 1000} s`, isError ? { cause: reason } : {});
     this.delayMs = delayMs;
     if (when instanceof Date) this.at = when;
     this.reason = text;

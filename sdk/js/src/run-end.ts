@@ -42,6 +42,7 @@ export async function onThrown(run: Run, failure: unknown, isFinal: boolean): Pr
     (each) => hasCode(each, "RETRY_LATER") && !run.deferralsOfSteps.has(each),
   );
   const again = replay.fail(causes, { defers });
+  run.notify(replay.retryNotice(again, { defers }));
   await run.flush().catch(() => {}); // then the next run replays the error, and gets here again
   const ownCauses = causes.filter((call) => !call.isDecision);
   const handled = ownCauses.find((call) => call.kind === "step" && !call.optional);

@@ -20,6 +20,7 @@ import { type Call, type CallFields, Mismatch, recordOf } from "./replay/calls.j
 import type { CallKind } from "./replay/journal.js";
 import { type Identity, Journal, newRow, type Row } from "./replay/journal.js";
 import { Replay, type ReplayOptions } from "./replay/machine.js";
+import { type Notice, UsedKeys } from "./replay/notices.js";
 import type { Source } from "./run-output.js";
 import type { Send } from "./sends.js";
 import type { Snapshot } from "./snapshots.js";
@@ -85,6 +86,7 @@ export class Run {
   /** Why the task must pause. */
   mismatch?: Mismatch;
   readonly warnings: Mismatch[] = [];
+  #usedKeys = new UsedKeys();
   /** The RetryLater errors that steps have thrown. */
   readonly deferralsOfSteps = new WeakSet<object>();
   /** The longest step that this run has executed. */
@@ -234,12 +236,17 @@ export class Run {
       if (!this.snapshot.isRead) this.prologue.push(call);
       operation.onCalled?.(call);
     };
+    const outcome = (call: Call) => {
+      if (call.keyed && call.kind === "step")
+        this.notify(this.#usedKeys.onOutcome(call, this.stableKey(recordOf(call).began)));
+      return operation.outcome(call);
+    };
     const path = this.form?.path;
     const scope = path ? this.numberFor(path) : 0;
     const outerScopes = this.form?.outerPaths.map((outer) => this.numberFor(outer)) ?? [];
     const call = { scope, outerScopes, ...fields };
     const signal = operation.signal ?? this.signalFor();
-    return this.dispatcher.perform(call, { ...operation, onCalled, signal });
+    return this.dispatcher.perform(call, { ...operation, onCalled, outcome, signal });
   }
 
   /** End the run. The task pauses when its running steps are stored. */
@@ -280,6 +287,11 @@ export class Run {
     }
     if (this.isReadOnly) this.warnings.push(warning);
     else this.addWarning((expected?.began ?? actual)?.name, code, differenceText(warning));
+  }
+
+  /** Store and log a notice, if there is one. */
+  notify(notice: Notice | undefined): void {
+    if (notice) this.addWarning(notice.name, notice.code, notice.text);
   }
 
   /** The log and the timeline of the task get each text once. */
@@ -396,6 +408,7 @@ export class Run {
     this.replay.takeEvents(); // of a run that is not durable
     this.#unstored = [];
     this.replay.saved();
+    this.#usedKeys = new UsedKeys();
     this.replay.matcher.index.hasReadSnapshot = this.snapshot.isRead;
     this.dispatcher.forgetErrors();
     const [floor] = await Promise.all([marked, this.flush()]);

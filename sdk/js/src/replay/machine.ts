@@ -17,6 +17,7 @@ import {
   withoutDefaults,
 } from "./journal.js";
 import { Matcher, type Pair } from "./matching.js";
+import { keptErrorNotice, type Notice, reactionNotice } from "./notices.js";
 import { Decisions, tokenFor } from "./repairs.js";
 import {
   canceledSiblings,
@@ -679,6 +680,17 @@ export class Replay {
       this.#events.push({ is: "void", id: began.id, final: Boolean(!dropped && ended?.final) });
     }
     return again;
+  }
+
+  /**
+   * The notice about the result of `fail`. There is at most one, because its row carries the voids,
+   * and an operator's retry finds the final ones only in the last row.
+   */
+  retryNotice(again: Call[], { defers = false } = {}): Notice | undefined {
+    const { calls } = this.#received;
+    const notice = reactionNotice(calls, again);
+    if (notice || !defers || this.missing()) return notice;
+    return keptErrorNotice(calls, new Set(again), this.journal.last);
   }
 }
 

@@ -40,29 +40,36 @@ export function unhandledFailures(outcomes: Outcomes, causes: Set<Call>): Call[]
     const isInVain = call.kind === "subtask" && failedSubtasks.has(call.name);
     const hasSucceeded = delivered.has(call) && !(hasError(call) || isInVain);
     if (hasSucceeded) lastSuccess = Math.max(lastSuccess, number);
-    if (!(hasSucceeded || handled.has(call))) continue;
-    for (const earlier of call.reactsTo) handled.add(earlier);
-    if (call.joins) lastJoin = Math.max(lastJoin, number);
+    if (hasSucceeded || handled.has(call)) {
+      for (const earlier of call.reactsTo) handled.add(earlier);
+      if (call.joins) lastJoin = Math.max(lastJoin, number);
+    } else if (isFinishedStep(call)) {
+      // Another branch has ended the attempt before this fallback got its stored result.
+      for (const earlier of call.reactsTo) if (!causes.has(earlier)) handled.add(earlier);
+    }
   }
 
   const isHandled = (call: Call) => {
     const callsBefore = failures.get(call) as number;
     // The function has continued after a cancellation.
     if (!causes.has(call) && !hasError(call)) return callsBefore < calls.length;
-    if (causes.size && !causes.has(call)) return callsBefore <= lastSuccess;
+    if (causes.size && !causes.has(call)) return handled.has(call) || callsBefore <= lastSuccess;
     return handled.has(call) || callsBefore <= lastJoin;
   };
   return failed.filter((call) => !isHandled(call));
 }
 
+/** Whether a step of the program has a result, even one that the function has not received. */
+function isFinishedStep({ kind, isDecision, record }: Call): boolean {
+  return kind === "step" && !isDecision && Boolean(record?.ended && !record.ended.error);
+}
+
 /**
- * The calls that `RetryLater` repeats, whatever the function has done after them.
- *
- * If its `cause` names errors, these are the reason for the delay. Repeating the others could pay
- * by card after a fallback has paid by debit. Without a cause, each can be the reason.
+ * The calls that `RetryLater` repeats, whatever the function has done after them: those that its
+ * `cause` names. Repeating the others could pay by card after a fallback has paid by wallet.
  */
 export function deferredFailures({ failures }: Outcomes, causes: Set<Call>): Call[] {
-  return [...failures.keys()].filter((each) => (causes.size ? causes.has(each) : hasError(each)));
+  return [...failures.keys()].filter((each) => causes.has(each));
 }
 
 /** An error cancels the other branches of its group. If it runs again, so must they. */
