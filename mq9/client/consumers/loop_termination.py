@@ -24,6 +24,7 @@ from mq9.client.consumers.termination import (
     end_program,
     interrupt_main_thread,
     is_default,
+    pending_exit,
 )
 from mq9.client.runtime import green
 
@@ -47,6 +48,8 @@ class LoopSignals:
 
     def __enter__(self) -> Self:
         if green.is_main():
+            if pending_exit.has_begun and not pending_exit.was_raised:
+                end_program(signal.SIGTERM)  # A loop that starts now must take no messages.
             current = {number: signal.getsignal(number) for number in DEFAULT_HANDLERS}
             self._handlers = {
                 number: handler
@@ -63,8 +66,10 @@ class LoopSignals:
         for number, handler in self._handlers.items():
             if signal.getsignal(number) == self._on_signal:
                 signal.signal(number, handler)
-        if self._received is not None and kind is GeneratorExit:
-            # The program has left its loop, so the signal should have its usual effect. Python
+        if self._received == signal.SIGTERM:
+            pending_exit.begin()
+        elif self._received is not None and kind is GeneratorExit:
+            # The program has left its loop, so Ctrl+C should have its usual effect. Python
             # would ignore an exception while it closes the generator, so send the signal again.
             threading.Timer(LEAVE_S, interrupt_main_thread, [self._received]).start()
 
@@ -87,6 +92,7 @@ class LoopSignals:
         self._received = signal.Signals(received)
         if self._is_waiting or not is_first:
             end_program(received)
+        pending_exit.on_signal()
         self._hold()
         self._timer = threading.Timer(GRACE_S, interrupt_main_thread, [self._received])
         self._timer.daemon = True

@@ -12,6 +12,9 @@ signals only while the main thread waits in `await client.work(...)` or runs a l
 After SIGTERM, this exception is SystemExit with the exit code 0. After Ctrl+C, everything happens
 that Python does without the client: `asyncio.run` cancels its main task and raises
 KeyboardInterrupt. But if nobody handles it, Python prints no traceback, because nothing has failed.
+
+A program can also leave its loop after SIGTERM, with `break` or an exception. `PendingExit` then
+ends it, for every kind of loop.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from mq9.client.runtime import green
-from mq9.client.runtime.background import call_on
+from mq9.client.runtime.background import call_on, process_number
 from mq9.client.runtime.calls import Call
 from mq9.errors import Mq9Error
 
@@ -45,6 +48,8 @@ INTERRUPT_AFTER_S: Final = 3.0  # more than the time for cleaning up
 ABANDON_TIMEOUT_S: Final = 2.0  # for returning messages to the group
 TELL_AFTER_S: Final = 0.5  # then a message explains why the program continues after Ctrl+C
 CANCEL_S: Final = 1.0  # the cancellation of the main task reaches all others at once
+EXIT_S: Final = 5.0  # for a program that has left its loop to exit by itself
+CHECK_S: Final = 0.05  # between two checks whether a program can end
 
 
 class Termination:
@@ -66,8 +71,12 @@ class Termination:
         _signal_handlers.remove(self)
         if self._interrupting is not None:
             call_on(self._consumer.background, self._interrupting.cancel)
+        if not self._is_ending:
+            return
+        if kind is not None and _signal_handlers.has_sigterm:
+            _signal_handlers.on_left()
         # GeneratorExit means that the program has left its `async for` loop.
-        if self._is_ending and kind in (None, GeneratorExit):
+        elif kind in (None, GeneratorExit):
             _signal_handlers.end()
             await asyncio.sleep(CANCEL_S)
 
@@ -124,6 +133,11 @@ class _SignalHandlers:
         # The usual effect of the first signal, which is put off until all consumers have ended.
         self._end: Callable[[], object] | None = None
 
+    @property
+    def has_sigterm(self) -> bool:
+        """Whether the first signal was SIGTERM."""
+        return self._received == signal.SIGTERM
+
     def add(self, termination: Termination) -> None:
         """Handle the signals for one more consumer, if the client may do this."""
         if not green.is_main():
@@ -136,6 +150,11 @@ class _SignalHandlers:
             if is_default(number, handler) or main_task_of(handler) is not None:
                 self._handlers[number] = handler
                 signal.signal(number, self._on_signal)
+        # A consumer that starts after the signal must take no messages.
+        if self.has_sigterm:
+            termination.begin(signal.SIGTERM)
+        elif pending_exit.has_begun and not pending_exit.was_raised:
+            self._on_signal(signal.SIGTERM, None)
 
     def remove(self, termination: Termination) -> None:
         """Forget a consumer, and restore the previous handlers after the last one."""
@@ -155,6 +174,11 @@ class _SignalHandlers:
         for termination in tuple(self._waiting):
             await termination.wait()
 
+    def on_left(self) -> None:
+        """The program has left a loop after SIGTERM. The last consumer sees to its exit."""
+        if not self._waiting:
+            pending_exit.begin()
+
     def end(self) -> None:
         """Let the signal end the program, after all consumers. Only the first call does this."""
         end, self._end = self._end, None
@@ -172,6 +196,7 @@ class _SignalHandlers:
                     call.result(max(0, end_s - time.monotonic()))
             end_program(number)
         self._received = number
+        pending_exit.on_signal()
         if number == signal.SIGINT:
             self._end = partial(self._handlers[number], number, None)
         else:
@@ -180,12 +205,78 @@ class _SignalHandlers:
             termination.begin(number)
 
 
+class PendingExit:
+    """Ends a program after SIGTERM, if no loop is left that could raise SystemExit.
+
+    The default action of the signal would skip `finally` and the exit handlers, and an immediate
+    SystemExit could interrupt them. So the program first has EXIT_S to exit by itself.
+    """
+
+    def __init__(self) -> None:
+        self.was_raised = False  # The program has got its SystemExit, and is cleaning up.
+        self._process = -1  # The process that has got the signal; its children have not.
+
+    @property
+    def has_begun(self) -> bool:
+        return self._process == process_number()
+
+    def on_signal(self) -> None:
+        """Forget an earlier SystemExit, which the program has caught, because a loop runs again."""
+        self.was_raised = False
+
+    def begin(
+        self,
+        is_working: Callable[[], bool] = lambda: False,
+        may_be_exiting: Callable[[], bool] = lambda: True,
+    ) -> None:
+        """Watch the program from a thread. Only the main thread can call this."""
+        if self.has_begun or self.was_raised:
+            return
+        self._process = process_number()
+        if is_default(signal.SIGTERM, signal.getsignal(signal.SIGTERM)):
+            signal.signal(signal.SIGTERM, _on_second_signal)
+        main_task = main_task_of(signal.getsignal(signal.SIGINT))
+        watch = partial(self._watch, main_task, is_working, may_be_exiting)
+        threading.Thread(target=watch, name="mq9-sigterm", daemon=True).start()
+
+    def _watch(
+        self,
+        main_task: asyncio.Task[Any] | None,
+        is_working: Callable[[], bool],
+        may_be_exiting: Callable[[], bool],
+    ) -> None:
+        end_s = time.monotonic() + GRACE_S
+        _wait_while(is_working, end_s)
+        _wait_while(may_be_exiting, time.monotonic() + EXIT_S)
+        if main_task is not None and not (main_task.done() or self.was_raised):
+            call_on(main_task.get_loop(), exit_in, main_task)
+            # The program may block its event loop.
+            time.sleep(max(0, end_s - time.monotonic()) + INTERRUPT_AFTER_S)
+        _wait_while(lambda: self.was_raised or _runs_exit_handlers(), end_s)
+        interrupt_main_thread(signal.SIGTERM)
+
+
+def _wait_while(condition: Callable[[], bool], end_s: float) -> None:
+    while condition() and time.monotonic() < end_s:
+        time.sleep(CHECK_S)  # Loops, closing and exiting share no event, so this polls.
+
+
+def _runs_exit_handlers() -> bool:
+    """Return whether all threads have ended for which Python waits."""
+    return not any(each.is_alive() for each in threading.enumerate() if not each.daemon)
+
+
+def _on_second_signal(number: int, _frame: FrameType | None) -> None:
+    end_program(number)
+
+
 DEFAULT_HANDLERS: Final = {
     signal.SIGINT: signal.default_int_handler,
     signal.SIGTERM: signal.SIG_DFL,
 }
 # Handlers of the client itself, which a worker or a loop may replace while it runs.
-YIELDING_HANDLERS: Final[list[object]] = []
+YIELDING_HANDLERS: Final[list[object]] = [_on_second_signal]
+pending_exit: Final = PendingExit()
 _signal_handlers: Final = _SignalHandlers()
 
 
@@ -206,13 +297,14 @@ def exit_in(main_task: asyncio.Task[Any] | None) -> None:
     asyncio would log the exception of any other task, and could not clean up.
     """
     if main_task is None or main_task is asyncio.current_task():
-        raise SystemExit(0)
+        end_program(signal.SIGTERM)
+    pending_exit.was_raised = True
     main_task.add_done_callback(_raise_exit)
     main_task.cancel()
 
 
 def _raise_exit(_: object) -> None:
-    raise SystemExit(0)
+    end_program(signal.SIGTERM)
 
 
 def interrupt_main_thread(number: signal.Signals) -> None:
@@ -233,6 +325,7 @@ def end_program(number: int) -> NoReturn:
     if number == signal.SIGINT:
         _hide_interrupt()
         raise KeyboardInterrupt
+    pending_exit.was_raised = True
     raise SystemExit(0)
 
 
