@@ -8,6 +8,7 @@ snapshots.py says how an answer reaches the next run.
 
 from __future__ import annotations
 
+import logging
 import secrets
 from copy import deepcopy
 from typing import Any, Final
@@ -25,15 +26,21 @@ from mq9.client.replay.calls import CHANGED, Mismatch
 from mq9.client.replay.journal import ANSWER
 from mq9.client.replay.machine import record_of
 from mq9.client.replay.matching import Call
+from mq9.client.replay.notices import refusal_notice
 from mq9.client.runs.history import QUESTION, input_json
 from mq9.client.runs.run import OpenCall, Run
 from mq9.client.runs.snapshots import FITS, Asked, Snapshot
 from mq9.client.runs.waits import Wait
-from mq9.client.tasks.refusals import has_refusal
+from mq9.client.tasks.refusals import false_if_refusal, has_refusal, is_refusal
 from mq9.client.tasks.task import TaskFailed
 from mq9.client.tasks.task_records import check_name, result_in
 
+log = logging.getLogger("mq9.client")
+
 _REF_BITS: Final = 48  # JSON keeps such a number exactly in every language
+# A field in the value of an answer: its first run has got a plain text because of `reads_text`.
+_AS_TEXT: Final = "as_text"
+_REMEDY: Final = "pass `type=str` for a text, or use `task.approve` for an approval"
 
 
 def with_inferred_type(options: AskOptions, use: AnswerUse) -> AskOptions:
@@ -77,8 +84,28 @@ async def ask(
             answer = rules.converted(deepcopy(result_in(value)))
         else:
             continue
+        if rules.use.reads_text and not _was_plain_text(call, value):
+            answer = false_if_refusal(answer)
+        notify_of_refusal(run, call.name, answer, rules.use, _REMEDY)
         snapshot.may_have_refusals |= has_refusal(answer)
         return answer
+
+
+def _was_plain_text(call: Call, value: dict[str, Any]) -> bool:
+    """Return False if the task has already acted on a false refusal, as under release 0.8."""
+    is_before_false_texts = call.record is not None and call.record.began.args is None
+    return is_before_false_texts or _AS_TEXT in value
+
+
+def notify_of_refusal(run: Run, name: str, answer: Any, use: AnswerUse, remedy: str) -> None:
+    """Give a notice if the truth of this answer rests on a guess."""
+    if not is_refusal(false_if_refusal(answer) if use.reads_text else answer):
+        return
+    notice = refusal_notice(name, is_false=not answer, remedy=remedy)
+    if run.link.is_sealed:  # A row would tell the broker that the answer is no.
+        log.warning("task %s: %s", run.link.current.task, notice.text)
+    else:
+        run.notify(notice)
 
 
 async def _answer(
@@ -121,7 +148,7 @@ def _judged(asked: Asked, rules: AnswerRules) -> dict[str, Any]:
         # An earlier run has accepted it. No row depends on it, so if it cannot
         # become a value of the present type, a new answer is better than a pause.
         fits = _conversion_problem(value | {FITS: True}, rules) is None
-    return value | {FITS: fits}
+    return value | {FITS: fits} | ({_AS_TEXT: True} if rules.use.reads_text else {})
 
 
 def _is_accepted(value: dict[str, Any], rules: AnswerRules) -> bool:

@@ -31,7 +31,7 @@ from enum import Enum
 from inspect import isabstract
 from math import isfinite
 from pathlib import Path, PurePath
-from typing import Any, Final
+from typing import Any, Final, ForwardRef, Literal, get_args, get_origin
 from zoneinfo import ZoneInfo
 
 import msgspec
@@ -41,7 +41,13 @@ from mq9.client.data.values import encode_json, is_plain
 from mq9.client.replay.classes import subclasses_of
 from mq9.client.replay.stored_errors import NotStored
 from mq9.client.tasks import declared_types as declared
-from mq9.client.tasks.inputs import json_converter, record_converters, value_converter
+from mq9.client.tasks.inputs import (
+    is_pydantic,
+    json_converter,
+    json_serializer,
+    record_converters,
+    value_converter,
+)
 from mq9.client.tasks.refusals import false_if_refusal, has_refusal, is_refusal
 from mq9.client.tasks.unions import name_of, only_closest
 
@@ -55,6 +61,7 @@ _FACTORIES: Final = {
     each.__name__: each for each in (*_SCALARS, bool, bytes, dict, Counter, *declared.SEQUENCES)
 }
 _cached_converter: Final = declared.cached(json_converter)
+_cached_serializer: Final = declared.cached(json_serializer)
 
 
 class LostValue:
@@ -103,6 +110,16 @@ def _json_of(value: Any) -> Any:
         return _ABSENT
 
 
+def _json_by_serializer(value: Any, member: Any) -> Any:
+    """Return what a type of pydantic makes of a value without parts, or else _ABSENT."""
+    has_parts = _has_attributes(value) or declared.is_container(declared.class_of(member))
+    if has_parts or not is_pydantic(member):
+        return _ABSENT
+    with suppress(Exception):  # the serializers of a program can raise anything
+        return msgspec.json.decode(_cached_serializer(member)(value))
+    return _ABSENT
+
+
 def _converted(json: Any, kind: Any) -> Any:
     """Raises ValueError."""
     if json is None and type(None) in declared.members_of(kind):
@@ -125,6 +142,27 @@ def _are_equal(first: Any, second: Any) -> bool:
         return bool(first == second)
     except Exception:  # noqa: BLE001  # an array, for example, has no single truth
         return False
+
+
+def _can_be_equal(value: Any, copy: Any) -> bool:
+    """Whether nothing shows that the copy from the declared type differs from the value.
+
+    An array, or an object without `__eq__`, cannot tell. Then its serializer is trusted.
+    """
+    if type(value).__eq__ is object.__eq__ and not isinstance(value, Enum):
+        return not is_secret(type(value))
+    try:
+        return (value == copy) is not False
+    except Exception:  # noqa: BLE001  # It compares an array inside it, for example.
+        return True
+
+
+@declared.cached
+def _is_recursive(member: Any) -> bool:
+    """Whether a member of an alias, such as `JsonValue`, refers to a type only by its name."""
+    if get_origin(member := declared.bare(member)) is Literal:
+        return False
+    return isinstance(member, str | ForwardRef) or any(map(_is_recursive, get_args(member)))
 
 
 def _zone_of(value: Any) -> str | None:
@@ -165,7 +203,8 @@ class Describer:
         if isinstance(value, float) and not isfinite(value):
             return {"float": str(float(value))}
         member = declared.member_for(value, kind)
-        if member is None and not declared.is_undeclared(kind):
+        is_no_instance = member is None and not declared.is_undeclared(kind)
+        if is_no_instance or _is_recursive(member):  # Only the whole type can convert it.
             return self._to_convert(value, kind, place)
         self._describing.add(id(value))
         try:
@@ -216,6 +255,8 @@ class Describer:
         if declared.has_fields(type(value)) and type(value) is not declared.class_of(member):
             description["class"], member = type(value).__qualname__, type(value)
         json = _json_of(value)
+        if json is _ABSENT:
+            json = _json_by_serializer(value, member)
         copy = _copy_from(json, member)
         if copy is not _ABSENT and self._is_same_instance(value, copy, member):
             return description | {"json": json}
@@ -306,7 +347,7 @@ class Describer:
         if type(copy) is not type(value):
             return False
         if not _has_attributes(value):
-            return _are_equal(value, copy) and _zone_of(value) == _zone_of(copy)
+            return _can_be_equal(value, copy) and _zone_of(value) == _zone_of(copy)
         if isinstance(value, _SCALARS) and _scalar_in(value) != _scalar_in(copy):
             return False
         types, copied = _field_types(type(value), member), declared.attributes_of(copy)

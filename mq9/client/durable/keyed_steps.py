@@ -17,8 +17,10 @@ from typing import Any, Final
 import msgspec
 
 from mq9.client.data.sealing import stored_name
+from mq9.client.durable.asking import notify_of_refusal
 from mq9.client.durable.running_task import RunningTask
 from mq9.client.durable.steps import Step, StepPlan, call_of
+from mq9.client.inspection.answer_use import AnswerUse
 from mq9.client.replay.journal import ANSWER, CHECKPOINT, STEP, Row
 from mq9.client.runs.history import digest
 from mq9.client.runs.row_writer import Write
@@ -162,6 +164,10 @@ class KeyedSteps:
             each.began.name == name and not (each.is_claimed or each.is_saved)
             for each in self._answers
         )
+
+    def on_answer(self, name: str, answer: Any, use: AnswerUse, remedy: str) -> None:
+        """Give a notice with `remedy` if the truth of a converted answer rests on a guess."""
+        notify_of_refusal(self._run, name, answer, use, remedy)
 
     def skip_answers(self) -> None:
         """Mark the answers that earlier runs have read as used: the framework is behind them.

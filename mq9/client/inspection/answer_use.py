@@ -28,6 +28,8 @@ class AnswerUse(msgspec.Struct, frozen=True, omit_defaults=True):
     is_shown: bool = False
     # It recognizes a refusal itself, or wants any text: its tests only look for an answer.
     is_text: bool = False
+    # It tests whether there is an answer, and then decides by its text.
+    reads_text: bool = False
 
     def fit(self, answer: Any) -> Any:
         """Return the answer in the form that the function understands.
@@ -50,7 +52,7 @@ class AnswerUse(msgspec.Struct, frozen=True, omit_defaults=True):
         """
         if self.is_condition or self.is_shown:
             return False if consent_in(parsed(value)) is False else value
-        if self.is_text or self.words:
+        if self.is_text or self.words or (self.reads_text and isinstance(value, str)):
             return value
         return false_if_refusal(value)
 

@@ -8,6 +8,7 @@ docs/design/frameworks.md#approvals has the reasons.
 from __future__ import annotations
 
 import ast
+import builtins
 import linecache
 import sys
 from collections.abc import Iterator
@@ -20,6 +21,7 @@ from mq9.client.inspection.answer_use import AnswerUse
 from mq9.protocol.consent import CONSENT_FIELDS, consent_in
 
 _FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
+_GUARDS: Final = (ast.UnaryOp, ast.BoolOp)  # `not answer`, `answer and ...`, `answer or ...`
 _PARSERS: Final = (
     "int",
     "float",
@@ -78,10 +80,60 @@ class CallSite:
                 is_object=True, flags=self._flags_among(fields, boolean_keys), is_inspected=True
             )
         reads_consent = any(name in CONSENT_FIELDS for name, _ in fields)
+        is_text = knows_consent or reads_consent or all(map(self._has_default_text, uses))
         return AnswerUse(
             is_inspected=any(map(self._is_inspected, uses)),
-            is_text=knows_consent or reads_consent or all(map(self._has_default_text, uses)),
+            is_text=is_text,
+            reads_text=not is_text and self._decides_by_text(uses),
         )
+
+    def _decides_by_text(self, uses: list[ast.AST]) -> bool:
+        """Whether the tests of the answer only look for a missing one, before its text decides.
+
+        A false refusal would count as missing, as in `not answer or answer.startswith("y")`. A test
+        that comes last is an approval. So is `if answer:`, unless a yes or a no is compared in it.
+        """
+        values = [each for each in uses if isinstance(each, ast.expr)]
+        guards = [each for each in values if isinstance(self._parents[each], _GUARDS)]
+        tests = {*guards, *(each for each in values if self._is_condition(each, frozenset()))}
+        if not tests:
+            return False
+        last_test = max(map(_end_of, tests))
+        decisions = [
+            decision
+            for each in values
+            for decision in self._decisions_on(each)
+            if _end_of(decision) > last_test
+        ]
+        words = (_text_in(part) for each in decisions for part in ast.walk(each))
+        knows_consent = any(consent_in(word) is not None for word in words)
+        return knows_consent or (bool(decisions) and tests == set(guards))
+
+    def _decisions_on(self, node: ast.AST) -> Iterator[ast.expr | ast.pattern]:
+        """Yield the expressions that compare the text of this value, or a part of that text."""
+        if self._field_of(node):
+            return
+        match parent := self._parents[node]:
+            case ast.Compare(comparators=[ast.Constant(None | bool() | "")]):
+                pass
+            case ast.Compare(ops=[ast.Eq() | ast.NotEq() | ast.In() | ast.NotIn()]):
+                yield parent
+            case ast.Match(cases=cases):
+                yield from (each.pattern for each in cases)
+            case ast.Call(ast.Attribute(attr="startswith" | "endswith")):
+                yield parent
+            case ast.Call(args=arguments) if node in arguments and _called_name(parent) != "str":
+                is_alternative = isinstance(getattr(self._parents[parent], "op", None), ast.Or)
+                if is_alternative and not hasattr(builtins, _called_name(parent)):
+                    yield parent
+            case ast.IfExp(test) if test is node:
+                pass
+            case ast.Attribute() | ast.Subscript() | ast.Call() | ast.IfExp() | ast.BoolOp():
+                # Only later uses count, because a variable can be assigned from itself.
+                for each in self._uses(parent):
+                    is_later = isinstance(each, ast.expr) and _end_of(each) > _end_of(parent)
+                    if each is parent or is_later:
+                        yield from self._decisions_on(each)
 
     def reads_answer(self) -> bool:
         """Whether the instruction takes the latest answer apart, or parses it."""
@@ -305,7 +357,7 @@ def _syntax_of(
     }
 
 
-def _end_of(node: ast.expr) -> tuple[int, int]:
+def _end_of(node: ast.expr | ast.pattern) -> tuple[int, int]:
     return node.end_lineno or 0, node.end_col_offset or 0
 
 

@@ -17,7 +17,8 @@ from mq9.client.replay.retries import has_error, preceding
 REACTION: Final = "reaction"
 KEPT_ERROR: Final = "kept error"
 REUSED_KEY: Final = "reused key"
-NOTICE_CODES: Final = frozenset({REACTION, KEPT_ERROR, REUSED_KEY})
+UNTYPED_ANSWER: Final = "untyped answer"
+NOTICE_CODES: Final = frozenset({REACTION, KEPT_ERROR, REUSED_KEY, UNTYPED_ANSWER})
 
 
 class Notice(NamedTuple):
@@ -69,6 +70,13 @@ def kept_error_notice(
             )
             return Notice(call.name, KEPT_ERROR, text)
     return None
+
+
+def refusal_notice(name: str, *, is_false: bool, remedy: str) -> Notice:
+    """Report that the client has guessed whether an answer that means no is an approval."""
+    form = "a false text, which looks like no answer" if is_false else "a text, which is true"
+    text = f"the answer to {name!r} has no type and means no, so the code gets {form}: {remedy}"
+    return Notice(name, UNTYPED_ANSWER, text)
 
 
 class UsedKeys:

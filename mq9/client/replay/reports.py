@@ -19,6 +19,7 @@ from mq9.client.replay.calls import (
     Mismatch,
     differing_arguments,
 )
+from mq9.client.replay.journal import STEP
 from mq9.protocol.reason import short_reason
 
 # The differences that only the client sees.
@@ -51,6 +52,7 @@ _ADVICE: Final = (
     " `run` the call only if it is another one. A decision also holds for the items of the same"
     " fan-out that differ in the same arguments"
 )
+_KEY_ADVICE: Final = ". If a token or an id is new in each run, give the step a `key`"
 _OLD_ARGUMENTS: Final = {WHOLE_INPUT: "input", ALL_CAPTURED: "captured variables"}
 
 
@@ -62,6 +64,9 @@ def pause_fields(mismatch: Mismatch, *, is_sealed: bool) -> dict[str, str]:
     fields = _texts(mismatch, is_sealed=is_sealed)
     if mismatch.token:
         fields["reason"] += _ADVICE
+        is_step = mismatch.actual is not None and mismatch.actual.kind == STEP
+        if is_step and mismatch.code == CHANGED:
+            fields["reason"] += _KEY_ADVICE
         fields["call"] = mismatch.token
     return fields
 

@@ -102,6 +102,13 @@ def json_converter(kind: Any) -> Callable[[bytes], Any]:
     return partial(_first_json_that_fits, [json_converter(member) for member in members])
 
 
+def json_serializer(kind: Any) -> Callable[[Any], bytes]:
+    """Return the inverse of `json_converter`, for a type of pydantic."""
+    from pydantic import TypeAdapter  # noqa: PLC0415  # It is optional.
+
+    return partial(TypeAdapter(kind).dump_json, warnings=False)
+
+
 def record_converters(kind: Any) -> Records:
     """Return a converter for each member of a union that competes for a JSON object."""
     return {

@@ -2,7 +2,7 @@
 
 A *record* is a class with named fields. An object often fits several records, because they ignore
 unknown fields or have defaults. The closest one wins, and a tie between different classes is an
-error.
+error, unless the object has the tag of one: a field for which each has its own text as the default.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import is_dataclass
+from enum import Enum
 from typing import Any, Final, get_args, get_origin, is_typeddict
 
 import msgspec
@@ -53,9 +54,34 @@ def only_closest(records: Records, value: Any, refuse: Callable[[str], Exception
     If it fits several equally well, this raises the exception that `refuse` makes of the reason.
     """
     fitting = closest(records, value) if isinstance(value, dict) else {}
-    if fitting and not are_alike(fitting.values()):
+    if not fitting or are_alike(fitting.values()):
+        return next(iter(fitting.values()), None)
+    tagged = _with_own_tag(list(fitting.values()))
+    if len(tagged) != 1:
         raise refuse(f"the value fits {' and '.join(fitting)}; {AMBIGUOUS}")
-    return next(iter(fitting.values()), None)
+    return tagged[0]
+
+
+def _with_own_tag(records: list[Any]) -> list[Any]:
+    """Return the records in which a field such as `kind: str = "refund"` has its default."""
+    defaults = [_default_texts(type(each)) for each in records]
+    shared = set(defaults[0]).intersection(*defaults)
+    tags = [name for name in shared if len({each[name] for each in defaults}) == len(records)]
+    return [
+        record
+        for record, own in zip(records, defaults, strict=True)
+        if any(getattr(record, name) == own[name] for name in tags)
+    ]
+
+
+def _default_texts(kind: Any) -> dict[str, str | Enum]:
+    """Return the defaults that can name a class. A flag, a number or an empty text cannot."""
+    if issubclass(kind, msgspec.Struct):
+        fields: Any = {each.name: each for each in msgspec.structs.fields(kind)}
+    else:
+        fields = getattr(kind, "model_fields", None) or getattr(kind, "__dataclass_fields__", {})
+    defaults = {name: field.default for name, field in fields.items()}
+    return {name: each for name, each in defaults.items() if isinstance(each, str | Enum) and each}
 
 
 def are_alike(values: Iterable[Any]) -> bool:

@@ -43,6 +43,7 @@ from mq9.integrations.langgraph.tools import tool_nodes, with_subgraphs
 log = logging.getLogger("mq9.integrations")
 
 BREAKPOINT: Final = "breakpoint "  # begins the id of such a question
+_REMEDY: Final = "pass `response_schema=str` for a text, or `response_schema=bool` for an approval"
 Writes = Sequence[tuple[str, Any]]
 
 
@@ -104,6 +105,8 @@ class Questions(BaseCallbackHandler):
                 log.warning("a graph asks again: %s", failure)
                 await self._discard_answer(note)
             else:
+                if not answer_rules(interrupt):
+                    self._run.steps.on_answer("interrupt", value, note.use, _REMEDY)
                 await self._remember_refusal(note, value)
                 return Command(resume={interrupt.id: value})
 
