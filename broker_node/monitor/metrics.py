@@ -258,7 +258,7 @@ class BrokerCollector(Collector):
         )
         yield GaugeMetricFamily(
             "mq9_group_lag_max",
-            "Unacknowledged messages of the group with the largest lag; at most 10,000.",
+            "Unacknowledged messages of the group with the largest lag; the count stops at 10,000.",
             backlog.lag_max,
         )
         yield GaugeMetricFamily(

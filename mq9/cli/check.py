@@ -6,7 +6,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import click
 
@@ -18,6 +18,9 @@ from mq9.cli.parameters import Verbs, argument, option
 from mq9.cli.top import MonitorSession
 from mq9.errors import Mq9Error, RequestError, UnavailableError
 from mq9.protocol.address import HIDDEN
+
+if TYPE_CHECKING:
+    from mq9 import Client
 
 app = Verbs(
     help="Run health checks. The exit codes follow Nagios: 0 ok, 1 warning, 2 critical, 3 unknown."
@@ -47,6 +50,8 @@ class _Result:
         unit: str,
         warning: float | None = None,
         critical: float | None = None,
+        *,
+        is_capped: bool = False,
     ) -> None:
         """Add a value and compare it with its thresholds. None disables a threshold."""
         self.values[name] = value
@@ -57,7 +62,7 @@ class _Result:
             if limit is not None and value > limit:
                 level = limit_level
         if level:
-            self.texts.append(f"{name} is {value:g}{unit}")
+            self.texts.append(f"{name} is {'at least ' if is_capped else ''}{value:g}{unit}")
         self.level = max(self.level, level)
 
     def worsen(self, level: int, text: str) -> None:
@@ -203,15 +208,34 @@ async def mailbox(
 ) -> None:
     """Check a mailbox's size and consumer lag against thresholds."""
     with _probe(session, "mailbox") as result:
+        thresholds = [each for each in (warn_lag, crit_lag) if each is not None]
         async with session.client() as client:
             info = await client.mailbox_info(address)
+            groups = [each for each in info.groups if group in (None, each.name)]
+            lag = max((each.lag for each in groups), default=0)
+            is_capped = any(each.is_lag_capped for each in groups)
+            if is_capped and thresholds:
+                lag, is_capped = await _count_lag(client, address, group, max(thresholds) + 1)
         result.measure("messages", info.messages, "", warn_messages, crit_messages)
         result.measure("bytes", info.bytes, "B")
-        groups = [each for each in info.groups if group in (None, each.name)]
         if group is not None and not groups:
             result.fail(UNKNOWN, f"mailbox {address} has no group {group}")
         elif groups:
-            result.measure("lag", max(each.lag for each in groups), "", warn_lag, crit_lag)
+            result.measure("lag", lag, "", warn_lag, crit_lag, is_capped=is_capped)
+        may_exceed = is_capped and any(lag <= each < info.messages for each in thresholds)
+        if may_exceed and result.level == OK:
+            result.fail(UNKNOWN, f"lag is at least {lag}; upgrade the broker to count further")
+
+
+async def _count_lag(
+    client: Client, address: str, group: str | None, limit: int
+) -> tuple[int, bool]:
+    """Return the largest lag, counted up to `limit`, and whether it may be higher."""
+    reply = await client.command("MAILBOX.INFO", address, fields={"lag_limit": limit})
+    groups = [each for each in reply["groups"] if group in (None, each["name"])]
+    is_counted = "lag_limit" in reply  # A broker up to release 0.8 ignores the field.
+    is_capped = not is_counted or any("lag_capped" in each for each in groups)
+    return max((each["lag"] for each in groups), default=0), is_capped
 
 
 @command(app, "cluster")

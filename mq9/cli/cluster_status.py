@@ -11,7 +11,6 @@ from mq9.cli import output
 from mq9.cli.cluster_session import ClusterSession
 from mq9.cli.peers import print_peers
 from mq9.errors import Mq9Error, error
-from mq9.limits import GROUP_LAG_COUNT_MAX
 from mq9.meta.client import MetaClient
 from mq9.meta.data_brokers import data_brokers
 from mq9.meta.jobs import stalled_text
@@ -560,7 +559,7 @@ def _shard_row(shard: dict[str, Any]) -> list[str]:
 
 def _group_row(group: dict[str, Any]) -> tuple[object, ...]:
     # brokers stop counting at the limit
-    lag = f"{group['lag']}+" if group["lag"] >= GROUP_LAG_COUNT_MAX else group["lag"]
+    lag = output.lag_text(group["lag"])
     age = output.duration_text(group["oldest_age_s"]) if group["lag"] else "-"
     return group["mailbox"], group["group"], lag, age, group["leader"]
 

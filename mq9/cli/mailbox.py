@@ -331,6 +331,9 @@ def _describe(
                 for row, group in zip(rows, mailbox.groups, strict=True)
             ]
         output.table(titles, rows)
+    for group in mailbox.groups:
+        if group.is_lag_capped:
+            output.note(f"the lag of {group.name} is at least {group.lag}; the count stops there")
 
 
 def _problems(mailbox: MailboxReport) -> dict[str, str]:

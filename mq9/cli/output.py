@@ -18,6 +18,7 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from mq9.errors import Mq9Error
+from mq9.limits import GROUP_LAG_COUNT_MAX
 
 if TYPE_CHECKING:
     from click._termui_impl import ProgressBar
@@ -189,6 +190,11 @@ def duration_text(seconds: float) -> str:
             return f"{text}{count}{unit}"
         text = f"{count}{unit}" if count else ""
     return text or "0s"
+
+
+def lag_text(lag: int) -> str:
+    """The lag of a group. A plus sign says that the broker may have stopped counting."""
+    return f"{lag}+" if lag >= GROUP_LAG_COUNT_MAX else str(lag)
 
 
 def size_text(size_bytes: float) -> str:

@@ -316,7 +316,9 @@ def _print(states: Sequence[dict[str, Any]], mailboxes: Sequence[dict[str, Any]]
                 f"id {row['id']}" if row["mail_address"] == HIDDEN else row["mail_address"],
                 row["messages"],
                 output.size_text(row["bytes"]),
-                max((group["lag"] for group in row["groups"]), default="-"),
+                output.lag_text(max(each["lag"] for each in row["groups"]))
+                if row["groups"]
+                else "-",
                 output.duration_text(row["oldest_age_s"]),
                 row["broker"],
             )

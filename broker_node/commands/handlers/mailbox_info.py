@@ -6,19 +6,32 @@ MAILBOX.INFO.$mailboxes.{id}. This command is not in the published protocol.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
+
+import msgspec
 
 from broker_node.base.scans import Scan
 from broker_node.commands.handlers.mailbox_remove import find
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.reading.long_lag import count_lag
 from broker_node.mailbox.reports.description import describe, describing_rows
 from broker_node.mailbox.writing.unused import read_unused
 from mq9.protocol.address import HIDDEN
 from mq9.protocol.replies import success
+from mq9.protocol.requests import Count, decode
 
 _USERS_READ: Final = 1000
 _USERS_SHOWN: Final = 20
+
+
+class InfoRequest(msgspec.Struct):
+    """The body of MAILBOX.INFO."""
+
+    lag_limit: Count = 0  # A capped lag is counted further, up to this number.
+
+
+_decoder: Final = msgspec.json.Decoder(InfoRequest)
 
 
 def handle(request: Request) -> None:
@@ -27,10 +40,13 @@ def handle(request: Request) -> None:
     Reply: `{error, mail_address, ttl, expires_at, desc, public, storage, messages, delayed, bytes,
     created_at, groups}`.
     """
-    reply(request, find(request))
+    # Programs for earlier releases may send any body, which these have ignored.
+    has_limit = b'"lag_limit"' in request.payload
+    body = decode(_decoder, request.payload) if has_limit else InfoRequest()
+    reply(request, find(request), body.lag_limit)
 
 
-def reply(request: Request, mailbox: Mailbox) -> None:
+def reply(request: Request, mailbox: Mailbox, lag_limit: int = 0) -> None:
     """Reply with the description of the mailbox."""
     partition = request.partition
 
@@ -46,10 +62,25 @@ def reply(request: Request, mailbox: Mailbox) -> None:
         if may_see_users and (stopped := partition.mailboxes.stops.describe(mailbox.address)):
             fields["stopped"] = stopped
         address = request.address if mailbox.address == request.argument else mailbox.name
+        if lag_limit:
+            fields["lag_limit"] = lag_limit
+            for summary in fields["groups"]:
+                yield from _count_further(request, mailbox, summary, lag_limit)
         request.respond(success(**{**fields, "mail_address": address}))
         yield describing_rows(mailbox)
 
     partition.run_scan(request, mailbox, scan())
+
+
+def _count_further(request: Request, mailbox: Mailbox, summary: dict[str, Any], limit: int) -> Scan:
+    """Replace a capped lag in the summary of a group by a count up to `limit`."""
+    group = mailbox.groups.get(summary["name"])
+    if group is None or "lag_capped" not in summary:
+        return
+    limit = max(limit, summary["lag"])
+    summary["lag"] = yield from count_lag(request.partition.reader, mailbox, group, limit)
+    if summary["lag"] < limit:
+        del summary["lag_capped"]
 
 
 def _unused(mailbox: Mailbox, *, with_names: bool) -> list[dict[str, object]]:

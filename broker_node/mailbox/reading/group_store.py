@@ -110,6 +110,7 @@ class GroupSummary(msgspec.Struct):
     unacked: int  # How many of these the group has reached.
     used_at: int = 0  # When a client last used the group, in seconds since 1970.
     tags: list[str] | msgspec.UnsetType = msgspec.UNSET  # Only if they are fixed.
+    lag_capped: bool | msgspec.UnsetType = msgspec.UNSET  # Only if the lag may be higher.
 
 
 class GroupStore:
@@ -345,6 +346,7 @@ class GroupStore:
                 group.unacked_count,
                 group.used_ms // 1000,
                 [tag.decode() for tag in group.tags] or msgspec.UNSET,
+                lag_capped=unread[group.name] >= GROUP_LAG_COUNT_MAX or msgspec.UNSET,
             )
             for group in mailbox.groups.values()
         ]

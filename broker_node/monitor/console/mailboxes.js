@@ -27,7 +27,7 @@ import { notify, page, searchForm } from "./session.js";
 import { isStream, streamFacts, streamList } from "./streams.js";
 import { ownMailboxes } from "./tenant.js";
 import { ago, badge, button, bytesOf, choice, count, duration } from "./ui.js";
-import { h, link, payload, plural, section, size, table, textOf } from "./ui.js";
+import { h, lagCount, link, payload, plural, section, size, table, textOf } from "./ui.js";
 
 const PAGE = 50;
 const GROUPS_MAX = 3; // in the list of mailboxes
@@ -151,7 +151,7 @@ function groupsOf(box) {
   const groups = agentGroups(box);
   const largest = groups.toSorted((one, other) => other.lag - one.lag).slice(0, GROUPS_MAX);
   const more = groups.length > GROUPS_MAX ? `, and ${groups.length - GROUPS_MAX} more` : "";
-  return (largest.map((group) => `${group.name}: ${count(group.lag)}`).join(", ") || "–") + more;
+  return (largest.map((group) => `${group.name}: ${lagCount(group.lag)}`).join(", ") || "–") + more;
 }
 
 /** The reply of MAILBOX.INFO. A user who may only read the mailbox, such as a reviewer, does not get its numbers and groups. */
@@ -174,7 +174,7 @@ export async function mailbox({ parts: [address, from = ""], refresh }) {
   const last = messages.at(-1)?.msg_id ?? newest;
   const groups = agentGroups(box).map((group) => [
     group.name,
-    count(group.lag),
+    lagCount(group.lag),
     count(group.unacked),
   ]);
   const columns = ["Group", "#Lag", "#In flight"];

@@ -1,7 +1,7 @@
 // The first page: is anything wrong, and what do I do?
 import { chart } from "./chart.js";
 import { mailboxLink, namesHint, page } from "./session.js";
-import { button, choice, count, duration, h, link, plural, section, table } from "./ui.js";
+import { button, choice, count, duration, h, lagCount, link, plural, section, table } from "./ui.js";
 
 const OLD_S = 3600; // the same as in deploy/alerts.yml
 const PEER_OLD_S = 900; // the same as there
@@ -225,7 +225,7 @@ export async function overview({ state: newest, parts: [span], refresh }) {
     ),
     h(
       "section.tiles",
-      tile("Messages ready", count(state.ready ?? 0), details),
+      tile("Messages ready", lagCount(state.ready ?? 0), details),
       tile("In flight", count(state.leased ?? 0), details),
       !state.tenant &&
         tile(
@@ -267,7 +267,7 @@ async function history(span) {
 
 export function backlog(groups) {
   const age = (each) => ("oldest_age_s" in each ? duration(each.oldest_age_s) : "–");
-  const rows = groups.map((each) => [mailboxLink(each), each.group, count(each.lag), age(each)]);
+  const rows = groups.map((each) => [mailboxLink(each), each.group, lagCount(each.lag), age(each)]);
   const columns = ["Mailbox", "Group", "#Lag", "#Oldest"];
   return section("Consumer lag", table(columns, rows, "All consumer groups are up to date."));
 }

@@ -71,6 +71,8 @@ function visible(text) {
 }
 
 export const count = (number) => Number(number).toLocaleString("en");
+const LAG_COUNT_MAX = 10000; // the broker stops counting here: GROUP_LAG_COUNT_MAX
+export const lagCount = (lag) => count(lag) + (lag >= LAG_COUNT_MAX ? "+" : "");
 export const rounded = (number) =>
   number.toLocaleString("en", { maximumFractionDigits: number < 10 ? 1 : 0 });
 

@@ -24,6 +24,7 @@ from mq9.client.runtime.background import running_loop
 from mq9.client.runtime.blocking import Finished, FinishedFlag, also_blocking, finished
 from mq9.client.runtime.calls import BackgroundLoop
 from mq9.errors import Mq9Error, error
+from mq9.limits import GROUP_LAG_COUNT_MAX
 from mq9.protocol.address import public_address
 
 if TYPE_CHECKING:
@@ -442,6 +443,11 @@ class GroupInfo(msgspec.Struct, frozen=True):
     unacked: int = 0
     used_at: int = 0
     tags: tuple[str, ...] | None = None
+
+    @property
+    def is_lag_capped(self) -> bool:
+        """Whether the broker has stopped counting, so that `lag` means "at least"."""
+        return self.lag - self.unacked >= GROUP_LAG_COUNT_MAX
 
 
 class MailboxInfo(msgspec.Struct, frozen=True):
