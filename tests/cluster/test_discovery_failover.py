@@ -17,6 +17,7 @@ from broker_node.registry.slot_moves import AGENTS_AHEAD_MAX, AGENTS_PER_TURN, S
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import slot_of
 from mq9.errors import UnavailableError
+from mq9.limits import EXPIRED_CARD_KEEP_S
 from tests.cluster.discovery_cluster import SLOTS, DiscoveryCluster
 from tests.registry.broker import WordModel
 
@@ -138,13 +139,13 @@ def test_heartbeat_timeout_restarts_with_a_new_leader(nodes: DiscoveryCluster) -
 
 def test_only_the_leader_deletes_expired_agents(nodes: DiscoveryCluster) -> None:
     nodes.register("a", ttl=10)
-    nodes.register("b", ttl=1000)
+    nodes.register("b", ttl=1000 + EXPIRED_CARD_KEEP_S)
     nodes.replicate()
     nodes.loop.run_waiting()
     leader = nodes.leader("a")
     others = [member for member in nodes.members.values() if member is not leader]
     commits = [member.commit.stats.commits for member in others]
-    nodes.clock.advance(11)
+    nodes.clock.advance(11 + EXPIRED_CARD_KEEP_S)
     for member in nodes.members.values():
         assert member.names() == ["b"]
     nodes.tick()
@@ -157,7 +158,7 @@ def test_next_leader_deletes_agents_that_expired_before(nodes: DiscoveryCluster)
     nodes.register("a", ttl=10)
     nodes.replicate()
     nodes.kill(nodes.leader("a").name)
-    nodes.clock.advance(11)
+    nodes.clock.advance(11 + EXPIRED_CARD_KEEP_S)
     nodes.elect()
     assert nodes.leader("a").names() == []
     assert nodes.rows("a") > 0
@@ -168,7 +169,7 @@ def test_next_leader_deletes_agents_that_expired_before(nodes: DiscoveryCluster)
 def test_former_leader_does_not_delete_expired_agents(nodes: DiscoveryCluster) -> None:
     nodes.register("a", ttl=10)
     first = nodes.leader("a")
-    nodes.clock.advance(11)
+    nodes.clock.advance(11 + EXPIRED_CARD_KEEP_S)
     assert first.names() == []
     other = next(member for member in nodes.members.values() if member is not first)
     nodes.lead(slot_of(b"a", SLOTS), other.name)

@@ -176,6 +176,18 @@ def test_a_conversation_moves_as_a_whole(fleet: Fleet) -> None:
     assert sorted(fleet.counts("one", "two")) == [0, 3]
 
 
+def test_a_successor_inherits_no_other_capability_of_a_conversation(fleet: Fleet) -> None:
+    fleet.add("old")
+    fleet.create("talk")
+    fleet.submit(capability="refund", session="talk")
+    complete(fleet, "old")
+    fleet.submit(capability="pay", session="talk")
+    replace_agent(fleet, "old", "new")
+    assert fleet.counts("new") == [1]
+    fleet.change("new", verdict=LESS_FIT)
+    assert fleet.route(capability="refund", session="talk").get("code") == "NO_AGENT"
+
+
 def test_a_signal_with_its_task_follows_it(fleet: Fleet) -> None:
     fleet.add("one")
     first = fleet.submit(msg_id="cart-7", signal='{"name":"item","value":1}')

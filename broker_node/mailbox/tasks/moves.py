@@ -165,7 +165,8 @@ class Moves:
                     mailbox.backend, mailbox.address, address, MovedSignal(task.id, signal)
                 )
             self._references.leave(mailbox, task, address)
-        if choice is not None and choice.conversation:
+        # A successor may have only one of the agent's jobs, and the pin has it for that one.
+        if choice is not None and choice.conversation and choice.routing.reason != Reason.GONE:
             self._pins.notify(
                 Follow(choice.conversation, mailbox.name, choice.routing.mail_address)
             )

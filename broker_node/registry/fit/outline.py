@@ -28,8 +28,8 @@ class Ability(msgspec.Struct, array_like=True, frozen=True):
     phrases: list[int]  # hashes of its name and its examples, see `phrase`
     wording: int  # equal for cards that describe it in the same words, whatever their names are
     conditions: int  # a hash of its numbers, comparisons and directions
-    opening: tuple[int, ...]  # its first words, without the name of the agent; see `opening`
     names: set[str] = set()  # the words in the name of the agent
+    opening: tuple[int, ...] = ()  # its first words, without the name of the agent; see `opening`
 
 
 _decoder: Final = msgspec.msgpack.Decoder(list[Ability])
