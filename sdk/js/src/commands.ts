@@ -47,6 +47,7 @@ import {
 } from "./message.js";
 import { Names } from "./names.js";
 import { Objects, referenceFields, type Uploader } from "./objects.js";
+import { allMessages, firstMessages, type MessagePage, messagePage } from "./queries.js";
 import { shortReason } from "./reason.js";
 import { Attempts, type CallOptions } from "./retry.js";
 import { capabilityHeaders, ROUTE_ID, type Routing, routingFrom } from "./routing.js";
@@ -62,7 +63,6 @@ import {
   fetchBody,
   IdSource,
   jsonBody,
-  jsonMessages,
   leasedMessages,
   replyFields,
   type SendItem,
@@ -118,6 +118,8 @@ export interface QueryOptions extends CallOptions {
   limit?: number;
   /** The earliest time of a message, in milliseconds since 1970. */
   since?: number;
+  /** The smallest id of a message. */
+  fromId?: number;
   tags?: Iterable<string>;
 }
 
@@ -151,8 +153,6 @@ interface Fetched {
   messages: Message[];
   /** The length of their lease, if the broker says it. */
   leaseMs?: number;
-  /** The size of the reply, with all headers and envelopes. */
-  sizeBytes: number;
 }
 
 /** The commands over one connection. `Client` adds closing, consumers, tasks, agents, schedules and webhooks. */
@@ -713,12 +713,12 @@ export class CommandClient {
         maxWaitMs: attempts.restOfWaitMs(maxWaitMs),
         hold: holds(),
       });
-    const { messages, leaseMs, sizeBytes } = await attempts.run(
+    const { messages, leaseMs } = await attempts.run(
       () => this.connection.request(attempts, target, body()),
-      (reply) => ({ ...leasedMessages(reply), sizeBytes: reply.length }),
+      leasedMessages,
     );
     await this.received(messages, address, Boolean(options.groupName));
-    return { messages, leaseMs: options.ackWaitMs ?? leaseMs, sizeBytes };
+    return { messages, leaseMs: options.ackWaitMs ?? leaseMs };
   }
 
   /** Prepare fetched messages for the program: opened, with their content, and with the complete ids of their tasks. @internal */
@@ -819,24 +819,40 @@ export class CommandClient {
     await this.ack(mailAddress, groupName, msgId, { delayMs: 0, ...options, outcome: "retry" });
   }
 
-  /** The stored messages that match all options, in order of their ids. Leases nothing and changes no group. */
-  async query(mailAddress: Address, options: QueryOptions = {}): Promise<Message[]> {
+  /**
+   * The first `limit` stored messages that match all options, in order of their ids: 100 by
+   * default. A shorter result is complete. Leases nothing and changes no group.
+   */
+  query(mailAddress: Address, options: QueryOptions = {}): Promise<Message[]> {
+    return firstMessages(this, mailAddress, options);
+  }
+
+  /**
+   * A loop over the messages of `query`, without a limit by default. It holds one page in memory,
+   * and ends with the message that was the newest at its start.
+   */
+  queryAll(mailAddress: Address, options: QueryOptions = {}): AsyncGenerator<Message, void, void> {
+    return allMessages(this, mailAddress, options);
+  }
+
+  /** One QUERY. @internal */
+  async queryPage(mailAddress: Address, options: QueryOptions, paged?: true): Promise<MessagePage> {
     checkSealOptions(options);
-    const { key, limit, since, tags } = options;
-    const body = jsonBody({ key, limit, since, tags: tags && [...tags], encoding: "base64" });
+    const { key, limit, since, tags, fromId } = options;
+    const body = jsonBody({ key, limit, since, tags, from_id: fromId, paged, encoding: "base64" });
     return await this.#atMailbox(mailAddress, options, async (address) => {
-      const messages = await this.#request(
+      const page = await this.#request(
         this.#attempts(options),
         this.#target("MSG.QUERY", address),
         body,
-        jsonMessages,
+        messagePage,
       );
-      await this.sealer.openMessages(messages, address, false);
-      for (const message of messages) {
+      await this.sealer.openMessages(page.messages, address, false);
+      for (const message of page.messages) {
         message.mailAddress = publicAddress(address);
         this.objects.attach(message);
       }
-      return messages;
+      return page;
     });
   }
 

@@ -3,11 +3,9 @@
 import type { Client } from "../../client.js";
 import type { Message } from "../../message.js";
 import type { TaskState } from "../../task.js";
-import { messageFrom } from "../../wire.js";
 
 /** The tag of a prompt, and the header with its turn. @internal */
 export const TURN = "chat-turn";
-const PAGE_MESSAGES = 1000;
 
 /** @internal */
 export interface StoredTurn {
@@ -27,12 +25,12 @@ export function isOpen({ state }: StoredTurn): boolean {
 /** The oldest first. @internal */
 export async function readTurns(client: Client, session: string): Promise<StoredTurn[]> {
   const byPrompt = new Map<string, Pick<StoredTurn, "id" | "prompt">>();
-  for await (const prompt of tagged(client, session, TURN)) {
+  for await (const prompt of client.queryAll(session, { tags: [TURN] })) {
     const { [TURN]: id, "mq9-to": address, "mq9-original-id": msgId } = prompt.headers;
     if (id) byPrompt.set(`${address} ${msgId}`, { id, prompt });
   }
   const byTask = new Map<string, StoredTurn>();
-  for await (const message of tagged(client, session, "task")) {
+  for await (const message of client.queryAll(session, { tags: ["task"] })) {
     const {
       mail_address: address,
       task,
@@ -53,15 +51,5 @@ function eventIn(message: Message) {
     return Object(JSON.parse(message.text));
   } catch {
     return {};
-  }
-}
-
-async function* tagged(client: Client, session: string, tag: string): AsyncGenerator<Message> {
-  for (let next = 1; ; ) {
-    const fields = { tags: [tag], from_id: next, limit: PAGE_MESSAGES, encoding: "base64" };
-    const { messages } = await client.command("MSG.QUERY", [session], fields);
-    if (!messages?.length) return;
-    for (const item of messages) yield messageFrom(item);
-    next = messages.at(-1).msg_id + 1;
   }
 }

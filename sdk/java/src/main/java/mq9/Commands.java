@@ -503,7 +503,8 @@ public class Commands {
         return new Wire.Batch(
                 batch.messages(),
                 requestedMs == 0 ? Consumer.LEASE : Duration.ofMillis(requestedMs),
-                batch.sizeBytes());
+                null,
+                null);
     }
 
     /**
@@ -617,28 +618,36 @@ public class Commands {
         ack(mailAddress, groupName, msgIds, new AckOptions().outcome("retry").delay(delay));
     }
 
-    /** The stored messages that match the options, in order of their ids. This changes no group. */
+    /**
+     * The first stored messages that match the options, in order of their ids: as many as the
+     * limit, 100 by default. A shorter result is complete. This changes no group.
+     */
     public List<Message> query(String mailAddress, QueryOptions options) {
-        Map<String, Object> body = new LinkedHashMap<>(options.fields);
+        return QueryPages.firstMessages(this, mailAddress, options);
+    }
+
+    /**
+     * A loop over the messages of {@link #query}, without a limit by default. It holds one page in
+     * memory, and ends with the message that was the newest at its start.
+     */
+    public Iterable<Message> queryAll(String mailAddress, QueryOptions options) {
+        return () -> new QueryIterator(new QueryPages(this, mailAddress, options), options);
+    }
+
+    /** Sends one QUERY. */
+    final Wire.Batch queryPage(String mailAddress, Map<String, Object> fields) {
+        Map<String, Object> body = new LinkedHashMap<>(fields);
         body.put("encoding", "base64");
-        List<Message> messages =
-                atMailbox(
-                        mailAddress,
-                        address -> {
-                            String subject = Wire.subject("MSG.QUERY", ownAgents.complete(address));
-                            Attempts attempts = attempts(Duration.ZERO);
-                            return attempts.run(
-                                            () ->
-                                                    Wire.messages(
-                                                            connection.request(
-                                                                    attempts,
-                                                                    subject,
-                                                                    Wire.body(body),
-                                                                    Map.of())))
-                                    .messages();
-                        });
-        messages.forEach(message -> open(message, names.known(mailAddress), false));
-        return messages;
+        Wire.Batch page = atMailbox(mailAddress, address -> queryOnce(address, Wire.body(body)));
+        page.messages().forEach(message -> open(message, names.known(mailAddress), false));
+        return page;
+    }
+
+    private Wire.Batch queryOnce(String mailAddress, byte[] body) {
+        String subject = Wire.subject("MSG.QUERY", ownAgents.complete(mailAddress));
+        Attempts attempts = attempts(Duration.ZERO);
+        return attempts.run(
+                () -> Wire.messages(connection.request(attempts, subject, body, Map.of())));
     }
 
     /** Deletes one message. */

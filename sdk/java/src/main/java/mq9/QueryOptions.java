@@ -20,6 +20,11 @@ public final class QueryOptions extends Options<QueryOptions> {
         return set("since", time.toEpochMilli());
     }
 
+    /** Only messages with this id or a higher one. */
+    public QueryOptions fromId(long msgId) {
+        return set("from_id", msgId);
+    }
+
     /** Only messages that have all these tags. */
     public QueryOptions tags(String... tags) {
         return set("tags", List.of(tags));

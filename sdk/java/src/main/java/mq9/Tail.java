@@ -1,33 +1,30 @@
 package mq9;
 
-import java.time.Instant;
-import java.util.Comparator;
 import java.util.List;
+import java.util.SortedMap;
+import java.util.TreeMap;
 
 /**
  * A position in a mailbox, and all messages after it.
  *
- * <p>A FETCH without a group returns the messages from a position on, the most urgent first,
- * limited in number and size. A reply clearly below the limits contains all messages. A reply near
- * the limits may lack less urgent messages with smaller ids. Then the tail reads with QUERY, which
- * returns messages in order of their ids.
+ * <p>The tail waits with FETCH. Its reply has the most urgent messages first and can be cut, so it
+ * can lack messages with smaller ids. The position moves behind it only if its ids follow the
+ * position without a gap. Otherwise the tail reads with QUERY until it has caught up.
  */
 final class Tail extends BatchIterator<Message> {
-    private static final int COUNT_MAX = 1000;
-    private static final int COMPLETE_BELOW =
-            2 << 20; // bytes; the size limit did not cut a smaller reply
-
     private final Commands client;
     private final String mailAddress;
-    private final FetchOptions start = new FetchOptions().numMsgs(COUNT_MAX).maxWait(Consumer.WAIT);
-    private final QueryOptions query = new QueryOptions().limit(COUNT_MAX);
+    private final FetchOptions start =
+            new FetchOptions().numMsgs(QueryPages.COUNT_MAX).maxWait(Consumer.WAIT);
     private final Backoff pauses = new Backoff();
+    private QueryPages pages;
+    private boolean isBehind; // The last page has ended before the end of the mailbox.
 
     Tail(Commands client, String mailAddress, WatchOptions options) {
         this.client = client;
         this.mailAddress = mailAddress;
         start.fields.putAll(options.fields);
-        query.set("tags", options.get("tags", null)).set("since", options.get("from_time", null));
+        pages = pagesFromStart();
     }
 
     @Override
@@ -49,34 +46,69 @@ final class Tail extends BatchIterator<Message> {
         }
     }
 
-    private void continueAfter(long msgId) {
-        start.fields.remove("from_time");
-        start.deliver("from_id").fromId(msgId + 1);
-    }
-
     private List<Message> readOnce() {
         if (start.get("deliver", "").equals("latest")) {
             // An id, so that the tail misses no message between the first two reads.
-            continueAfter(client.mailboxInfo(mailAddress).lastMsgId());
+            moveTo(client.mailboxInfo(mailAddress).lastMsgId() + 1);
         }
-        Wire.Batch batch = client.fetchLeased(mailAddress, start);
-        List<Message> messages = batch.messages();
-        if (messages.isEmpty()) {
-            return messages;
+        SortedMap<Long, Message> fetched = new TreeMap<>();
+        if (isBehind) {
+            return readPage(fetched);
         }
-        if (messages.size() >= COUNT_MAX || batch.sizeBytes() >= COMPLETE_BELOW) {
-            long first = start.get("from_id", 0L);
-            List<Message> page =
-                    client.query(mailAddress, query).stream()
-                            .filter(message -> message.msgId() >= first)
-                            .toList();
-            messages = page.isEmpty() ? messages : page;
+        for (Message message : client.fetchLeased(mailAddress, start).messages()) {
+            fetched.put(message.msgId(), message);
         }
-        messages = messages.stream().sorted(Comparator.comparing(Message::msgId)).toList();
-        Message last = messages.get(messages.size() - 1);
-        Instant since = last.createTime();
-        continueAfter(last.msgId());
-        query.since(since);
-        return messages;
+        if (fetched.isEmpty()) {
+            return List.of();
+        }
+        if (fetched.firstKey() < pages.fromId) {
+            // A FETCH from beyond the end gets the next new message, as in a recreated mailbox.
+            moveTo(fetched.firstKey());
+        }
+        boolean hasGaps = fetched.lastKey() - pages.fromId + 1 != fetched.size();
+        if (hasGaps) {
+            return readPage(fetched);
+        }
+        moveTo(fetched.lastKey() + 1);
+        return List.copyOf(fetched.values());
+    }
+
+    /** Returns the next page, with the fetched messages that have left it meanwhile. */
+    private List<Message> readPage(SortedMap<Long, Message> fetched) {
+        Wire.Batch page = pages.read();
+        isBehind = page.next() != null;
+        if (pages.isStalled && !fetched.isEmpty()) {
+            pages.skipEmptyPage();
+            pages.fromId = Math.min(pages.fromId, fetched.lastKey() + 1);
+        }
+        SortedMap<Long, Message> messages = new TreeMap<>(fetched.headMap(pages.fromId));
+        for (Message message : page.messages()) {
+            if (!message.task.isEmpty()) {
+                message.task = Wire.publicAddress(message.mailAddress) + "/" + message.task;
+            }
+            messages.putIfAbsent(message.msgId(), message);
+        }
+        // After a stalled page without messages, the start time can still be ahead.
+        if (!messages.isEmpty() || !pages.isStalled) {
+            moveTo(pages.fromId);
+        }
+        return List.copyOf(messages.values());
+    }
+
+    private void moveTo(long fromId) {
+        start.fields.remove("from_time");
+        start.deliver("from_id").fromId(fromId);
+        pages = pagesFromStart();
+    }
+
+    private QueryPages pagesFromStart() {
+        QueryOptions query = new QueryOptions().set("tags", start.fields.get("tags"));
+        String deliver = start.get("deliver", "");
+        if (deliver.equals("from_id")) {
+            query.set("from_id", start.fields.get("from_id"));
+        } else if (deliver.equals("from_time")) {
+            query.set("since", start.fields.get("from_time"));
+        }
+        return new QueryPages(client, mailAddress, query);
     }
 }

@@ -26,7 +26,12 @@ final class Wire {
     private static final SecureRandom RANDOM = new SecureRandom();
     private static final String HEADER_NAME_SIGNS = "-!#$%&'*+.^_`|~"; // besides letters and digits
 
-    private record Messages(String error, List<WireMessage> messages, long ack_wait_ms) {
+    private record Messages(
+            String error,
+            List<WireMessage> messages,
+            long ack_wait_ms,
+            Long next,
+            Long last_msg_id) {
         Messages {
             messages = messages == null ? List.of() : messages;
         }
@@ -36,9 +41,10 @@ final class Wire {
      * The messages of a reply.
      *
      * @param lease how long they are leased, or zero
-     * @param sizeBytes of the whole reply, with headers and envelopes
+     * @param next the first id of a query's next page, or null at the end of the mailbox
+     * @param lastMsgId the newest id of the mailbox, for a paged query; null from brokers up to 0.8
      */
-    record Batch(List<Message> messages, Duration lease, int sizeBytes) {}
+    record Batch(List<Message> messages, Duration lease, Long next, Long lastMsgId) {}
 
     private Wire() {}
 
@@ -309,7 +315,11 @@ final class Wire {
             Messages reply = Json.parse(new String(data, StandardCharsets.UTF_8), Messages.class);
             if (reply != null && "".equals(reply.error)) {
                 List<Message> messages = reply.messages.stream().map(WireMessage::message).toList();
-                return new Batch(messages, Duration.ofMillis(reply.ack_wait_ms), data.length);
+                return new Batch(
+                        messages,
+                        Duration.ofMillis(reply.ack_wait_ms),
+                        reply.next,
+                        reply.last_msg_id);
             }
         } catch (IllegalArgumentException unknownForm) {
             // It may be an error reply.

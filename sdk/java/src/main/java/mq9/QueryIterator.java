@@ -1,0 +1,44 @@
+package mq9;
+
+import java.util.List;
+
+/** The messages of a query, up to the one that is the newest at the first request. */
+final class QueryIterator extends BatchIterator<Message> {
+    private final QueryPages pages;
+    private final boolean hasKey;
+    private long countLeft;
+    private long endId = Long.MAX_VALUE;
+    private boolean isComplete;
+
+    QueryIterator(QueryPages pages, QueryOptions options) {
+        this.pages = pages;
+        hasKey = options.fields.containsKey("key");
+        countLeft = options.<Number>get("limit", Long.MAX_VALUE).longValue();
+    }
+
+    @Override
+    List<Message> read() {
+        if (isComplete) {
+            return null;
+        }
+        Wire.Batch page = pages.read();
+        if (page.lastMsgId() != null) {
+            endId = Math.min(endId, page.lastMsgId());
+        }
+        List<Message> messages =
+                page.messages().stream()
+                        .filter(each -> each.msgId() <= endId)
+                        .limit(countLeft)
+                        .toList();
+        countLeft -= messages.size();
+        // A key has at most one message.
+        isComplete = countLeft == 0 || pages.fromId > endId || hasKey;
+        if (pages.isStalled && !isComplete) {
+            if (!pages.hasLaterMessage()) {
+                return null;
+            }
+            pages.skipEmptyPage();
+        }
+        return messages;
+    }
+}

@@ -1,0 +1,122 @@
+/** Reads stored messages with QUERY, page after page. */
+
+import type { CommandClient, QueryOptions } from "./commands.js";
+import { invalidRequest } from "./errors.js";
+import type { Address, Message } from "./message.js";
+import { type Fields, messageFrom, replyFields } from "./wire.js";
+
+const LIMIT_DEFAULT = 100;
+/** The messages of one reply. @internal */
+export const MESSAGES_MAX = 1000;
+// A broker up to 0.8 has searched at least so many ids when it stops without a result.
+const IDS_OF_EMPTY_PAGE = 50_000;
+
+/** The reply to a QUERY. Brokers up to 0.8 send only the messages. @internal */
+export interface MessagePage {
+  messages: Message[];
+  /** The first id of the next page; absent at the end of the mailbox. */
+  next?: number;
+  /** The newest id of the mailbox; only for a `paged` request. */
+  lastMsgId?: number;
+}
+
+/** @internal */
+export function messagePage(data: Uint8Array): MessagePage {
+  const reply = replyFields(data, JSON.parse);
+  const messages = (reply.messages ?? []).map((item: Fields) => messageFrom(item));
+  return { messages, next: reply.next, lastMsgId: reply.last_msg_id };
+}
+
+/** Read pages until the limit is reached, or the mailbox ends. @internal */
+export async function firstMessages(
+  client: CommandClient,
+  mailAddress: Address,
+  options: QueryOptions,
+): Promise<Message[]> {
+  const limit = options.limit ?? LIMIT_DEFAULT;
+  const query = { ...options, tags: options.tags && [...options.tags] };
+  const messages: Message[] = [];
+  for (;;) {
+    const page = await client.queryPage(mailAddress, query);
+    messages.push(...page.messages);
+    if (!page.next || messages.length >= limit) return messages;
+    query.fromId = page.next;
+    query.limit = limit - messages.length;
+  }
+}
+
+/** The matching messages, up to the one that is the newest at the first request. @internal */
+export async function* allMessages(
+  client: CommandClient,
+  mailAddress: Address,
+  options: QueryOptions,
+): AsyncGenerator<Message, void, void> {
+  const pages = new QueryPages(client, mailAddress, options);
+  let endId: number | undefined;
+  for (let count = 0; ; ) {
+    const page = await pages.read();
+    endId ??= page.lastMsgId ?? Infinity;
+    for (const message of page.messages) {
+      if (message.msgId > endId) return;
+      yield message;
+      if (++count === options.limit) return;
+    }
+    if (pages.fromId > endId || options.key) return; // A key has at most one message.
+    if (pages.isStalled) {
+      if (!(await pages.hasLaterMessage())) return;
+      pages.skipEmptyPage();
+    }
+  }
+}
+
+/** The pages of a query. All matching messages before `fromId` have been read. @internal */
+export class QueryPages {
+  fromId: number;
+  /**
+   * The last page has not moved `fromId`. An older broker gives the same reply at the end of the
+   * mailbox as at the limit of its search.
+   */
+  isStalled = false;
+  #ignoresFromId = false;
+  readonly #client: CommandClient;
+  readonly #address: Address;
+  readonly #query: QueryOptions;
+
+  constructor(client: CommandClient, mailAddress: Address, options: QueryOptions) {
+    const { limit = MESSAGES_MAX, tags } = options;
+    this.#client = client;
+    this.#address = mailAddress;
+    this.#query = { ...options, limit, tags: tags && [...tags] };
+    this.fromId = options.fromId || 1;
+  }
+
+  /** Return the next page, which can be empty, and move behind it. */
+  async read(): Promise<MessagePage> {
+    const { fromId } = this;
+    const page = await this.#client.queryPage(this.#address, { ...this.#query, fromId }, true);
+    const messages = page.messages.filter(({ msgId }) => msgId >= fromId);
+    const lastId = page.lastMsgId ?? messages.at(-1)?.msgId ?? 0;
+    this.#ignoresFromId = messages.length < page.messages.length;
+    this.fromId = page.next ?? Math.max(fromId, lastId + 1);
+    this.isStalled = this.fromId === fromId;
+    return { ...page, messages };
+  }
+
+  /** Whether a message with the tags follows. Unlike QUERY, FETCH searches to the end. */
+  async hasLaterMessage(): Promise<boolean> {
+    const { messages } = await this.#client.fetchLeased(this.#address, {
+      ...this.#query,
+      deliver: "from_id",
+      fromId: this.fromId,
+      numMsgs: 1,
+      maxWaitMs: 0,
+    });
+    return messages.length > 0;
+  }
+
+  /** Move behind the ids that a stalled page has certainly covered. */
+  skipEmptyPage(): void {
+    if (this.#ignoresFromId) throw invalidRequest("reading further needs a broker of 0.2 or later");
+    this.fromId += IDS_OF_EMPTY_PAGE;
+  }
+}
