@@ -117,6 +117,32 @@ def test_js_leaves_the_signal_to_the_program(
         assert program.wait(END_S) == code
 
 
+JS_LEAVES = """
+import { setTimeout } from "node:timers/promises";
+try {
+  process.kill(process.pid, "SIGTERM");
+  while (process.listenerCount("SIGTERM")) await setTimeout(1);
+  await client.close();
+} finally {
+  await setTimeout(300); // longer than the client takes to see that the loop has ended
+  console.log("finally");
+}
+"""
+
+
+@pytest.mark.parametrize("language", ["js"])
+def test_js_finishes_its_cleanup_after_it_has_left_its_loop(
+    language: str,
+    folder: Path,  # noqa: F811
+    server: ServerProcess,
+) -> None:
+    command = command_for(Example(language, JS_START + JS_LEAVES, 0), folder, folder)
+    with mq9.connect_sync(server.url) as client:
+        client.send(client.mailbox_create("jobs", public=True), "first")
+    with running(command, server, folder) as program:
+        assert (next_line(program), program.wait(END_S)) == ("finally", 0)
+
+
 JAVA_EXIT = """
 class Failing {
     public static void main(String[] args) {

@@ -9,6 +9,7 @@ import type { Client } from "./client.js";
 import type { Inboxes } from "./receive.js";
 
 const GRACE_MS = 20_000; // Kubernetes kills a container after 30 s, and closing may take some seconds
+const EXIT_MS = 5000; // for a program that has left its loop to exit by itself
 const CHECK_MS = 50; // between two checks whether the loops have finished
 
 /** The parts of Node.js that this file needs. */
@@ -66,6 +67,9 @@ class ReceiveLoops {
     const isWorking = () => this.#clients.size > 0 && (this.#hasMessage || !this.#isWaiting);
     while (isWorking() && performance.now() < endMs)
       await new Promise((resolve) => setTimeout(resolve, CHECK_MS));
+    // The program has closed its clients, and may be in `finally`. This timer does not delay it.
+    if (!this.#clients.size)
+      await new Promise((resolve) => Object(setTimeout(resolve, EXIT_MS)).unref?.());
     const timeoutMs = Math.max(0, endMs - performance.now());
     const ending = [...this.#clients].map(([client, { hasMessage }]) =>
       hasMessage ? client.close() : client.drain({ timeoutMs }),
