@@ -383,6 +383,21 @@ describe("replay", { concurrency: true }, () => {
     assert.deepEqual([await task.result(DEADLINE), effects], [[1, true], ["first"]]);
   });
 
+  test("an untyped no that becomes false gets a notice", async () => {
+    const box = await client.mailboxCreate();
+    client.work(box, async (_, task) => ((await task.ask("Pay?", { name: "pay" })) ? 1 : 0));
+    const task = await client.submit(box, "go");
+    await until(task, "answer");
+    await task.answer("no");
+    assert.equal(await task.result(DEADLINE), 0);
+    const notices = (await task.steps()).filter((each) => each.kind === "warning");
+    assert.deepEqual(
+      notices.map((each) => each.name),
+      ["pay"],
+    );
+    assert.match(notices[0].error, /task.approve/);
+  });
+
   test("a refusal that has paused its task is a no for the corrected release", async () => {
     const askRefund = (task, options) => task.ask("Refund?", options);
     const refund = async (task, options) => ((await askRefund(task, options)) ? "paid" : "kept");

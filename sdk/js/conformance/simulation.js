@@ -128,6 +128,8 @@ const safeUses = [
   async (_, task) => await task.ask("Refund 5?"),
   async (_, task) => ((await task.ask("Refund 5?")) === "yes" ? "yes" : "no"),
   async (_, task) => `${await task.ask("Refund 5?", { choices: ["yes", "no"] })}`,
+  // biome-ignore lint/style/useTemplate: this spelling is under test
+  async (amount, task) => ((await task.ask("Refund " + amount + "?")) === "yes" ? "yes" : "no"),
   (_, task) => askRefund(task, { type: "string" }),
   (_, task) => askRefund(task, { type: "any" }),
 ];
@@ -147,6 +149,22 @@ const unseenUses = [
 for (const work of unseenUses) await assert.rejects(resultOf(work, "no"), /is a refusal/);
 for (const refusal of [{ approved: false }, '{"approved": false}', "\ufeffNo.\r\n"])
   await assert.rejects(resultOf(unseenUses[0], refusal), /is a refusal/);
+
+const review = async (_, task) => {
+  const { approved, reason } = await task.ask("Refund 5?");
+  return approved ? "paid" : reason;
+};
+assert.equal(await resultOf(review, { approved: false, reason: "late" }), "late");
+await assert.rejects(resultOf(review, { approved: "no" }), /is a refusal/);
+
+// One source and one question need opposite results: a helper may have asked, and may test the
+// answer. So both pause, and a type decides.
+const chat = (helper, question, options) => async (_, task) =>
+  (await helper(task)) ?? `urgent: ${await task.ask(question, options)}`;
+const noHelper = () => undefined;
+for (const helper of [noHelper, (task) => unseenUses[0](5, task)])
+  await assert.rejects(resultOf(chat(helper, "Refund 5?"), "no"), /type: "string" for a text/);
+assert.equal(await resultOf(chat(noHelper, "Refund 5?", { type: "string" }), "no"), "urgent: no");
 
 // A replay sees the function of each step, as it does with a broker.
 const search = () => "found";

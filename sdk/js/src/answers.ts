@@ -17,7 +17,7 @@ const TRUTHY_REFUSAL =
   'pass type: "boolean" for an approval, or type: "string" for a text';
 
 /** What the function gets for an accepted answer, or why it cannot get it. */
-export type Converted = { answer: unknown } | { problem: string };
+export type Converted = { answer: unknown; isGuessed?: boolean } | { problem: string };
 
 /** The rules of one call of `ask`. `source` is that of the worker function. */
 export class AnswerRules {
@@ -61,7 +61,7 @@ export class AnswerRules {
     const consent = consentIn(answer);
     if (!answer || consent === undefined) return { answer };
     if (consent) return { answer: !choices && this.#isOnlyTested ? true : answer };
-    if (this.#isOnlyTested) return { answer: false };
+    if (this.#isOnlyTested) return { answer: false, isGuessed: true };
     // JavaScript has no text or object that is false, so only a pause keeps a no from approving.
     const isSafe = usesAsText(this.source(), this.question, answer);
     return isSafe ? { answer } : { problem: TRUTHY_REFUSAL };

@@ -56,11 +56,22 @@ export async function ask(
     });
     if (rules.isAccepted(value, !recordOf(call).isByName)) {
       const converted = rules.convert(value);
-      if ("answer" in converted) return converted.answer;
-      return run.pause(new Mismatch("type", call.record, call, converted.problem));
+      if ("problem" in converted)
+        return run.pause(new Mismatch("type", call.record, call, converted.problem));
+      if (converted.isGuessed) notifyOfRefusal(run, call);
+      return converted.answer;
     }
     described = repetitionOf(run, call);
   }
+}
+
+function notifyOfRefusal(run: Run, { name }: Call): void {
+  const text =
+    `the answer to "${name}" has no type and means no, so the code gets false: ` +
+    'pass type: "string" for a text, or use `task.approve` for an approval';
+  // A row would tell the broker of a sealed task that the answer is no.
+  if (run.link.seal) run.link.client.logger.warn(text);
+  else run.addWarning(name, "untyped answer", text);
 }
 
 function callFields(run: Run, question: unknown, name?: string): CallFields {

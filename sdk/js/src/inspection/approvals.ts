@@ -11,6 +11,9 @@ const CONSENT_FIELDS = ["approved", "approve"];
 
 const CALL =
   /await\s+[\w$]+(?:\(\))?\.ask\(\s*(["'`])((?:(?!\1)[^\\])*)\1\s*(?:,\s*\{[^{}]*\}\s*)?,?\s*\)/g;
+/** A question such as `"Refund " + order + "?"`. */
+const CONCATENATION =
+  /(?<=\.ask\(\s*)("[^"\\`]*"|'[^'\\`]*'|[\w$.]+)(\s*\+\s*("[^"\\`]*"|'[^'\\`]*'|[\w$.]+))+(?=\s*[,)])/g;
 const DECLARATION = /\b(?:const|let|var)\s+(\w+)\s*=\s*$/;
 const GROUP_START = /(?<=(?:[!(]|\s=|=>|\breturn)\s*)\(\s*$/;
 /** What stands before and after an expression that is only tested. */
@@ -35,6 +38,7 @@ const READS = [
   [/\+\s*$/, /^/],
   [/$/, /^\s*\+/],
   [/$/, /^\??\.\w+\b(?!\()/],
+  [/\b(const|let|var)\s*\{[\w\s,:]*\}\s*=\s*$/, /^\s*(;|\n\s*\w)/],
 ] as const;
 const RETURN = [/(\breturn|=>)\s*$/, /^\s*(;|\}|$)/] as const;
 
@@ -80,12 +84,20 @@ export function usesAsText(source: string, question: unknown, refusal: unknown):
   const isCompared = (use: Surroundings) => COMPARISONS.some((pattern) => matches(use, pattern));
   const isHarmless = (use: Surroundings) => harmless.some((pattern) => matches(use, pattern));
   const calls = usesOfAnswers(
-    source.replace(/\breturn(?=\s+[\w$]+\.ask\()/g, "return await"),
+    withTemplates(source).replace(/\breturn(?=\s+[\w$]+\.ask\()/g, "return await"),
     question,
   );
   const isText = (uses: Surroundings[]) =>
     uses.some(isCompared) || (uses.length > 0 && uses.every(isHarmless));
   return calls.length > 0 && calls.every(isText);
+}
+
+/** Write each concatenated question as a template literal, which means the same. */
+function withTemplates(source: string): string {
+  return source.replace(CONCATENATION, (sum) => {
+    const terms = [...sum.matchAll(/(["'])(.*?)\1|[\w$.]+/g)];
+    return `\`${terms.map(([term, , text]) => text ?? `\${${term}}`).join("")}\``;
+  });
 }
 
 /** For each call that can ask this question: the call itself, or the uses of its variable. */
