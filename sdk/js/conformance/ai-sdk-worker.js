@@ -1,7 +1,7 @@
 // The agent of tests/integrations/frameworks for the AI SDK. Its argument is JSON; agents.py explains it, and the tools.
 
 import { createOpenAICompatible } from "@ai-sdk/openai-compatible";
-import { ToolLoopAgent, tool } from "ai";
+import { APICallError, ToolLoopAgent, tool } from "ai";
 import { connect, currentTask, RetryLater, TaskFailed } from "mq9";
 import { agentTool, agentWorker } from "mq9/ai-sdk";
 import { z } from "zod";
@@ -61,5 +61,21 @@ const work = agentWorker(agent, {
   stream: order.stream,
   tracer: order.has_spans ? spans : undefined,
 });
+
+async function withBackup([first, backup], task) {
+  try {
+    return await work(first);
+  } catch (failure) {
+    if (!backup) {
+      await task.step("log", () => effect("log", "error"));
+      throw failure;
+    }
+    const status = APICallError.isInstance(failure) ? failure.statusCode : null;
+    const seen = [failure.name, failure.message, status, await work(backup)];
+    await task.approve(seen);
+    return seen;
+  }
+}
+
 const client = await connect(order.url, order.connect);
-await client.work(order.address, work);
+await client.work(order.address, order.has_backup ? withBackup : work);

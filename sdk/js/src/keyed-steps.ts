@@ -52,6 +52,23 @@ export class KeyedSteps {
     return records.some(({ ended }) => ended && (ended.final || !ended.error));
   }
 
+  /** An agent begins with this step, perhaps as the backup of a failed one. */
+  onAgentBegun(firstStep: string): void {
+    this.#run.failedAgents.onBegun(this.#run.storedName(firstStep));
+  }
+
+  /** Throw the stored error of an agent. If there is none, store `failure` first. */
+  async throwFromStep(name: string, key: string, failure: unknown): Promise<void> {
+    await this.task.keyedStep(name, key, () => Promise.reject(failure), { endsAgent: true });
+  }
+
+  /** Whether `throwFromStep` would throw a stored error. */
+  hasError(name: string, key: string): boolean {
+    const run = this.#run;
+    const records = run.replay.matcher.index.keyed(run.describe("step", name, key));
+    return records.some(({ ended }) => ended?.error);
+  }
+
   /** If the function ends with this error, the next attempt comes no earlier. */
   retryAfter(failure: Error, delayMs: number): void {
     const { link } = this.#run;

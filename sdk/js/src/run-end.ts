@@ -41,11 +41,14 @@ export async function onThrown(run: Run, failure: unknown, isFinal: boolean): Pr
   const defers = [...errorChain(failure)].some(
     (each) => hasCode(each, "RETRY_LATER") && !run.deferralsOfSteps.has(each),
   );
-  const again = replay.fail(causes, { defers });
+  const agents = run.failedAgents.toRepeat(causes, run.store.rows);
+  const again = replay.fail(causes, { defers, agents });
   run.notify(replay.retryNotice(again, { defers }));
   await run.flush().catch(() => {}); // then the next run replays the error, and gets here again
   const ownCauses = causes.filter((call) => !call.isDecision);
-  const handled = ownCauses.find((call) => call.kind === "step" && !call.optional);
+  const handled = ownCauses.find(
+    (call) => (call.kind === "step" && !call.optional) || run.failedAgents.has(call),
+  );
   const mayDiffer = ownCauses.some((call) => again.includes(call));
   if (!handled || mayDiffer || isFinal || hasCode(failure, "RETRY_LATER")) throw failure;
   const hint = `the function has reacted to this error with further calls, so the step ${handled.name} does not run again`;

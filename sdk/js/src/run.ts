@@ -10,6 +10,7 @@ import { scopeOf } from "./context.js";
 import { differenceText } from "./differences.js";
 import { Dispatcher, type Operation } from "./dispatcher.js";
 import { TaskFailed } from "./errors.js";
+import { FailedAgents } from "./failed-agents.js";
 import type { FormScope } from "./forms/scopes.js";
 import { anySignal } from "./forms/signals.js";
 import { digestOf, hash, storedName } from "./history.js";
@@ -89,6 +90,7 @@ export class Run {
   #usedKeys = new UsedKeys();
   /** The RetryLater errors that steps have thrown. */
   readonly deferralsOfSteps = new WeakSet<object>();
+  failedAgents = new FailedAgents();
   /** The longest step that this run has executed. */
   longestStep = { name: "", durationMs: 0 };
   /** Release 0.7 has recorded steps of this task, and has not named their functions. */
@@ -411,6 +413,7 @@ export class Run {
     this.#usedKeys = new UsedKeys();
     this.replay.matcher.index.hasReadSnapshot = this.snapshot.isRead;
     this.dispatcher.forgetErrors();
+    this.failedAgents = new FailedAgents();
     const [floor] = await Promise.all([marked, this.flush()]);
     return floor || lastNumber(); // an older broker stores no mark
   }

@@ -543,12 +543,18 @@ export class RunningTask {
   }
 
   /** @internal */
-  keyedStep(name: string, key: string, work: StepFunction<unknown>): Promise<unknown> {
+  keyedStep(
+    name: string,
+    key: string,
+    work: StepFunction<unknown>,
+    { endsAgent = false } = {},
+  ): Promise<unknown> {
     this.#hasFramework = true;
     const result = async () =>
       this.#step(this.run, {
         ...this.#checked("step", () => planStep("step", name, work, { key })),
         role: "framework",
+        endsAgent,
       });
     return this.run.forFunction(result());
   }

@@ -97,6 +97,8 @@ export interface StepPlan {
   key?: string;
   /** `framework`: a replay may skip the step, and repeats it after an error. `cleanup`: no later step handles its error. */
   role?: "framework" | "cleanup";
+  /** This step of a framework has the error of its agent, which a replay throws again. */
+  endsAgent?: boolean;
   delaysMs: number[];
   timeoutMs?: number;
 }
@@ -189,6 +191,10 @@ export class Step {
     }
   }
 
+  get #replaysErrors(): boolean {
+    return this.plan.endsAgent || this.plan.role !== "framework";
+  }
+
   #fields(): CallFields {
     const { run, plan } = this;
     const { work, input, key, role } = plan;
@@ -220,8 +226,9 @@ export class Step {
       };
       return { result: replayedResult(value, onUse) };
     }
+    if (this.plan.endsAgent) run.failedAgents.onFailed(call);
     if (row.isOwn) throw this.#thrown;
-    if (this.plan.role === "framework" && row.ref !== LAST_TRY) return undefined;
+    if (!this.#replaysErrors && row.ref !== LAST_TRY) return undefined;
     const failure = value.exception && restoredError(value.exception);
     if (row.ref !== LAST_TRY || hasCode(failure, "TASK_FAILED")) throw failure;
     throw new TaskFailed(value.reason, value.state);
@@ -316,7 +323,7 @@ export class Step {
       Object.assign(value, { reason: shortReason(final.reason), state: final.state });
     }
     this.#thrown = final ?? failure;
-    if (this.plan.role !== "framework") value.exception = storedError(this.#thrown);
+    if (this.#replaysErrors) value.exception = storedError(this.#thrown);
     await run.end(call, row, { ...measured, final: Boolean(final) });
   }
 

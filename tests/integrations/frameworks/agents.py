@@ -12,6 +12,7 @@ from __future__ import annotations
 # ruff: noqa: PLC0415  # a process imports only its own framework
 import asyncio
 import gc
+import inspect
 import json
 import os
 import signal
@@ -41,6 +42,7 @@ class Order:
     stream: bool = True
     has_spans: bool = False
     has_no_tools: bool = False
+    has_backup: bool = False  # See `_with_backup`.
     model: str = "small"
     max_tokens: int | None = None
 
@@ -235,9 +237,31 @@ def _report_spans(order: Order) -> None:
     trace.set_tracer_provider(provider)
 
 
+def _with_backup(function: Any, order: Order) -> Any:
+    """If the first prompt fails, run the second one and ask. Without one, only log the error."""
+
+    async def work(prompts: list[str], task: mq9.RunningTask) -> Any:
+        first, backup = prompts
+        more = [task] if "task" in inspect.signature(function).parameters else []
+        try:
+            return await function(first, *more)
+        except Exception as failure:
+            if not backup:
+                await task.step("log", order.effect, "log", "error")
+                raise
+            status = getattr(failure, "status_code", None)
+            seen = [type(failure).__name__, str(failure), status, await function(backup, *more)]
+        await task.approve(seen)
+        return seen
+
+    return work
+
+
 async def _work(function: Any, order: Order) -> None:
     async with mq9.connect(order.url, **order.connect) as client:
-        await client.work(order.address, function)
+        await client.work(
+            order.address, _with_backup(function, order) if order.has_backup else function
+        )
 
 
 def main() -> None:

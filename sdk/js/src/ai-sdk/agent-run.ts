@@ -22,6 +22,7 @@ import { resultMessage, type ToolOutput } from "./conversation/messages.js";
 import { Meter } from "./meter.js";
 import { AgentOutput, questionAbout } from "./output.js";
 import { isBilled, isRefusal, retryAfterMs } from "./provider-errors.js";
+import { RecordedError } from "./recorded-error.js";
 import { genAiSpan, type Tracer } from "./spans.js";
 import { toStored } from "./stored-values.js";
 
@@ -93,12 +94,14 @@ export class AgentRun {
   readonly callMetadata = new Map<string, ProviderMetadata | undefined>();
   readonly #agent: string; // tells it from other agents in the task
   readonly #steps: KeyedSteps;
+  readonly #recordedError: RecordedError;
   readonly #budget: Budget;
   readonly #meter: Meter;
   readonly #decisions = new Map<string, boolean>(); // by the name of the question
   #scope = "";
   #responses = 0;
   #hasFailedRequest = false; // the latest model call, also that of a hook
+  #hasFailedStep = false; // since the latest response of the agent; a replay would repeat it
   #deciding?: unknown; // an error for the worker. The SDK turns the errors of tools into a text for the model
 
   constructor(
@@ -109,6 +112,7 @@ export class AgentRun {
     this.#agent = hash(JSON.stringify(agentId ?? instructions ?? "")).slice(0, 12);
     const outer = currentRun();
     this.#steps = new KeyedSteps(task);
+    this.#recordedError = new RecordedError(this.#steps);
     this.#budget = budgetWithin(
       options.budget ?? {},
       outer ? outer.#budget : {},
@@ -141,6 +145,9 @@ export class AgentRun {
     });
     this.#checkOwner(agent);
     this.#scope = scope;
+    this.#steps.onAgentBegun(this.options.name ?? "agent");
+    this.#recordedError.open(scope);
+    this.conversation.hasFailed = this.#recordedError.exists;
     return this.conversation.open(
       entered,
       scope,
@@ -164,8 +171,11 @@ export class AgentRun {
     try {
       return await runs.run(this, work);
     } catch (failure) {
+      if (this.#recordedError.exists) await this.#throwRecordedError();
       this.#check();
       if (failure instanceof Error) await this.#onFailed(failure);
+      const needsRecord = this.#hasFailedStep && !this.isInStep && !isForWorker(failure);
+      if (needsRecord) await this.#recordedError.throwFromStep(failure);
       throw failure;
     } finally {
       this.hasEnded = true;
@@ -175,7 +185,30 @@ export class AgentRun {
   /** The agent has its result. */
   async end(responses: ModelMessage[]): Promise<void> {
     this.#check();
+    if (this.#recordedError.exists) throw new Error("this agent has failed in an earlier run");
     await this.conversation.end(responses);
+  }
+
+  async #throwRecordedError(): Promise<void> {
+    try {
+      await this.#recordedError.throwFromStep(undefined);
+    } catch (failure) {
+      if (failure instanceof Error && retryAfterMs(failure))
+        this.#steps.retryAfter(failure, retryAfterMs(failure));
+      throw failure;
+    }
+  }
+
+  /** Run a keyed step, unless it would continue an agent that has failed. */
+  async #step(name: string, key: string, work: () => Promise<unknown>): Promise<unknown> {
+    this.#recordedError.beforeStep(name, key);
+    try {
+      return await this.#steps.step(name, key, work);
+    } catch (failure) {
+      // A form has its own record of a cancellation.
+      this.#hasFailedStep ||= !this.task.run.signalFor()?.aborted;
+      throw failure;
+    }
   }
 
   async #onFailed(failure: Error): Promise<void> {
@@ -203,6 +236,7 @@ export class AgentRun {
   async callModel(model: ModelName, request: ModelRequest): Promise<unknown> {
     const response = await this.#modelStep(`${this.#scope} ${this.#responses}`, model, request);
     this.#responses++;
+    this.#hasFailedStep = false;
     return response;
   }
 
@@ -224,7 +258,7 @@ export class AgentRun {
 
   async #modelStep(key: string, model: ModelName, request: ModelRequest): Promise<unknown> {
     const response = await this.guard(() =>
-      this.#steps.step("model", key, () => this.#request(model, request)),
+      this.#step("model", key, () => this.#request(model, request)),
     );
     this.#meter.hasResponse = true;
     this.#hasFailedRequest = false;
@@ -290,7 +324,7 @@ export class AgentRun {
         { operation: "execute_tool", target: toolName, attributes },
         work,
       );
-    return this.#steps.step(`tool ${toolName.slice(0, NAME_CHARS_MAX)}`, this.#keyOf(call), traced);
+    return this.#step(`tool ${toolName.slice(0, NAME_CHARS_MAX)}`, this.#keyOf(call), traced);
   }
 
   /** Keep the result of a call in case the turn is stopped. It must equal the message of the SDK, or it is stored twice. */
@@ -307,7 +341,7 @@ export class AgentRun {
     const work = async () => ({ verdict: await policy() });
     return Object(
       await this.guard(() =>
-        this.#steps.step(`policy ${call.toolName.slice(0, NAME_CHARS_MAX)}`, key, work),
+        this.#step(`policy ${call.toolName.slice(0, NAME_CHARS_MAX)}`, key, work),
       ),
     ).verdict;
   }

@@ -667,10 +667,11 @@ export class Replay {
    * `causes` are the calls whose errors are in the chain of the error. `defers`: the function
    * itself has thrown RetryLater. retries.ts has the rules.
    */
-  fail(causes: Call[], { defers = false } = {}): Call[] {
+  fail(causes: Call[], { defers = false, agents = [] as Call[] } = {}): Call[] {
     if (this.missing()) return []; // it has failed before it had replayed the whole journal
     const received = this.#received;
     const voided = [
+      ...agents, // see failed-agents.ts
       ...unhandledFailures(received, new Set(causes)),
       ...(defers ? deferredFailures(received, new Set(causes)) : []),
     ];

@@ -28,6 +28,8 @@ const SUMMARY =
 
 /** `form` names the agent; with an empty one, there is no conversation. @internal */
 export class Conversation {
+  /** This turn has ended in an earlier run, so its entries are final. */
+  hasFailed = false;
   readonly #link: SessionLink;
   readonly #writes = new Queue();
   #earlier: Earlier = {};
@@ -169,7 +171,7 @@ export class Conversation {
     const ifBusy = turn === this.#own && this.ifBusy !== "wait" ? this.ifBusy : undefined;
     return this.#writes.run(async () => {
       const entry = change(turn);
-      if (!entry) return;
+      if (!entry || this.hasFailed) return;
       await this.#link.append(this.#earlier.session ?? "", entry, ifBusy);
       turn.apply(entry);
     });
