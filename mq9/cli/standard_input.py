@@ -18,7 +18,7 @@ from mq9.limits import TEXT_FILE_BYTES_MAX
 if TYPE_CHECKING:
     from asyncio import Future
 
-READ_BYTES: Final = internal_bound("cli.standard_input.read_bytes", 262_144, least=3)
+READ_BYTES: Final = internal_bound("cli.standard_input.read_bytes", 262_144, least=251)
 ENCODING_BYTES: Final = 4  # the first characters of a text show its encoding
 BEGINNING_S: Final = 1.0  # a program may write one line now, and the next one tomorrow
 
