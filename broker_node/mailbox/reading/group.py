@@ -85,7 +85,7 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from itertools import repeat, zip_longest
 from operator import attrgetter
@@ -239,7 +239,7 @@ class Group:
         "_by_id", "_joined", "_joined_more", "account", "claimed", "fair", "filters", "group_id",
         "is_loaded", "is_start_durable", "leases", "name", "pace", "paced_ms", "pauses", "read_id",
         "read_returned", "reader", "reserved", "returned", "saved_ms", "stored", "tags", "tiers",
-        "used_ms",
+        "used_ms", "wake_readers",
     )  # fmt: skip
 
     def __init__(
@@ -288,6 +288,8 @@ class Group:
         self.is_start_durable = False
         self.used_ms = 0  # When a client last asked for messages.
         self.saved_ms = 0  # The value of `used_ms` in the GROUP row.
+        # Set while UNACKED_PER_GROUP_MAX keeps readers waiting. It is called when a message leaves.
+        self.wake_readers: Callable[[], None] | None = None
 
     # --- Delivering -------------------------------------------------------------------------------
 
@@ -694,7 +696,13 @@ class Group:
             self._add_ranges(deliveries, changes)
         if self.fair is not None or self.reserved:
             self.on_ended([delivery.msg_id for delivery in deliveries])
+        self._on_capacity()
         return changes
+
+    def _on_capacity(self) -> None:
+        if self.wake_readers is not None:
+            wake_readers, self.wake_readers = self.wake_readers, None
+            wake_readers()
 
     def _add_ranges(self, deliveries: list[Delivery], changes: AckChanges) -> None:
         """Add the ranges for the deliveries that are still above their floor."""
@@ -754,6 +762,7 @@ class Group:
             changes.is_group_changed = True
             self._add_range(delivery.tier, delivery.low, msg_id, changes)
         self.on_ended([msg_id])
+        self._on_capacity()
         return changes
 
     def on_ended(self, msg_ids: list[int]) -> None:

@@ -13,6 +13,7 @@ One call does a limited amount of work. Each row that yields no message counts t
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from itertools import islice
 from typing import Final, Protocol
 
@@ -88,6 +89,7 @@ class Taker:
         self.counters = self.mailboxes.counters
         self.leases = leases
         self.events = events
+        self._wake = wake
         self.fair = FairTaker(
             groups, leases, TakerSteps(self._take_tier, self._take_reached, self._offer, wake)
         )
@@ -125,10 +127,13 @@ class Taker:
             or last_fair_ids(mailbox)
         ):
             self.fair.take(mailbox, group, batch)
-            return batch
-        has_read_all = self._take_tiers(mailbox, group, batch)
+            has_read_all = False  # The fair taker records this itself.
+        else:
+            has_read_all = self._take_tiers(mailbox, group, batch)
         has_filter = params.tags or params.tiers != ALL_TIERS
-        if has_read_all and not has_filter and group.unacked_count < UNACKED_PER_GROUP_MAX:
+        if group.unacked_count >= UNACKED_PER_GROUP_MAX:
+            group.wake_readers = partial(self._wake, mailbox)
+        elif has_read_all and not has_filter:
             group.on_read(mailbox.visible_id)  # Until the next message, a FETCH needs no search.
         return batch
 

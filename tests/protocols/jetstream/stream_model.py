@@ -217,6 +217,7 @@ class Run:
             assert (
                 self.js.api("STREAM.PURGE.S", {"filter": pattern, "keep": keep})["purged"] == purged
             )
+            self.broker.advance(1)  # A long purge deletes its rows after the reply.
         if self.random.random() < 0.1:
             self.broker.restart()
             self.listen()

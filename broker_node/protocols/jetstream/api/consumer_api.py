@@ -367,7 +367,7 @@ def _list(consumers: Consumers, offset: int, body: dict[str, Any]) -> Work:
         None, map(consumers.get, consumers.names()[offset : offset + _LIST_PAGE])
     ):
         size += len(consumer.head.config)
-        if size > _PAGE_BYTES:
+        if page and size > _PAGE_BYTES:
             body["limit"] = len(page)
             return
         page.append(_info(consumer))
