@@ -101,7 +101,7 @@ def check_alternates(settings: object, prefix: str, *names: str) -> None:
 def _read_file(path: str) -> dict[str, Any]:
     try:
         return tomllib.loads("\n".join(lines_of(read_text(path))))
-    except tomllib.TOMLDecodeError as failure:
+    except (ValueError, RecursionError) as failure:
         raise error("INVALID_REQUEST", reason=f"settings file {path}: {failure}") from failure
 
 

@@ -53,7 +53,10 @@ class _Parser:
         self._skip(_SPACE)
         is_json = self._text.startswith("{", self._position)
         self._position += is_json
-        content = self._map("}" if is_json else "")
+        try:
+            content = self._map("}" if is_json else "")
+        except RecursionError:
+            raise self._error("the brackets are nested too deeply") from None
         self._skip(_BETWEEN)
         if self._position < len(self._text):
             raise self._error("this text does not belong here")

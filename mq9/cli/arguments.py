@@ -98,7 +98,7 @@ def typed(payload: bytes, kind: str | None) -> Any:
         return payload
     try:
         return json.loads(payload) if kind == "json" else payload.decode()
-    except ValueError as failure:
+    except (ValueError, RecursionError) as failure:
         raise click.UsageError(f"the payload is not {kind}: {failure}") from None
 
 

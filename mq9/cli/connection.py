@@ -128,7 +128,7 @@ def read_contexts() -> Contexts:
         )
     except FileNotFoundError:
         return Contexts(path, {}, "")
-    except (OSError, ValueError, KeyError, TypeError, AttributeError) as failure:
+    except (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError) as failure:
         raise error(
             "INVALID_REQUEST", reason=f"cannot read the saved contexts in {path}: {failure!r}"
         ) from failure

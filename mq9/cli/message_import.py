@@ -102,7 +102,7 @@ class Import:
                 continue
             try:
                 message = parse_message(line, number, file_id, self._kept)
-            except (ValueError, Mq9Error) as failure:
+            except (ValueError, RecursionError, Mq9Error) as failure:
                 self._wrong[number] = (
                     f"line {number} contains no message: {getattr(failure, 'text', failure)}"
                 )

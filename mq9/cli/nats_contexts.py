@@ -25,7 +25,7 @@ def read(name: str) -> dict[str, Any]:
     path = _folder() / f"{name}.json"
     try:
         found = dict(json.loads(decode_text(read_bytes(path))))
-    except (OSError, ValueError, TypeError) as failure:  # TypeError: this is no JSON object
+    except (OSError, ValueError, TypeError, RecursionError) as failure:  # TypeError: no object
         raise error(
             "INVALID_REQUEST", reason=f"cannot read the NATS context {path}: {failure}"
         ) from None

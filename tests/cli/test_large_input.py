@@ -113,3 +113,23 @@ def test_long_binary_input_arrives_whole(server: ServerProcess, tmp_path: Path) 
     cli.ok("fetch", "box", "--save", str(tmp_path / "saved"))
     [saved] = (tmp_path / "saved").iterdir()
     assert hashlib.sha256(saved.read_bytes()).digest() == hashlib.sha256(path.read_bytes()).digest()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("command", "beginning", "place"),
+    [
+        ("send box --type json", "", "the payload is not json"),
+        ("mailbox import box", '{"a": ', "line 1 contains no message"),
+        ("grant convert {}", "a = ", "deep, line 1"),
+        ("server --config {}", "a = ", "settings file"),
+    ],
+)
+def test_deep_nesting_is_refused(
+    server: ServerProcess, tmp_path: Path, command: str, beginning: str, place: str
+) -> None:
+    Cli(server.url).ok("mailbox", "create", "box")
+    path = tmp_path / "deep"
+    path.write_text(beginning + "[" * 30_000)
+    done = _run_with_input(server.url, command.format(path), path)
+    assert (place in done.stderr, "Traceback" in done.stderr) == (True, False)
