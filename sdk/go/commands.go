@@ -2,7 +2,6 @@ package mq9
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"log/slog"
 	"maps"
@@ -637,7 +636,6 @@ func (c *commands) Fetch(
 type fetched struct {
 	messages []*Message
 	lease    time.Duration
-	size     int // of the reply in bytes, with all headers and envelopes
 }
 
 func (c *commands) fetchLeased(
@@ -687,11 +685,7 @@ func (c *commands) fetchOnce(
 		if values := last.Header["mq9-ack-wait"]; length <= 0 && len(values) > 0 {
 			length = time.Duration(integer(values[0])) * time.Millisecond
 		}
-		size := last.Size()
-		for _, part := range parts {
-			size += part.Size()
-		}
-		return fetched{messages, length, size}, err
+		return fetched{messages, length}, err
 	})
 	c.received(result.messages, mailAddress, options.GroupName != "")
 	return result, err
@@ -873,41 +867,6 @@ func (c *commands) Nack(
 		msgIDs,
 		AckOptions{Outcome: "retry", Delay: orDefault(delay, Now)},
 	)
-}
-
-// QueryOptions are the filters of a QUERY. A message must match all of them.
-type QueryOptions struct {
-	Key   string
-	Limit int
-	Since time.Time
-	Tags  []string
-}
-
-// Query returns the stored messages that match the options, in order of their ids. It leases nothing and changes no group.
-func (c *commands) Query(
-	ctx context.Context,
-	mailAddress string,
-	options QueryOptions,
-) ([]*Message, error) {
-	body := fields{
-		"key": optional(
-			options.Key,
-		),
-		"limit":    optional(options.Limit),
-		"since":    unixMs(options.Since),
-		"tags":     optionalList(options.Tags),
-		"encoding": "base64",
-	}
-	var reply json.RawMessage
-	if err := c.call(ctx, 0, "", body, &reply, "MSG.QUERY", mailAddress); err != nil {
-		return nil, err
-	}
-	messages, err := jsonMessages(reply)
-	for _, message := range messages {
-		message.client, message.MailAddress = c, publicAddress(c.names.known(mailAddress))
-		c.keys.openMessage(message, c.names.known(mailAddress), false)
-	}
-	return messages, err
 }
 
 // Delete deletes one message.

@@ -234,6 +234,9 @@ func execute(ctx context.Context, each request, target any) (any, error) {
 		var options StartOptions
 		setOptions(reflect.ValueOf(&options).Elem(), each.Options)
 		return target.(*Client).Watch(context.Background(), each.Args[0].(string), options), nil
+	case "query_all":
+		options := optionsOf[QueryOptions](each)
+		return target.(*Client).QueryAll(context.Background(), each.Args[0].(string), options), nil
 	case "agent_watch":
 		options := optionsOf[RegistryWatchOptions](each)
 		return target.(*Client).AgentWatch(context.Background(), options), nil

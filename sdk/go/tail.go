@@ -1,14 +1,13 @@
 package mq9
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"iter"
 	"slices"
 	"time"
 )
-
-const completeBelow = 2 << 20 // bytes; the size limit did not cut a reply that is smaller than this
 
 // Watch returns all messages of a mailbox in the order of their ids, and then new ones as they arrive.
 //
@@ -19,7 +18,8 @@ func (c *Client) Watch(
 	start StartOptions,
 ) iter.Seq2[*Message, error] {
 	return func(yield func(*Message, error) bool) {
-		tail := &tail{client: &c.commands, mailAddress: mailAddress, start: start}
+		tail := &tail{client: &c.commands, mailAddress: mailAddress}
+		tail.startAt(start)
 		for pauses := newBackoff(); ; {
 			messages, err := tail.read(ctx)
 			if errors.Is(err, ErrUnavailable) && !errors.Is(err, errClosed) && ctx.Err() == nil {
@@ -49,17 +49,18 @@ func (c *Client) Watch(
 
 // tail is a position in a mailbox.
 //
-// A FETCH without a group returns the messages from a position on, the most urgent first, limited in number and size. A
-// reply clearly below the limits contains all messages. A reply near the limits may lack less urgent messages with
-// smaller ids. Then the tail reads with QUERY, which returns messages in order of their ids.
+// The tail waits with FETCH. Its reply has the most urgent messages first and can be cut, so it can
+// lack messages with smaller ids. The position moves behind it only if its ids follow the position
+// without a gap. Otherwise the tail reads with QUERY until it has caught up.
 type tail struct {
 	client      *commands
 	mailAddress string
 	start       StartOptions
-	since       time.Time
+	pages       *queryPages
+	isBehind    bool // The last page has ended before the end of the mailbox.
 }
 
-// read returns the messages since the last call, and waits for the first one.
+// read returns the next messages in order of their ids, and waits some time for the first one.
 func (t *tail) read(ctx context.Context) ([]*Message, error) {
 	if t.start.Deliver == "latest" {
 		// An id, so that the tail misses no message between the first two reads.
@@ -67,41 +68,80 @@ func (t *tail) read(ctx context.Context) ([]*Message, error) {
 		if err != nil {
 			return nil, err
 		}
-		t.start.Deliver, t.start.FromID = "from_id", info.LastMsgID+1
+		t.moveTo(info.LastMsgID + 1)
+	}
+	if t.isBehind {
+		return t.readPage(ctx, nil)
 	}
 	options := FetchOptions{StartOptions: t.start, NumMsgs: fetchMessagesMax, MaxWait: defaultWait}
 	result, err := t.client.fetchLeased(ctx, t.mailAddress, options)
-	messages := result.messages
-	if err != nil || len(messages) == 0 {
+	if err != nil || len(result.messages) == 0 {
 		return nil, err
 	}
-	if len(messages) >= fetchMessagesMax || result.size >= completeBelow {
-		since := t.since
-		if since.IsZero() {
-			since = t.start.FromTime
-		}
-		page, err := t.client.Query(
-			ctx,
-			t.mailAddress,
-			QueryOptions{Since: since, Tags: t.start.Tags, Limit: fetchMessagesMax},
-		)
-		if err != nil {
-			return nil, err
-		}
-		page = slices.DeleteFunc(
-			page,
-			func(message *Message) bool { return message.MsgID < t.start.FromID },
-		)
-		if len(page) > 0 {
-			messages = page
+	messages := uniqueByID(result.messages)
+	firstID, lastID := messages[0].MsgID, messages[len(messages)-1].MsgID
+	if firstID < t.pages.FromID {
+		// A FETCH from beyond the end gets the next new message, as in a recreated mailbox.
+		t.moveTo(firstID)
+	}
+	if hasGaps := lastID-t.pages.FromID+1 != int64(len(messages)); hasGaps {
+		return t.readPage(ctx, messages)
+	}
+	t.moveTo(lastID + 1)
+	return messages, nil
+}
+
+// readPage returns the next page, with the fetched messages that have left it meanwhile.
+func (t *tail) readPage(ctx context.Context, fetched []*Message) ([]*Message, error) {
+	pages := t.pages
+	page, err := pages.read(ctx)
+	if err != nil {
+		return nil, err
+	}
+	messages := page.messages
+	for _, message := range messages {
+		if message.Task != "" {
+			message.Task = message.MailAddress + "/" + message.Task
 		}
 	}
-	slices.SortFunc(messages, func(one, other *Message) int { return int(one.MsgID - other.MsgID) })
-	last := messages[len(messages)-1]
-	t.start, t.since = StartOptions{
-		Deliver: "from_id",
-		FromID:  last.MsgID + 1,
-		Tags:    t.start.Tags,
-	}, last.CreateTime
-	return messages, nil
+	t.isBehind = page.Next != 0
+	if pages.isStalled && len(fetched) > 0 {
+		if err := pages.skipEmptyPage(); err != nil {
+			return nil, err
+		}
+		pages.FromID = min(pages.FromID, fetched[len(fetched)-1].MsgID+1)
+	}
+	for _, message := range fetched {
+		if message.MsgID < pages.FromID {
+			messages = append(messages, message)
+		}
+	}
+	if len(messages) > 0 || !pages.isStalled { // Otherwise the start time can still be ahead.
+		t.moveTo(pages.FromID)
+	}
+	return uniqueByID(messages), nil
+}
+
+func (t *tail) moveTo(fromID int64) {
+	t.startAt(StartOptions{Deliver: "from_id", FromID: fromID, Tags: t.start.Tags})
+}
+
+func (t *tail) startAt(start StartOptions) {
+	query := QueryOptions{Tags: start.Tags}
+	switch start.Deliver {
+	case "from_id":
+		query.FromID = start.FromID
+	case "from_time":
+		query.Since = start.FromTime
+	}
+	t.start, t.pages = start, newQueryPages(t.client, t.mailAddress, query)
+}
+
+// uniqueByID sorts the messages by id, and keeps one for each id.
+func uniqueByID(messages []*Message) []*Message {
+	byID := func(one, other *Message) int { return cmp.Compare(one.MsgID, other.MsgID) }
+	slices.SortFunc(messages, byID)
+	return slices.CompactFunc(messages, func(one, other *Message) bool {
+		return one.MsgID == other.MsgID
+	})
 }
