@@ -22,10 +22,10 @@ BASE ?= origin/main
 # Tests start hundreds of processes. Without this, they compile the source each time if the environment sets the variable.
 export PYTHONDONTWRITEBYTECODE :=
 # The threads of numpy use a processor while they wait. A broker sets this too, but pytest imports numpy before it.
-test slow sample compat check-changed: export OPENBLAS_NUM_THREADS := 1
+test slow sample bounds compat check-changed: export OPENBLAS_NUM_THREADS := 1
 
 .DEFAULT_GOAL := help
-.PHONY: help run hnsw models test programs slow sample compat check check-changed lint types types-native format long bench fuzz interop sdk cluster containers coverage pythons transcripts docs site site-search dist lock clean
+.PHONY: help run hnsw models test programs slow sample bounds compat check check-changed lint types types-native format long bench fuzz interop sdk cluster containers coverage pythons transcripts docs site site-search dist lock clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 22
@@ -76,10 +76,13 @@ slow: $(VENV)/.installed-slow ## run the tests that `make test` leaves out becau
 sample: $(VENV)/.installed-slow ## run the fixed part of `make slow` that CI runs: fewer combinations, and not the longest tests
 	$(PYTEST) --sample $(PARALLEL) $(SLOW) $(ARGS)
 
+bounds: $(VENV)/.installed-dev ## run a fixed sample of tests with tiny pages, scans and batches; ARGS="--seeds 7" runs all suites
+	$(BIN)/python -m tests.bounds -p tests.support.skips $(if $(STRICT_SKIPS),--strict-skips) $(ARGS)
+
 compat: $(VENV)/.installed-slow ## run the tests of the previous release against this code; RELEASE=0.6 selects another one
 	$(BIN)/python -m tests.releases $(if $(RELEASE),--release $(RELEASE)) $(PARALLEL) --timeout 600 $(ARGS)
 
-check: lint types site-search test slow compat ## run lint and type checks, build the site, and run all tests, also those of the previous release
+check: lint types site-search test slow bounds compat ## run lint and type checks, build the site, and run all tests, also those of the previous release
 
 check-changed: lint types $(VENV)/.installed-slow ## run lint and type checks, and the tests that the changes since BASE=origin/main can affect
 	$(PYTEST) $(PARALLEL) -m "not (tidy or $(NOT_IN_CHECKS))" --timeout 600 --changed-since $(BASE) $(ARGS)
@@ -100,8 +103,12 @@ format: $(VENV)/.installed-dev ## fix lint errors and format the code
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
-long: $(VENV)/.installed-dev ## run the tests that take minutes: repeated crashes, soak tests, damaged files
+long: $(VENV)/.installed-dev ## run the tests that take minutes: repeated crashes, soak tests, damaged files, tiny bounds
 	$(PYTEST) -m "long" --timeout 3600 $(ARGS)
+ifeq ($(ARGS),)
+	$(MAKE) bounds ARGS="--seeds 1-3 $(PARALLEL)"
+	$(MAKE) bounds ARGS="--seeds 4-20 --suite readers"
+endif
 
 bench: $(VENV)/.installed-dev ## measure mq9 and nats-server on this machine
 	$(BIN)/python -m bench $(ARGS)

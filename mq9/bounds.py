@@ -1,12 +1,13 @@
 """Internal bounds: the sizes of pages, scans, batches, caches, windows and chunks.
 
-A limit is a promise to users, who get an error when they exceed it. An internal bound only divides
+A limit is a promise to users, who notice it when they exceed it. An internal bound only divides
 work, and must never change a result. Tests have little data, so they would rarely cross one. With
 a seed in the environment, each internal bound therefore gets a tiny value, which is the same in all
 processes. The value is chosen once, when its module is imported, so its use costs nothing.
 
 The name of a bound begins with `reply.` if it can shorten a single reply. A reader that continues
-to the end must still get the same result.
+to the end must still get the same result. This includes a few documented limits that such a reader
+must never notice, such as the bytes of a FETCH reply and the unacknowledged messages of a group.
 """
 
 from __future__ import annotations

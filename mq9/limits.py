@@ -3,6 +3,8 @@
 Some limits are defaults of settings that an operator may change; see `mq9.settings.Settings`.
 
 A comment that begins with `#:` marks a limit that users can meet. `make docs` lists these in docs/reference/limits.md.
+
+Tests shrink each `internal_bound`; see bounds.py.
 """
 
 from __future__ import annotations

@@ -29,6 +29,7 @@ _DEPLOYMENT: Final = Folder(affects=("tests/deploy",), word="tests.deploy")
 # These tests try all protocols and features, and need not name them.
 _ALL_WAYS: Final = (
     "tests/access",
+    "tests/bounds",
     "tests/mixed",
     "tests/options",
     "tests/policy",
@@ -100,6 +101,7 @@ FOLDERS: Final[dict[str, Folder]] = {
     "tests/access": _TESTS,
     "tests/base": _TESTS,
     "tests/bench": _TESTS,
+    "tests/bounds": _TESTS,
     "tests/broker": _TESTS,
     "tests/cards": _TESTS,
     "tests/chaos": _TESTS,

@@ -115,6 +115,10 @@ LEFT_OUT: Final[dict[str, tuple[str, ...]]] = {
     "tests/interop/test_nats_cli.py": (),  # the build of its tool takes a minute
     "tests/mixed/test_programs.py": (),
     "tests/protocols/kafka/test_programs.py": ("test_java_client_reads_a_mailbox",),
+    # `make bounds` checks the same in CI, with tiny bounds.
+    "tests/bounds/test_protocols.py": (),
+    "tests/bounds/test_readers.py": (),
+    "tests/mailbox/reading/test_full_group.py": (),
     # Only a change of the dependencies, the C source or the ranking can break these.
     "tests/docs/test_platforms.py": ("test_plain_installation_on_a_mac_chooses_wheels",),
     "tests/base/test_loops_sanitized.py": ("test_sanitizers_find_nothing",),

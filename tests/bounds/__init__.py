@@ -1,0 +1,1 @@
+"""Internal bounds must not change a result: the property test of all readers, and its runner."""
