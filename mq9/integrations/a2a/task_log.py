@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import heapq
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, Final, NamedTuple
@@ -36,7 +37,7 @@ from mq9.integrations.a2a.records import (
 
 WAIT_S: Final = 30.0  # one TASK.GET waits this long
 EVENTS_MAX: Final = internal_bound("a2a.task_log.events", 100)  # in one reply
-SCAN_PAGES_MAX: Final = 10  # one page contains 1000 tasks; ListTasks does not find older ones
+_TASKS_MAX: Final = internal_bound("a2a.task_log.tasks", 1000)  # in one reply
 
 
 class Position(NamedTuple):
@@ -141,18 +142,26 @@ async def list_tasks(
     is_match: Callable[[dict[str, Any]], bool],
     read: Callable[[str], Awaitable[Task | None]],
 ) -> ListTasksResponse:
-    """A page of the tasks for which `is_match` is true, the latest change first. `read` returns a complete task."""
+    """Return a page of the tasks for which `is_match` is true, the latest change first.
+
+    `read` returns a complete task.
+    """
     validate_history_length(request)
     if request.HasField("page_size"):
         validate_page_size(request.page_size)
     size = request.page_size or DEFAULT_LIST_TASKS_PAGE_SIZE
-    found = await _scan(client, mail_address, request, is_match)
-    total = len(found)
+    cursor = None
     if request.page_token:
         cursor = decode_list_tasks_cursor(request.page_token)
         if cursor is None:
             raise InvalidParamsError("the page token is not valid")
-        found = [each for each in found if each.sort_key() < cursor.sort_key()]
+    # The total needs all pages. One task beyond the page size shows that another page follows.
+    total = 0
+    found: list[ListTasksCursor] = []
+    async for page in _scan(client, mail_address, request, is_match):
+        total += len(page)
+        found += [each for each in page if cursor is None or each.sort_key() < cursor.sort_key()]
+        found = heapq.nlargest(size + 1, found, key=ListTasksCursor.sort_key)
     tasks = await asyncio.gather(*(read(each.task_id) for each in found[:size]))
     response = ListTasksResponse(page_size=size, total_size=total)
     for task in filter(None, tasks):
@@ -169,25 +178,23 @@ async def _scan(
     mail_address: str,
     request: ListTasksRequest,
     is_match: Callable[[dict[str, Any]], bool],
-) -> list[ListTasksCursor]:
-    """The positions of all matching tasks, the latest change first."""
-    fields: dict[str, Any] = {"limit": 1000}
+) -> AsyncIterator[list[ListTasksCursor]]:
+    """Yield the positions of all matching tasks, page by page."""
+    fields: dict[str, Any] = {"limit": _TASKS_MAX}
     state = state_name(request.status) if request.status else ""
     if state:
         fields |= {"state": state} if state in ENDED else {"state": "open", "why": True}
     if request.HasField("status_timestamp_after"):
         fields["since"] = request.status_timestamp_after.ToMilliseconds()
-    found: list[ListTasksCursor] = []
-    for _ in range(SCAN_PAGES_MAX):
+    while True:
         reply = await client.command("TASK.LIST", mail_address, fields=fields)
         tasks = [
             each for each in reply["tasks"] if is_match(each) and state in ("", _listed_state(each))
         ]
-        found += [ListTasksCursor(each["updated_ms"], each["task"]) for each in tasks]
+        yield [ListTasksCursor(each["updated_ms"], each["task"]) for each in tasks]
         if "next" not in reply:
-            break
+            return
         fields["after"] = reply["next"]
-    return sorted(found, key=ListTasksCursor.sort_key, reverse=True)
 
 
 def _listed_state(fields: dict[str, Any]) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import uuid
+from typing import Any
 
 import pytest
 from a2a.auth.user import User
@@ -27,6 +28,7 @@ from a2a.utils.errors import TaskNotFoundError
 
 import mq9
 from mq9.integrations.a2a import MailboxEventStream, MailboxTaskStore
+from mq9.integrations.a2a.task_log import list_tasks
 from tests.client.proxy import Proxy
 from tests.integrations.a2a.scenario_requests import request
 from tests.integrations.a2a.scenarios import CARD, ScenarioExecutor
@@ -187,3 +189,29 @@ async def test_lists_and_deletes_tasks(store: MailboxTaskStore) -> None:
     for _ in range(2):
         await store.delete(tasks[0].id, ANNA)
     assert await store.get(tasks[0].id, ANNA) is None
+
+
+class ClientWithShortPages(mq9.Client):
+    """Gets one task in each page, so that few tasks need many pages."""
+
+    async def command(self, name: str, *arguments: str, **options: Any) -> dict[str, Any]:
+        if name == "TASK.LIST":
+            options["fields"] = {**options["fields"], "limit": 1}
+        return await super().command(name, *arguments, **options)
+
+
+async def test_list_reads_every_page(shared_server: ServerProcess, address: str) -> None:
+    async with ClientWithShortPages(shared_server.url) as client:
+        await client.mailbox_create(address)
+        tasks = [await client.submit(address, "job") for _ in range(12)]
+
+        async def read(task_id: str) -> Task:
+            return Task(id=f"{address}/{task_id}")
+
+        wanted = ListTasksRequest(page_size=7)
+        first = await list_tasks(client, address, wanted, lambda _: True, read)
+        wanted.page_token = first.next_page_token
+        last = await list_tasks(client, address, wanted, lambda _: True, read)
+    assert (first.total_size, last.total_size, last.next_page_token) == (12, 12, "")
+    listed = sorted(task.id for task in (*first.tasks, *last.tasks))
+    assert listed == sorted(task.id for task in tasks)
