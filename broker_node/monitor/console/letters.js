@@ -27,18 +27,33 @@ export function reasonOf(message) {
   return `${sourceOf(message)}: ${error || otherwise}`;
 }
 
-export async function read(address, from_id, limit) {
-  return (await client.request(`MSG.QUERY.${address}`, { from_id, limit, encoding: "base64" }))
-    .messages;
+/** One page of messages, which can be empty. `next` is the first id of the following one. */
+async function readPage(address, from_id, limit) {
+  const fields = { from_id, limit, paged: true, encoding: "base64" };
+  const page = await client.request(`MSG.QUERY.${address}`, fields);
+  const hasCursors = "last_msg_id" in page; // A leader of release 0.8 has none.
+  if (!hasCursors && page.messages.length) page.next = page.messages.at(-1).msg_id + 1;
+  return page;
 }
 
-/** The messages up to the id `last` that are `wanted`, in lists of limited length. */
+/** `limit` messages from an id on, or all if there are fewer. */
+export async function read(address, first, limit) {
+  const messages = [];
+  for (let from = first; from && messages.length < limit; ) {
+    const page = await readPage(address, from, limit - messages.length);
+    messages.push(...page.messages);
+    from = page.next;
+  }
+  return messages;
+}
+
+/** The messages up to the id `last` that are `wanted` and stored now, page by page. */
 export async function* allOf(address, last, wanted = () => true) {
-  for (let from = 1; from <= last; ) {
-    const messages = await read(address, from, BATCH);
-    if (!messages.length) return;
-    yield messages.filter((each) => each.msg_id <= last && wanted(each));
-    from = messages.at(-1).msg_id + 1;
+  for (let from = 1, end = last; from && from <= end; ) {
+    const page = await readPage(address, from, BATCH);
+    end = Math.min(end, page.last_msg_id ?? end);
+    yield page.messages.filter((each) => each.msg_id <= end && wanted(each));
+    from = page.next;
   }
 }
 

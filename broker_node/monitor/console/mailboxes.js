@@ -25,7 +25,7 @@ import {
 } from "./session.js";
 import { notify, page, searchForm } from "./session.js";
 import { isStream, streamFacts, streamList } from "./streams.js";
-import { ownMailboxes } from "./tenant.js";
+import { isCutList, ownMailboxes } from "./tenant.js";
 import { ago, badge, button, bytesOf, choice, count, duration } from "./ui.js";
 import { h, lagCount, link, payload, plural, section, size, table, textOf } from "./ui.js";
 
@@ -54,7 +54,7 @@ const bar = (current, text = "") =>
 async function largestOwn(order) {
   const all = await ownMailboxes();
   const largest = all.toSorted((one, other) => other[order] - one[order]).slice(0, PAGE);
-  return { mailboxes_total: all.length, mailboxes: largest, missing: [] };
+  return { mailboxes_total: all.length, mailboxes: largest, missing: [], isCut: isCutList(all) };
 }
 
 export async function mailboxes({ parts: [wanted] }) {
@@ -63,9 +63,10 @@ export async function mailboxes({ parts: [wanted] }) {
     ? largestOwn(order)
     : page(`mailz?all=1&sort=${order}&limit=${PAGE}`));
   return [
-    h("h1", plural(found.mailboxes_total, "mailbox")),
+    h("h1", found.isCut && "At least ", plural(found.mailboxes_total, "mailbox")),
     bar(["mailboxes", order]),
     missingHint(found),
+    found.isCut && h("p.hint", "Only these were compared, so larger mailboxes may be missing."),
     namesHint(found.mailboxes),
     mailboxTable(found.mailboxes, "No mailboxes yet."),
     found.mailboxes_total > PAGE &&

@@ -24,6 +24,8 @@ const STUCK = {
     "the agent asks the same question again after each answer. Put the work before the question into steps",
 };
 const SPANS = { 600: "10 minutes", 3600: "1 hour", 21600: "6 hours", 86400: "24 hours" }; // by their seconds
+const CUT =
+  "This page covers only a part of the mailboxes or tasks, so its numbers are lower bounds";
 const NONE = { total: 0, mailboxes: [] };
 
 let showsAll = false; // what needs attention, not only the first things
@@ -123,6 +125,7 @@ export async function overview({ state: newest, parts: [span], refresh }) {
   const otherLetters = letters.mailboxes.filter((each) => each.count > (each.tasks ?? 0)); // failed tasks have their own rows
   const problems = [...brokerProblems(state), ...peerProblems(state)];
   const kinds = [
+    state.isCut ? [[CUT, link("Search the tasks", ["tasks"], "button")]] : [],
     stops(state),
     almostFullItems(full),
     deadlocks.map(deadlockItem),

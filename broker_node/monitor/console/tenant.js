@@ -20,12 +20,15 @@ const sum = (items, value) => items.reduce((total, each) => total + value(each),
 
 /** The mailboxes of the tenant. A user without the grant for all of them gets the public ones. */
 export const ownMailboxes = async () =>
-  (await findMailboxes({}, MAILBOXES_MAX)) ??
-  (await collect("MAILBOX.LS", {}, "mailboxes", MAILBOXES_MAX).catch(unless("FORBIDDEN"))) ??
+  (await findMailboxes({}, MAILBOXES_MAX + 1)) ??
+  (await collect("MAILBOX.LS", {}, "mailboxes", MAILBOXES_MAX + 1).catch(unless("FORBIDDEN"))) ??
   [];
 
+/** Whether `ownMailboxes` has stopped before the end. */
+export const isCutList = (mailboxes) => mailboxes.length > MAILBOXES_MAX;
+
 const ownTasks = async (state) =>
-  (await collect("TASK.FIND", { state, why: true }, "tasks", TASKS_MAX).catch(
+  (await collect("TASK.FIND", { state, why: true }, "tasks", TASKS_MAX + 1).catch(
     unless("FORBIDDEN"),
   )) ?? [];
 
@@ -70,6 +73,7 @@ export async function ownState() {
   return {
     tenant: client.tenant,
     now_ms: Date.now(),
+    isCut: isCutList(mailboxes) || Math.max(open.length, failed.length) > TASKS_MAX,
     ready: sum(groups, (each) => Math.max(0, each.lag - each.unacked)),
     leased: sum(groups, (each) => each.unacked),
     tasks: open.length,
