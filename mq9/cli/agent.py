@@ -345,6 +345,8 @@ async def watch(
 
 
 def _print(session: Session, agents: Agents) -> None:
+    if agents.partial:
+        output.note("agents may be missing, because a broker or another cluster has not replied")
     if session.json:
         output.json_line({"agents": list(agents), "total": agents.total})
         return
@@ -369,8 +371,6 @@ def _print(session: Session, agents: Agents) -> None:
     output.table(titles, rows)
     if agents.total > len(agents):
         output.note(f"{len(agents)} of {agents.total}")
-    if agents.partial:
-        output.note("agents may be missing, because a broker or another cluster has not replied")
 
 
 def _score(agent: dict[str, Any]) -> str:

@@ -16,7 +16,12 @@ from mq9.client.consumers.consumer import GROUP_DEFAULT
 from mq9.client.consumers.leases import Lease, LeaseKeeper
 from mq9.client.data.message import MailboxInfo, Message
 from mq9.errors import Mq9Error
-from mq9.limits import ACK_WAIT_MS_DEFAULT, FETCH_WAIT_MS_MAX, UNACKED_PER_GROUP_MAX
+from mq9.limits import (
+    ACK_WAIT_MS_DEFAULT,
+    FETCH_BYTES_MAX,
+    FETCH_WAIT_MS_MAX,
+    UNACKED_PER_GROUP_MAX,
+)
 
 log = logging.getLogger("mq9.integrations")
 
@@ -30,6 +35,7 @@ class Inbox:
 
     def __init__(self, client: Client, address: str) -> None:
         self.unfinished: dict[int, Message] = {}
+        self.may_have_more = False  # The last read has come close to a limit of its reply.
         self._client = client
         self.address = address
         self._keeper = LeaseKeeper(client)
@@ -63,6 +69,8 @@ class Inbox:
             self._returning.add(returning)
             returning.add_done_callback(self._returning.discard)
             raise
+        is_large = sum(len(message.payload) for message in messages) >= FETCH_BYTES_MAX // 2
+        self.may_have_more = is_large or len(messages) == MESSAGES_MAX
         messages = await self._without_refused(messages)
         if messages:
             lease = Lease(self.address, GROUP_DEFAULT, ACK_WAIT_MS_DEFAULT / 1000, self._on_lost)

@@ -280,7 +280,12 @@ class AgentTools:
             for agent in agents
             if agent.get("mailbox") not in (None, self.address)
         ]
-        return {"agents": found[:AGENTS_MAX]}
+        result: dict[str, Any] = {"agents": found[:AGENTS_MAX]}
+        if len(found) > AGENTS_MAX or agents.total > len(agents):
+            result["more"] = "there are more agents; a more specific `need` finds them"
+        elif agents.partial:
+            result["more"] = "agents may be missing, because a broker has not replied"
+        return result
 
     async def send_message(self, to: str, text: str, urgent: bool = False) -> dict[str, Any]:
         """Send a message to the address of an agent, which may be offline. If you need a result, use ask_agent.
@@ -316,7 +321,12 @@ class AgentTools:
             for message in self._inbox.unfinished.values()
         ]
         messages = [await self._describe(message) for message in await self._inbox.read(wait_s)]
-        return {"messages": messages, **({"unfinished": unfinished} if unfinished else {})}
+        result: dict[str, Any] = {"messages": messages}
+        if unfinished:
+            result["unfinished"] = unfinished
+        if self._inbox.may_have_more:
+            result["more"] = "more messages may wait; call read_inbox again"
+        return result
 
     async def ask_agent(
         self, to: str, text: str, wait_s: Wait = 30, route: Route | None = None
@@ -454,11 +464,14 @@ class AgentTools:
         if message.task:
             description["waits_for"] = "result"
         if message.attempt > 1:
-            description["earlier"] = await self._history(message)
+            history = await self._history(message)
+            description["earlier"] = history[-EARLIER_MAX:]
+            if len(history) > EARLIER_MAX:
+                description["earlier_omitted"] = len(history) - EARLIER_MAX
         return {**description, "text": shown(_text(message))}
 
     async def _history(self, message: Message) -> list[dict[str, str]]:
-        """The latest texts of a task, with the states that they caused."""
+        """The texts of a task, with the states that they caused."""
         task = self._client.task(message.task)
         history = []
         with suppress(NotFound):  # the task has ended long ago
@@ -470,7 +483,7 @@ class AgentTools:
                     )
                 if event.generation >= last:
                     break
-        return history[-EARLIER_MAX:]
+        return history
 
 
 def _is_task(to: str) -> bool:

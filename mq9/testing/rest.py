@@ -43,7 +43,11 @@ async def wait_for_rest(task: Task, now_ms: Callable[[], int], timeout_s: float)
 
 
 async def _states(client: CommandClient, address: str, name: str, now_ms: int) -> list[Rest]:
-    own, *descendants = (await client.command("TASK.TREE", address, name, fields={}))["tasks"]
+    page = await client.command("TASK.TREE", address, name, fields={})
+    own, *descendants = page["tasks"]
+    while after := page.get("next"):
+        page = await client.command("TASK.TREE", address, name, fields={"after": after})
+        descendants += page["tasks"]
     status = await client.command("TASK.GET", address, name, fields={"limit": 0, "why": True})
     if status["state"] in ENDED:
         return []

@@ -66,6 +66,8 @@ async def delayed_tasks(link: Link, queue: str, worker: str) -> list[Envelope]:
                     message = link.client.channel.opened(address, message_from(item))
                     envelopes.append(read_envelope((await message.loaded()).payload))
                 after = page["next"]
+    if len(envelopes) >= LISTED_MAX:
+        log.warning("`inspect scheduled` stops after %d tasks of %s", len(envelopes), queue)
     return [each for each in envelopes if each and isinstance(each.get("headers"), dict)]
 
 

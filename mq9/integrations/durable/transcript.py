@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import base64
-import json
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -43,27 +41,21 @@ class Transcript:
         exchanges: dict[str, Exchange] = {}
         tasks = {IMPORTED: ""}  # by turn; a later task can add entries to it
         entries: dict[tuple[str, str], list[Any]] = {}  # by agent and form
-        async for message in self._messages():
-            headers = message.get("headers") or {}
+        async for message in self._client.query_all(self._session):
+            headers = message.headers
             task, agent = header(headers, "mq9-of-task") or "", header(headers, "mq9-to")
             if agent is None:  # such as the summary
                 continue
             # an event
-            if (
-                not task
-                and header(headers, "mq9-session") is None
-                and "task" in message.get("tags", ())
-            ):
-                named = json.loads(base64.b64decode(message["payload"]))["task"]
+            if not task and header(headers, "mq9-session") is None and "task" in message.tags:
+                named = message.json()["task"]
                 task = named if named in exchanges else ""
-            if header(headers, "mq9-history") == "plain" and not message.get("key"):
-                entry = await self._entry_in(message)
+            if header(headers, "mq9-history") == "plain" and not message.key:
+                entry = (await message.loaded()).json()
                 task = tasks.setdefault(entry["turn"], task)
                 entries.setdefault((agent, entry["form"]), []).append(entry)
             exchange = exchanges.setdefault(task, Exchange(task))
-            (exchange.state_ids if message.get("key") else exchange.msg_ids).append(
-                message["msg_id"]
-            )
+            (exchange.state_ids if message.key else exchange.msg_ids).append(message.msg_id)
         for turn in (turn for each in entries.values() for turn in history_in(each)):
             exchanges[tasks[turn.id]].items += turn.items
         return [each for each in exchanges.values() if each.msg_ids]
@@ -84,30 +76,6 @@ class Transcript:
             await self._client.send(self._session, summary, key="summary")
         for turn in turns[: max(len(turns) - keep, 0)]:
             await self._delete(turn.msg_ids)
-
-    async def _messages(self) -> AsyncIterator[dict[str, Any]]:
-        fields = {"from_id": 1, "encoding": "base64"}
-        while page := (await self._client.command("MSG.QUERY", self._session, fields=fields))[
-            "messages"
-        ]:
-            for message in page:
-                yield message
-            fields["from_id"] = page[-1]["msg_id"] + 1
-
-    async def _entry_in(self, message: dict[str, Any]) -> Any:
-        if header(message["headers"], "mq9-object") is None:
-            return json.loads(base64.b64decode(message["payload"]))
-        found = await self._client.fetch(
-            self._session,
-            num_msgs=1,
-            max_wait_s=0,
-            deliver="from_id",
-            from_id=message["msg_id"],
-            tags=["history"],
-        )
-        if [each.msg_id for each in found] != [message["msg_id"]]:
-            raise error("MESSAGE_NOT_FOUND")
-        return (await found[0].loaded()).json()
 
     async def _delete(self, msg_ids: Iterable[int]) -> None:
         for msg_id in msg_ids:
