@@ -4,6 +4,7 @@ The adapters in mq9/integrations import nothing else from the client, except the
 """
 
 from mq9.client.data.capabilities import recipient_name, selection_of
+from mq9.client.data.missing_keys import is_missing_key
 from mq9.client.data.sealing import header
 from mq9.client.data.values import encode_json
 from mq9.client.data.wire import CONTEXT
@@ -42,6 +43,7 @@ __all__ = [
     "encode_json",
     "false_if_refusal",
     "header",
+    "is_missing_key",
     "is_of_program",
     "is_refusal",
     "loaded_class",

@@ -22,6 +22,8 @@ NAMES: Final = (
     # A task continues after a wait, or is the clean-up of another one.
     "continued",
     "cleanup",
+    # A retry starts a sealed task that has stored no work.
+    "restarted",
     # An entry in the conversation of an agent.
     "history",
     # One delivery.

@@ -628,16 +628,9 @@ func (c *Consumer) addParents(count int) {
 	c.onRoom()
 }
 
-// refuse makes a message a dead letter, because another delivery would not change it.
+// refuse makes a message a dead letter, or lets its task wait for a missing key.
 func (c *Consumer) refuse(ctx context.Context, message *Message, reason string) {
-	c.client.logger.Error(
-		"mq9: a message becomes a dead letter",
-		"msg_id",
-		message.MsgID,
-		"reason",
-		reason,
-	)
-	if err := c.giveBack(ctx, message, AckOptions{Outcome: "dead", Reason: reason}); err != nil {
+	if err := c.giveBack(ctx, message, refusingAck(c.client.logger, message, reason)); err != nil {
 		c.client.logger.Warn(
 			"mq9: a message is delivered again when its lease expires",
 			"msg_id",

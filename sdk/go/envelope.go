@@ -109,7 +109,7 @@ func openEnvelope(
 	signed := content[signatureBytes:]
 	sender := known[string(signed[:publicBytes])]
 	if sender == nil {
-		return "", nil, nil, notSealed("the key of its sender is not in the list of agents")
+		return "", nil, nil, notSealed(reasonUnknownSender)
 	}
 	r, s := new(big.Int).SetBytes(content[:32]), new(big.Int).SetBytes(content[32:signatureBytes])
 	if !ecdsa.Verify(sender.verifying, signedHash(own, signed), r, s) {

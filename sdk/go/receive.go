@@ -156,14 +156,7 @@ func (i *inbox) handOver(message *Message, length time.Duration) *AckOptions {
 		return &AckOptions{Outcome: "release"}
 	}
 	if reason := refusal(message, i.sealedOnly); reason != "" {
-		i.client.logger.Error(
-			"mq9: a message becomes a dead letter",
-			"msg_id",
-			message.MsgID,
-			"reason",
-			reason,
-		)
-		return &AckOptions{Outcome: "dead", Reason: reason}
+		return Ptr(refusingAck(i.client.logger, message, reason))
 	}
 	i.keeper.mu.Lock()
 	i.lease = newLease(

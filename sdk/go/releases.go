@@ -149,6 +149,9 @@ func (t *RunningTask) interrupt(ctx context.Context) (isInterrupted bool, err er
 	if run == nil {
 		return false, nil
 	}
+	if missing := t.missingKey.Load(); missing != nil {
+		return true, missing // a worker of the same version can have the key
+	}
 	reason := run.pauseReason()
 	if reason == nil {
 		run.locked(func() { isInterrupted = run.isReleased && t.isSuspended() })

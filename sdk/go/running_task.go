@@ -74,6 +74,9 @@ func (w *taskWorker) isDraining() bool { return w.draining != nil && w.draining.
 // taskState is what the function and its steps share.
 type taskState struct {
 	taskWorker
+	// The run has stopped, because the worker lacks a key.
+	missingKey atomic.Pointer[Error]
+
 	root        *RunningTask
 	current     *Message // the message that the broker has delivered: the first one, or an answer
 	cleanupOf   string   // the name of the first task, if this is its clean-up

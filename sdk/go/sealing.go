@@ -152,11 +152,9 @@ func (k *keyring) open(label string, envelope []byte) (opened, error) {
 	case !isKnown:
 		return opened{}, notSealed("this client does not know its version")
 	case len(k.own) == 0:
-		return opened{}, notSealed(
-			"it is encrypted, and this program has no key: set ConnectOptions.Key or MQ9_KEY",
-		)
+		return opened{}, notSealed(reasonNoKeys)
 	case index < 0:
-		return opened{}, notSealed("it is for a key that this program does not have")
+		return opened{}, notSealed(reasonNoOwnKey)
 	}
 	sender, data, body, err := openEnvelope(k.own[index], k.byPoints, envelope)
 	if err != nil {

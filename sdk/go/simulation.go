@@ -75,7 +75,11 @@ func Simulate(
 			}
 			task.signals = append(
 				task.signals,
-				taskSignal{signalBody{name, data}, int64(len(task.signals) + 1), s.broker.nowMs()},
+				taskSignal{
+					signalBody: signalBody{name, data},
+					Number:     int64(len(task.signals) + 1),
+					TimeMs:     s.broker.nowMs(),
+				},
 			)
 		}
 	}

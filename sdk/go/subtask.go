@@ -123,11 +123,11 @@ func (s *subtask) completed(ctx context.Context, task *Task) (status *TaskStatus
 		} else if status == nil { // files and sealed values stay with the child
 			status, err = task.followToResult(run.task.ctx)
 		}
-		return err
+		return run.stopIfKeyIsMissing(err)
 	}
 	_, err = call.perform(func() (err error) {
 		status, err = s.waitAndRecord(call, task)
-		return err
+		return run.stopIfKeyIsMissing(err)
 	})
 	if errors.Is(err, ErrSuspended) && !run.isDurable() && !run.waits.isSuspended.Load() {
 		return task.followToResult(

@@ -179,7 +179,9 @@ func (t *RunningTask) checkSubtask(s *submission) error {
 			"a subtask with SealFor needs a name or a MsgID: a hash would tell the broker about its content",
 		)
 	}
-	if _, err := sendItem(s.to, "", s.options, t.client.keys); err != nil {
+	// The call itself handles a missing key.
+	_, err := sendItem(s.to, "", s.options, t.client.keys)
+	if err != nil && missingKeyIn(err) == nil {
 		return err
 	}
 	return t.loadError()
@@ -224,7 +226,9 @@ func (s *submission) describe(ctx context.Context) error {
 	s.call.isBlind = s.name != "" &&
 		(s.options.SealFor != "" || bytes.HasSuffix(input, []byte(fileInput)))
 	s.describeArguments(payload)
-	s.call.prepare = func(rowValue) error { return s.findOrStart(run.task.ctx) }
+	s.call.prepare = func(rowValue) error {
+		return run.stopIfKeyIsMissing(s.findOrStart(run.task.ctx))
+	}
 	return nil
 }
 
@@ -269,7 +273,7 @@ func (s *submission) execute() error {
 			return err
 		}
 	}
-	err := s.findOrStart(call.ctx)
+	err := run.stopIfKeyIsMissing(s.findOrStart(call.ctx))
 	if failure := withCode(err, noAgent); failure != nil {
 		added := s.resultID().
 			newRow(kindResult, rowValue{ID: Ptr(""), State: "failed", Reason: &failure.Text, Candidates: failure.Candidates()})

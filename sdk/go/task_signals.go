@@ -127,7 +127,11 @@ func (w *signalWait) loadValue(rowValue) error {
 			return run.abort(err)
 		}
 	}
-	if w.value = run.signals.valueOf(number); w.value == nil && number != noSignal {
+	if signal := run.signals.find(number); signal != nil {
+		w.value = orNull(signal.Value)
+		return run.stopIfKeyIsMissing(signal.missingKey)
+	}
+	if number != noSignal {
 		return taskFailed("the signal %s of an earlier run is missing", w.Name)
 	}
 	return nil
@@ -145,6 +149,8 @@ func (w *signalWait) take() error {
 		signal, last := run.signals.oldest(w.Name, dueMs, w.fits)
 		isOver := begun == nil && w.timeout < 0 || dueMs != 0 && dueMs <= run.store.nowMs()
 		switch {
+		case signal != nil && signal.missingKey != nil:
+			return run.stopIfKeyIsMissing(signal.missingKey)
 		case signal != nil || isOver:
 			signal = orDefault(signal, &taskSignal{Number: noSignal, TimeMs: dueMs})
 			if err = w.inTurn(signal.TimeMs); err == nil && run.signals.take(signal) {
@@ -236,13 +242,15 @@ type taskSignal struct {
 	signalBody
 	Number int64 `json:"number"`
 	TimeMs int64 `json:"time_ms"`
+
+	missingKey error // why the worker cannot open it
 }
 
 // runSignals are the signals that one run knows.
 type runSignals struct {
 	mu        sync.Mutex
 	last      int64 // the number of the newest one
-	values    map[int64]json.RawMessage
+	byNumber  map[int64]*taskSignal
 	untaken   map[string][]*taskSignal // by name
 	taken     map[int64]bool           // by earlier runs
 	envelopes map[string]bool
@@ -254,13 +262,14 @@ func (s *runSignals) newest() int64 {
 	return s.last
 }
 
-func (s *runSignals) valueOf(number int64) json.RawMessage {
+func (s *runSignals) find(number int64) *taskSignal {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.values[number]
+	return s.byNumber[number]
 }
 
 // oldest returns the first signal that has arrived in time and fits, or nil; and the number of the newest one of any name.
+// One without its key may be forged, so it comes last.
 func (s *runSignals) oldest(
 	name string,
 	dueMs int64,
@@ -268,12 +277,17 @@ func (s *runSignals) oldest(
 ) (signal *taskSignal, last int64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	var unopened *taskSignal
 	for _, signal := range s.untaken[name] {
-		if (dueMs == 0 || signal.TimeMs <= dueMs) && fits(signal) {
+		switch {
+		case dueMs != 0 && signal.TimeMs > dueMs:
+		case signal.missingKey != nil:
+			unopened = signal
+		case fits(signal):
 			return signal, s.last
 		}
 	}
-	return nil, s.last
+	return unopened, s.last
 }
 
 // take returns false if another call has taken the signal.
@@ -292,7 +306,7 @@ func (s *runSignals) forget(numbers []int64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, number := range numbers {
-		delete(s.values, number)
+		delete(s.byNumber, number)
 	}
 }
 
@@ -311,8 +325,9 @@ func (s *runSignals) hasNews(wait *branchWait) bool {
 func (s *runSignals) add(task *RunningTask, signals []*taskSignal) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.values == nil {
-		s.values, s.untaken, s.envelopes = map[int64]json.RawMessage{}, map[string][]*taskSignal{}, map[string]bool{}
+	if s.byNumber == nil {
+		s.byNumber, s.untaken = map[int64]*taskSignal{}, map[string][]*taskSignal{}
+		s.envelopes = map[string]bool{}
 	}
 	for _, signal := range signals {
 		if signal.Number <= s.last {
@@ -321,7 +336,7 @@ func (s *runSignals) add(task *RunningTask, signals []*taskSignal) {
 		if s.last = signal.Number; task.seal != nil && !s.open(task, signal) {
 			continue
 		}
-		if s.values[signal.Number] = orNull(signal.Value); !s.taken[signal.Number] {
+		if s.byNumber[signal.Number] = signal; !s.taken[signal.Number] {
 			s.untaken[signal.Name] = append(s.untaken[signal.Name], signal)
 		}
 	}
@@ -330,6 +345,10 @@ func (s *runSignals) add(task *RunningTask, signals []*taskSignal) {
 // open replaces the value by its content. False: the caller has not sealed it under this name, or the broker repeats it.
 func (s *runSignals) open(task *RunningTask, signal *taskSignal) bool {
 	content, err := task.client.keys.openValue(signal.Value, "signal", *task.seal)
+	if missingKeyIn(err) != nil {
+		signal.missingKey = err
+		return true
+	}
 	if err != nil {
 		task.client.logger.Warn(
 			"mq9: a signal of a sealed task is ignored",

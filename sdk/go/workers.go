@@ -320,6 +320,11 @@ func (w *workers) report(
 	switch {
 	case isSuspended:
 		err = nil
+	case message.Task != "" && missingKeyIn(err) != nil && !errors.As(err, &failed):
+		waiting := waitingAck(logger, message, publicReason(missingKeyIn(err)))
+		if err = w.consumer.giveBack(ctx, message, waiting); err == nil {
+			return
+		}
 	case !task.isLoaded && withCode(err, "NOT_SEALED") != nil:
 		w.consumer.refuse(ctx, message, "NOT_SEALED: "+err.Error())
 		return

@@ -128,7 +128,7 @@ from broker_node.storage.object_rows import ObjectLink, ObjectRow
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.features import STEPS, SUBTASKS, TASK_LABELS
 from mq9.limits import RECLAIM_PER_TICK, TASK_MESSAGES_MAX
-from mq9.protocol.headers import task_in, with_task, without_task
+from mq9.protocol.headers import is_sealed, task_in, with_lines, with_task, without_task
 from mq9.protocol.message import Fetched, StoredMessage
 from mq9.protocol.options import SendOptions
 from mq9.protocol.task_states import ASKING, ENDED, ENDED_WITHOUT_RESULT, TaskState
@@ -544,12 +544,7 @@ class Tasks:
     def has_stored_work(self, mailbox: Mailbox, task_id: bytes) -> bool:
         """Whether the task has steps or subtasks, which a new task with its input would repeat."""
         task = self.store.find(mailbox, task_id) if task_id else None
-        if task is None:
-            return False
-        log, family = task.head.log, task.head.family
-        has_steps = log is not None and bool(log.count or log.saved_at)
-        has_subtasks = family is not None and bool(family.descendants)
-        return has_steps or has_subtasks
+        return task is not None and _has_stored_work(task.head)
 
     # --- Deliveries -------------------------------------------------------------------------------
 
@@ -1156,11 +1151,26 @@ def _lease_for_other_group(
     return message._replace(header=without_task(message.header))
 
 
+def _has_stored_work(head: TaskHead) -> bool:
+    has_steps = head.log is not None and bool(head.log.count or head.log.saved_at)
+    has_subtasks = head.family is not None and bool(head.family.descendants)
+    return has_steps or has_subtasks
+
+
+def _is_restarted(head: TaskHead) -> bool:
+    """Whether the latest attempt is the first one after a retry, and has nothing to continue."""
+    follows_end = len(head.attempts) > 1 and head.attempts[-2].outcome in ENDED
+    return follows_end and not _has_stored_work(head)
+
+
 def _for_worker(task: Task, delivery: Delivery, message: StoredMessage) -> StoredMessage:
     """Add the task id and the number of the attempt to the message that a worker gets."""
     head = task.head
     if head.rerun_id == delivery.msg_id and head.needs_snapshot:
         message = as_continued(message)
+    elif head.rerun_id == delivery.msg_id and is_sealed(message.header) and _is_restarted(head):
+        # Otherwise a redriven task of an unknown sender would wait for a key for ever.
+        message = message._replace(header=with_lines(message.header, b"mq9-restarted: true\r\n"))
     # Unpacking and rebuilding the tuple is faster than `_replace`.
     create_ms, expires_ms, header, key, tags, reply, payload = message
     return StoredMessage(

@@ -10,6 +10,7 @@
     raises another exception         tried again later               the same
     asks a question, or only waits   waits, without a worker         -
     differs from its journal         paused; no attempt              -
+    lacks a sealing key              tried again later; no attempt   tried again later
     runs until its time limit        counts as a failed attempt      the same
 
 An exception group counts as the exception in it that decides most; see `_deciding`.
@@ -43,6 +44,7 @@ from mq9.client.agents.functions import Function, attempt_failure
 from mq9.client.agents.parked_runs import ParkedRuns
 from mq9.client.consumers.time_limits import time_limit_s, too_long
 from mq9.client.data.message import Message
+from mq9.client.data.missing_keys import is_missing_key, public_reason, waiting_ack
 from mq9.client.data.spans import trace_processing
 from mq9.client.durable.running_task import RunningTask
 from mq9.client.replay.stored_errors import chain_of
@@ -390,8 +392,11 @@ class Workers:
         code = failure.code if isinstance(failure, Mq9Error) else ""
         if _is_final(task, failure) and not isinstance(failure, TaskFailed):
             failure = _as_task_failure(failure)
+        cause = task.link.missing_key or failure
         try:
-            if code == "NOT_SEALED" and not task.is_loaded:
+            if message.task and is_missing_key(cause):
+                await self._consumer.nack(message, **waiting_ack(message, public_reason(cause)))
+            elif code == "NOT_SEALED" and not task.is_loaded:
                 log.error(
                     "message %d of %s becomes a dead letter: %s", message.msg_id, address, failure
                 )

@@ -48,6 +48,7 @@ from mq9.client.consumers.leases import Lease
 from mq9.client.consumers.termination import Termination
 from mq9.client.consumers.window import Window
 from mq9.client.data.message import Message
+from mq9.client.data.missing_keys import refusing_ack
 from mq9.client.data.sealing import refusal
 from mq9.client.data.times import Moment
 from mq9.client.data.wire import FetchOptions, check_options, tags_field
@@ -784,12 +785,9 @@ class Consumer:
         return None
 
     async def _refuse(self, message: Message, reason: str) -> None:
-        """Make a message a dead letter, because another delivery would not change it."""
-        log.error(
-            "message %d of %s becomes a dead letter: %s", message.msg_id, self.mail_address, reason
-        )
+        """Make a message a dead letter, or let its task wait for a missing key."""
         try:
-            await self.nack(message, outcome="dead", reason=reason)
+            await self.nack(message, **refusing_ack(message, self.mail_address, reason))
         except Mq9Error as failure:
             log.warning(
                 "message %d of %s is delivered again: %s",

@@ -22,6 +22,7 @@ from typing import Any, Final, NamedTuple
 from mq9.client.consumers.leases import Lease, LeaseKeeper
 from mq9.client.consumers.receive_termination import receive_loops
 from mq9.client.data.message import ACKNOWLEDGED, Message
+from mq9.client.data.missing_keys import refusing_ack
 from mq9.client.data.sealing import refusal
 from mq9.client.requests.commands import CommandClient, Leased
 from mq9.client.runtime.background import process_number, run_on
@@ -207,13 +208,7 @@ class Inbox:
             await self._return(message, outcome="release")
             return
         if reason := refusal(message, sealed_only=self._sealed_only):
-            log.error(
-                "message %d of %s becomes a dead letter: %s",
-                message.msg_id,
-                self._mail_address,
-                reason,
-            )
-            await self._return_quietly(message, outcome="dead", reason=reason)
+            await self._return_quietly(message, **refusing_ack(message, self._mail_address, reason))
             return
         lease_s = messages.lease_s if isinstance(messages, Leased) else ACK_WAIT_MS_DEFAULT / 1000
         self._lease = lease = Lease(self._mail_address, self._group_name, lease_s, self._on_lost)

@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.asymmetric.utils import (
 from cryptography.hazmat.primitives.hashes import SHA256
 
 from mq9.client.data.keys import PUBLIC_BYTES, SUITE
+from mq9.client.data.missing_keys import NO_OWN_KEY, UNKNOWN_SENDER
 from mq9.errors import error
 
 if TYPE_CHECKING:
@@ -56,7 +57,7 @@ def encrypt(recipient: Key, content: bytes) -> bytes:
 def unseal(keys: Keyring, key_id: str, envelope: bytes) -> tuple[str, bytes, bytes]:
     """Return the name of the sender, the head and the body. Raises NOT_SEALED."""
     if key_id not in keys.private_keys:
-        raise error("NOT_SEALED", reason="it is for a key that this program does not have")
+        raise error("NOT_SEALED", reason=NO_OWN_KEY)
     own, _, private = keys.private_keys[key_id]
     try:
         content = SUITE.decrypt(envelope, private, INFO)
@@ -65,7 +66,7 @@ def unseal(keys: Keyring, key_id: str, envelope: bytes) -> tuple[str, bytes, byt
     signed = content[SIGNATURE_BYTES:]
     sender = keys.by_public.get(signed[:PUBLIC_BYTES])
     if sender is None:
-        raise error("NOT_SEALED", reason="the key of its sender is not in the list of agents")
+        raise error("NOT_SEALED", reason=UNKNOWN_SENDER)
     body_start = HEAD_START + int.from_bytes(signed[PUBLIC_BYTES:HEAD_START])
     try:
         der = encode_dss_signature(

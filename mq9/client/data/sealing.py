@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from mq9.client.data.message import Capability, Message
+from mq9.client.data.missing_keys import NO_KEYS
 from mq9.client.data.reference import FILES, OBJECT, Reference, read_reference
 from mq9.client.data.values import TYPE
 from mq9.errors import Mq9Error, error
@@ -114,7 +115,7 @@ def is_sealed_value(value: object) -> bool:
 
 
 def refusal(message: Message, *, sealed_only: bool) -> str:
-    """Return why a message becomes a dead letter before the program sees it, or "" if not."""
+    """Return why the program must not get a message, or "" if it may."""
     if message.seal_error:
         return f"NOT_SEALED: {message.seal_error}"
     if sealed_only and not message.sender:
@@ -208,10 +209,7 @@ class Sealer:
         if version != VERSION:
             raise error("NOT_SEALED", reason="this client does not know its version")
         if self._keys is None:
-            raise error(
-                "NOT_SEALED",
-                reason="it is encrypted, and this program has no key: set `key` or MQ9_KEY",
-            )
+            raise error("NOT_SEALED", reason=NO_KEYS)
         from mq9.client.data.envelope import unseal  # noqa: PLC0415  # needs cryptography
 
         sender, head, body = unseal(self._keys, key_id, envelope)

@@ -36,6 +36,7 @@ from mq9.client.data.capabilities import (
     with_candidates,
 )
 from mq9.client.data.message import Capability
+from mq9.client.data.missing_keys import is_missing_key
 from mq9.client.data.sealing import new_id
 from mq9.client.data.spans import trace_subtask
 from mq9.client.data.values import FileInValue, encode_payload, is_file
@@ -138,7 +139,12 @@ class Subtasks:
             child = await self._submit_unnamed(order)
         if not child.id:
             await self._raise_refusal(child)
-        return Subtask(run, child, self._output)
+        try:
+            return Subtask(run, child, self._output)
+        except Mq9Error as failure:  # The id of a recorded child names the key of its agent.
+            if is_missing_key(failure):
+                await run.stop_for_key(failure)
+            raise
 
     async def _order(
         self, mail_address: str, payload: Payload, name: str | None, options: SendOptions

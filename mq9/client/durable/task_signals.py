@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
+from mq9.client.data.missing_keys import is_missing_key
 from mq9.client.data.sealing import TaskSeal
 from mq9.client.data.times import Duration, seconds
 from mq9.client.durable.step_types import received_converter
@@ -36,6 +37,7 @@ class _Signal:
     name: str
     value: Any
     time_ms: int
+    missing_key: Mq9Error | None = None  # Why the worker cannot open it.
 
 
 class Signals:
@@ -96,6 +98,8 @@ class Signals:
         number = opened.rows[-1].ref
         if number > self._last:
             await self._read_all()
+        if missing_key := self._by_number[number].missing_key:
+            raise missing_key
         try:
             return convert(self._by_number[number].value)
         except ValueError as problem:
@@ -141,10 +145,18 @@ class Signals:
         return signal, signal.time_ms
 
     def _find(self, name: str, convert: Callable[[Any], Any], due_ms: int | None) -> _Signal | None:
-        """Return the oldest untaken signal that has arrived in time and has the right type."""
+        """Return the oldest untaken signal that has arrived in time and has the right type.
+
+        If only one without its key remains, raise that error. It may be forged, so it does not hold
+        up a later signal.
+        """
+        missing_key = None
         for signal in self._untaken.get(name, {}).values():
             if due_ms and signal.time_ms > due_ms:
-                return None
+                break
+            if signal.missing_key is not None:
+                missing_key = signal.missing_key
+                continue
             try:
                 convert(signal.value)
             except ValueError as failure:
@@ -156,6 +168,8 @@ class Signals:
                 )
             else:
                 return signal
+        if missing_key is not None:
+            raise missing_key
         return None
 
     async def _wait_for_name(self, wait: Wait) -> None:
@@ -202,7 +216,7 @@ class Signals:
             self._untaken.setdefault(signal.name, {})[signal.number] = signal
 
     def _open(self, signal: _Signal, address: str) -> bool:
-        """Unseal the value of a signal in place, and return whether the signal is valid.
+        """Unseal the value of a signal in place, and return whether the signal may be valid.
 
         It is not if the caller has not sealed it under this name, or if the broker repeats it.
         """
@@ -212,6 +226,9 @@ class Signals:
                 signal.value, "signal", TaskSeal(address, link.first.sealed_id, link.first.sender)
             )
         except Mq9Error as failure:
+            if is_missing_key(failure):
+                signal.missing_key = failure
+                return True
             log.warning("signal %d of a sealed task is ignored: %s", signal.number, failure)
             return False
         is_new = head.id not in self._envelopes

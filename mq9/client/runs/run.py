@@ -32,6 +32,7 @@ from contextvars import ContextVar
 from functools import cached_property, partial
 from typing import Any, Final, NamedTuple, NoReturn, Self
 
+from mq9.client.data.missing_keys import is_missing_key, public_reason
 from mq9.client.data.sealing import stored_name
 from mq9.client.data.spans import is_tracing
 from mq9.client.inspection.joins import Joins
@@ -43,7 +44,9 @@ from mq9.client.inspection.timeouts import Timeouts
 from mq9.client.replay.journal import (
     ANSWER,
     CALLS,
+    RESULT,
     SEND,
+    SIGNAL,
     SLEEP,
     SUBTASK,
     WARNING,
@@ -66,6 +69,7 @@ from mq9.client.runs.task_link import TaskLink
 from mq9.client.runs.waits import Wait, Waits
 from mq9.client.runtime.background import running_loop
 from mq9.client.tasks.task import RetryLater, TaskFailed
+from mq9.errors import Mq9Error
 from mq9.limits import KEY_BYTES_MAX
 from mq9.protocol.reason import short_reason
 from mq9.protocol.usage import Usage
@@ -236,6 +240,13 @@ class Run:
     def is_repeating(self) -> bool:
         """Whether the function is in code that an earlier run has already passed."""
         return self.is_collecting or (not self.has_new_work and self.replay.is_behind())
+
+    async def stop_for_key(self, failure: Mq9Error) -> NoReturn:
+        """End the run as a pause does: the function could take the error for a call's outcome."""
+        self.link.missing_key = failure
+        self.become_durable()
+        self.dispatcher.stop(Mismatch(TYPE, detail=public_reason(failure)))
+        await self.waits.halt()
 
     def become_durable(self) -> None:
         """Store the rows so far, and let the run suspend when only waits remain."""
@@ -673,6 +684,8 @@ class OpenCall:
         self, _kind: object, failure: BaseException | None, _traceback: object
     ) -> None:
         run, call = self._run, self.call
+        if call.kind in (SIGNAL, SUBTASK, RESULT) and is_missing_key(failure):
+            await run.stop_for_key(failure)
         is_cancelled = isinstance(failure, asyncio.CancelledError) and _is_cancelling()
         if record_of(call).ended is None and (self._is_repeatable or not is_cancelled):
             # The work has ended without an outcome, so a later run does it again.

@@ -68,6 +68,7 @@ class TaskLink:
     """
 
     worker = WorkerState()
+    missing_key: Mq9Error | None = None  # The run has stopped, because the worker lacks a key.
     # After each of these errors, the next attempt waits at least this long.
     retry_delays_s: tuple[tuple[Exception, float], ...] = ()
     # Each of these `RetryLater` errors has left a durable timeout that had this much time to go.

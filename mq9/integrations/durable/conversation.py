@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from mq9 import RetryLater, RunningTask, TaskFailed
-from mq9.adapters import KeyedSteps, SessionLink, StoredConversation, header
+from mq9.adapters import KeyedSteps, SessionLink, StoredConversation, header, is_missing_key
 from mq9.errors import Mq9Error
 from mq9.integrations.durable.checkpointed import Earlier, read_earlier, store_history
 from mq9.integrations.durable.turns import (
@@ -310,5 +310,7 @@ def _final_refusals() -> Iterator[None]:
         yield
     except Mq9Error as failure:
         if failure.code not in ("FORBIDDEN", "POLICY_VIOLATION", "PAYLOAD_TOO_LARGE", "NOT_SEALED"):
+            raise
+        if is_missing_key(failure):  # The task waits for a worker with the key.
             raise
         raise TaskFailed(f"the agent cannot use its conversation: {failure.text}") from None

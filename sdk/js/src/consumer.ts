@@ -12,6 +12,7 @@ import { DeliveryLost, Forbidden, invalidRequest, Mq9Error, RequestError } from 
 import { InflightMessages, type Returned, STALLED_S } from "./inflight.js";
 import { Lease, type LeaseKeeper, nowS } from "./leases.js";
 import type { Address, Message, NackOptions } from "./message.js";
+import { type Refusal, refusing } from "./missing-keys.js";
 import { isPattern, Pattern } from "./pattern.js";
 import type { ReplayOptions } from "./replay/machine.js";
 import { Backoff, Event } from "./retry.js";
@@ -522,7 +523,7 @@ export class Consumer implements AsyncIterable<Message> {
       } else {
         const reason = refusal(message, this.#options.sealedOnly);
         if (!reason) return message;
-        await this.refuse(message, reason);
+        await this.refuse(message, refusing(message, reason));
       }
     }
     return undefined;
@@ -534,11 +535,11 @@ export class Consumer implements AsyncIterable<Message> {
     this.#onRoom();
   }
 
-  /** Make a message a dead letter, because another delivery would not change it. @internal */
-  async refuse(message: Message, reason: string): Promise<void> {
+  /** Make a message a dead letter, or let its task wait for a missing key. @internal */
+  async refuse(message: Message, { text, ack }: Refusal): Promise<void> {
     const where = `message ${message.msgId} of ${this.mailAddress}`;
-    this.client.logger.error(`${where} becomes a dead letter: ${reason}`);
-    await this.return(message, { outcome: "dead", reason }).catch((failure) =>
+    this.client.logger.error(`${where} ${text}`);
+    await this.return(message, ack).catch((failure) =>
       this.client.logger.warn(`${where} is delivered again when its lease expires: ${failure}`),
     );
   }

@@ -1,6 +1,6 @@
 /** Describes how a replay differs from its journal, and pauses the task. */
 
-import { RetryLater } from "./errors.js";
+import { RetryLater, Suspended } from "./errors.js";
 import { shortReason } from "./reason.js";
 import {
   differingArguments,
@@ -66,8 +66,12 @@ export function differenceText(mismatch: Mismatch): string {
   return shortReason([reasonOf(mismatch), recorded, now].filter(Boolean).join("; "));
 }
 
-/** Throws RetryLater if the broker is too old. */
+/** Throws RetryLater if the broker is too old, and the error of a missing key. */
 export async function pauseTask(link: TaskLink, mismatch: Mismatch): Promise<void> {
+  if (link.missingKey) {
+    link.abort(new Suspended());
+    throw link.missingKey; // a worker of the same version can have the key
+  }
   const { expected, token } = mismatch;
   link.client.logger.error(
     `the task of message ${link.current.msgId} of ${link.address} is paused: ${differenceText(mismatch)}`,

@@ -12,6 +12,7 @@ import { Aes128Gcm, CipherSuite, DhkemP256HkdfSha256, HkdfSha256 } from "@hpke/c
 import { sha256 } from "@noble/hashes/sha2.js";
 import { bytesToHex, concatBytes } from "@noble/hashes/utils.js";
 import { notSealed } from "./errors.js";
+import { UNKNOWN_SENDER } from "./missing-keys.js";
 import { base64 } from "./wire.js";
 
 const PUBLIC_BYTES = 128; // two points: for signatures, and for encryption
@@ -122,7 +123,7 @@ export async function unseal(
     });
   const signed = new Uint8Array(content).subarray(SIGNATURE_BYTES);
   const sender = known(signed.subarray(0, PUBLIC_BYTES));
-  if (!sender) throw notSealed("the key of its sender is not in the list of agents");
+  if (!sender) throw notSealed(UNKNOWN_SENDER);
   if (
     !(await crypto.subtle.verify(
       ECDSA,

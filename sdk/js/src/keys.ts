@@ -9,6 +9,7 @@ import type { Logger } from "./connection.js";
 import { type Key, type OwnKey, ownKey, publicKey, seal, unseal } from "./envelope.js";
 import { invalidRequest, noKey, notSealed } from "./errors.js";
 import { decodeText, loadNode } from "./files.js";
+import { NO_OWN_KEY } from "./missing-keys.js";
 import { describe } from "./reason.js";
 import { base64, fromBase64 } from "./wire.js";
 
@@ -75,7 +76,7 @@ export class Keyring {
   /** The name of the sender, the head and the body. Throws NOT_SEALED. */
   async unseal(keyId: string, envelope: Uint8Array): ReturnType<typeof unseal> {
     const own = this.own.find(({ id }) => id === keyId);
-    if (!own) throw notSealed("it is for a key that this program does not have");
+    if (!own) throw notSealed(NO_OWN_KEY);
     return unseal(own, (points) => this.#byPoints.get(base64(points)), envelope);
   }
 }

@@ -19,6 +19,7 @@ import {
 } from "./errors.js";
 import { Lease, type LeaseKeeper, nowS } from "./leases.js";
 import { ACKNOWLEDGED, type Address, type Message, type NackOptions } from "./message.js";
+import { refusing } from "./missing-keys.js";
 import { receiveLoops } from "./receive-loops.js";
 import { Backoff, type CallOptions, Closed, Event } from "./retry.js";
 import { checkSealOptions, refusal } from "./sealing.js";
@@ -149,11 +150,10 @@ class Inbox {
     }
     const reason = refusal(message, waiter.sealedOnly);
     if (reason) {
-      client.logger.error(
-        `message ${message.msgId} of ${mailAddress} becomes a dead letter: ${reason}`,
-      );
+      const { text, ack } = refusing(message, reason);
+      client.logger.error(`message ${message.msgId} of ${mailAddress} ${text}`);
       // If this fails, the group gets the message when its lease expires.
-      await this.#return(message, { outcome: "dead", reason }).catch(() => {});
+      await this.#return(message, ack).catch(() => {});
       return;
     }
     const onLost = (msgId: number, reason: Mq9Error) =>

@@ -16,6 +16,7 @@ import { anySignal } from "./forms/signals.js";
 import { digestOf, hash, storedName } from "./history.js";
 import type { Branches } from "./inspection/branches.js";
 import { JournalWriter } from "./journal-writer.js";
+import { missingKeyIn } from "./missing-keys.js";
 import type { Arguments } from "./replay/calls.js";
 import { type Call, type CallFields, Mismatch, recordOf } from "./replay/calls.js";
 import type { CallKind } from "./replay/journal.js";
@@ -262,6 +263,18 @@ export class Run {
   /** Stop the run because a call does not match the journal. This does not return. */
   async pause(mismatch: Mismatch): Promise<never> {
     this.stop(mismatch);
+    throw new Suspended();
+  }
+
+  /**
+   * Throw the error of a signal or a subtask. A missing key ends the run as a pause does, because
+   * the function could take that error for the outcome of the call.
+   */
+  rethrow(failure: unknown): never {
+    const missingKey = missingKeyIn(failure);
+    if (!missingKey) throw failure;
+    this.link.missingKey = missingKey;
+    this.stop(new Mismatch("type", undefined, undefined, missingKey.code));
     throw new Suspended();
   }
 

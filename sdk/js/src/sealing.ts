@@ -13,6 +13,7 @@ import { invalidRequest, Mq9Error, noKey, notSealed } from "./errors.js";
 import { variable } from "./files.js";
 import type { Keyring } from "./keys.js";
 import type { Message } from "./message.js";
+import { NO_KEYS } from "./missing-keys.js";
 import { parseReference, referenceFields } from "./objects.js";
 import { parseJson, TYPE } from "./values.js";
 import {
@@ -193,7 +194,7 @@ export class Sealer {
     envelope: Uint8Array,
   ): Promise<{ sender: string; head: Head; body: Uint8Array }> {
     check(label.startsWith(`${VERSION} `), "this client does not know its version");
-    check(this.#keys, "it is encrypted, and this program has no key: set `key` or MQ9_KEY");
+    check(this.#keys, NO_KEYS);
     const { sender, head, body } = await this.#keys.unseal(
       label.slice(VERSION.length + 1),
       envelope,

@@ -53,14 +53,15 @@ export class Subtask extends Task {
     if (!call || run.step) return run.waits.work(() => super.completed(options));
     const signal = run.signalFor(options.signal);
     const trace = this.#mayRepeatWait ? undefined : WaitTrace.begin(run, "subtask", this.#name);
+    const rethrow = (failure: unknown) => run.rethrow(failure);
     const completed = run.perform(call, {
       signal,
-      look: () => this.#look(),
+      look: () => this.#look().catch(rethrow),
       execute: async (call) => {
-        await this.#execute(call, { ...options, signal });
+        await this.#execute(call, { ...options, signal }).catch(rethrow);
         trace?.onRecorded(call, this.#end instanceof TaskFailed ? this.#end.code : undefined);
       },
-      outcome: (call) => this.#outcome(call),
+      outcome: (call) => this.#outcome(call).catch(rethrow),
     });
     return run.forFunction(completed).catch((failure) => {
       if (!(failure instanceof Suspended)) throw failure;

@@ -17,6 +17,7 @@ import { anySignal, ownSignal } from "./forms/signals.js";
 import { checkName, hash, inputJson } from "./history.js";
 import { KEY_BYTES_MAX } from "./limits.js";
 import { type Address, Capability, type Payload, publicAddress } from "./message.js";
+import { missingKeyIn } from "./missing-keys.js";
 import type { Call, CallFields } from "./replay/calls.js";
 import { Mismatch, recordOf } from "./replay/calls.js";
 import { type Began, newRow, type Recorded, type Row } from "./replay/journal.js";
@@ -150,7 +151,12 @@ export class Subtasks {
       ? this.#named(name, to, sealFor ? null : payload)
       : this.#unnamed(submission, submission.content ?? (await this.#upload(submission)));
     const child = await this.#perform(fields, submission);
-    return child.id ? new Subtask(run, child, name) : this.#throwRefusal(child);
+    if (!child.id) return this.#throwRefusal(child);
+    try {
+      return new Subtask(run, child, name);
+    } catch (failure) {
+      return run.rethrow(failure); // the id of a recorded child names the key of its agent
+    }
   }
 
   /** A sealed payload is null, because a hash would let the broker guess it. */
@@ -238,6 +244,7 @@ export class Subtasks {
       return { ...(await this.#send(submission, record)), call };
     } catch (failure) {
       if (!(failure instanceof Mq9Error) || run.link.stoppedBy) throw failure;
+      if (missingKeyIn(failure)) run.rethrow(failure);
       return { id: "", call, refusal: failure };
     }
   }

@@ -2,6 +2,7 @@
 
 import { Mq9Error } from "./errors.js";
 import { checkName } from "./history.js";
+import { missingKeyIn } from "./missing-keys.js";
 import { type AskOptions, checkType, fits } from "./questions.js";
 import { type Call, Mismatch, recordOf } from "./replay/calls.js";
 import { newRow } from "./replay/journal.js";
@@ -33,6 +34,8 @@ interface Signal {
   name: string;
   value: unknown;
   timeMs: number;
+  /** Why the worker cannot open it. */
+  missingKey?: Mq9Error;
 }
 
 /** Undefined if no run has begun this wait, and 0 if it has no deadline. */
@@ -91,7 +94,8 @@ export class Signals {
     await this.run.value(row); // checks the seal
     if (row.ref === NO_SIGNAL) return preset;
     if (row.ref > this.#last) await this.#readAll();
-    return (this.#byNumber.get(row.ref) as Signal).value;
+    const { value, missingKey } = this.#byNumber.get(row.ref) as Signal;
+    return missingKey ? this.run.rethrow(missingKey) : value;
   }
 
   /** A snapshot has freed these signals. */
@@ -105,6 +109,7 @@ export class Signals {
     for (;;) {
       signal?.throwIfAborted();
       const found = this.#find(call, type);
+      if (found?.missingKey) run.rethrow(found.missingKey);
       const dueMs = deadlineOf(call);
       const isOver = dueMs === undefined ? timeoutMs === 0 : dueMs > 0 && dueMs <= this.#readMs;
       if (found || isOver) {
@@ -149,17 +154,25 @@ export class Signals {
     for (const wake of this.#waiting.values()) wake();
   }
 
-  /** The oldest one that has arrived in time, and has the right type. */
+  /**
+   * The oldest one that has arrived in time, and has the right type. One without its key may be
+   * forged, so it comes last.
+   */
   #find(call: Call, type: AskOptions["type"]): Signal | undefined {
     const dueMs = deadlineOf(call);
+    let unopened: Signal | undefined;
     for (const signal of this.#untaken.get(call.name) ?? []) {
       if (dueMs && signal.timeMs > dueMs) break;
+      if (signal.missingKey) {
+        unopened ??= signal;
+        continue;
+      }
       if (fits(signal.value, { type })) return signal;
       this.run.link.client.logger.warn(
         `signal ${signal.number} of a task does not have the type that \`waitFor\` needs`,
       );
     }
-    return undefined;
+    return unopened;
   }
 
   /** Return when there is a new signal with this name, or the deadline has passed. Another branch may have read it. */
@@ -227,6 +240,8 @@ export class Signals {
       return true;
     } catch (failure) {
       if (!(failure instanceof Mq9Error)) throw failure;
+      signal.missingKey = missingKeyIn(failure);
+      if (signal.missingKey) return true;
       logger.warn(`signal ${signal.number} of a sealed task is ignored: ${failure}`);
       return false;
     }

@@ -32,6 +32,7 @@ import { asTaskFailed, deciding, hasCode } from "./failures.js";
 import { variable, workerName } from "./files.js";
 import { nowS } from "./leases.js";
 import type { Message } from "./message.js";
+import { missingKeyIn, refusing, waitingFor } from "./missing-keys.js";
 import { ParkedRuns } from "./parked-runs.js";
 import { className, describe, stackFrames, traceback } from "./reason.js";
 import { FORMAT } from "./replay/journal.js";
@@ -285,9 +286,12 @@ export class Workers {
     const logged =
       hidden && `${hidden} (no text, because the message is sealed)${stackFrames(decided)}`;
     const trace = task.id && !hidden ? traceback(decided) : undefined;
+    const missingKey = missingKeyIn(failure);
     try {
-      if (hasCode(failure, "NOT_SEALED") && !task.isLoaded) {
-        await this.consumer.refuse(message, `NOT_SEALED: ${failure.message}`);
+      if (missingKey && message.task) {
+        await this.consumer.refuse(message, waitingFor(message, missingKey));
+      } else if (hasCode(failure, "NOT_SEALED") && !task.isLoaded) {
+        await this.consumer.refuse(message, refusing(message, `NOT_SEALED: ${failure.message}`));
       } else if (hasCode<TaskFailed>(failure, "TASK_FAILED")) {
         logger.error(`the function failed for ${where}: ${logged ?? failure.reason}`);
         await task.fail(failure, trace);

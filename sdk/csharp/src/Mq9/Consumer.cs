@@ -314,7 +314,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
     }
 
     /// <summary>
-    /// Makes a message a dead letter, because another delivery would not change it. If this fails, it comes again.
+    /// Makes a message a dead letter, or lets it wait for a key. If this fails, it comes again.
     /// </summary>
     internal async Task RefuseAsync(Message message, string reason) =>
         await ((IMessageSource)this)

@@ -2,6 +2,7 @@
 
 import { TaskFailed } from "../../errors.js";
 import { hasCode } from "../../failures.js";
+import { missingKeyIn } from "../../missing-keys.js";
 import { newHead, newId } from "../../sealing.js";
 import { INLINE_BYTES_MAX } from "../../step-store.js";
 import type { TaskLink } from "../../task-link.js";
@@ -93,6 +94,7 @@ export class SessionLink {
 }
 
 function throwFinal(failure: unknown): never {
+  if (missingKeyIn(failure)) throw failure; // the task waits for a worker with the key
   if (!FINAL_CODES.some((code) => hasCode(failure, code))) throw failure;
   throw new TaskFailed(`the agent cannot use its conversation: ${Object(failure).text}`);
 }
