@@ -1,6 +1,6 @@
 /** Describes how a replay differs from its journal, and pauses the task. */
 
-import { RetryLater, Suspended } from "./errors.js";
+import { RetryLater } from "./errors.js";
 import { shortReason } from "./reason.js";
 import {
   differingArguments,
@@ -10,6 +10,7 @@ import {
   WHOLE_INPUT,
 } from "./replay/calls.js";
 import type { TaskLink } from "./task-link.js";
+import { Suspended } from "./waits.js";
 
 const RETRY_MS = 60_000; // if the broker cannot pause
 const REASONS: Record<MismatchCode, string> = {
