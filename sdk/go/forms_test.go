@@ -355,3 +355,24 @@ func TestSequentialValuesAreNoTwins(t *testing.T) {
 		t.Fatal(outcome)
 	}
 }
+
+// The timer fires between the error of a step and the end of its block.
+func TestLateTimerMakesNoErrorFinal(t *testing.T) {
+	busy := errors.New("busy")
+	charge := func(context.Context, *RunningTask) (any, error) { return nil, busy }
+	var failure error
+	function := func(ctx context.Context, _ *RunningTask) (any, error) {
+		return Timeout(ctx, "limit", 300*time.Millisecond, func(ctx context.Context) (any, error) {
+			_, failure = Step(ctx, "charge", charge)
+			<-ctx.Done()
+			return nil, failure
+		})
+	}
+	outcome, err := Simulate(context.Background(), function, nil, Script{})
+	if !errors.Is(failure, busy) {
+		t.Skip("the machine was too slow: the timer has interrupted the step")
+	}
+	if !errors.Is(err, busy) {
+		t.Fatal("the task gets no further attempt:", outcome, err)
+	}
+}

@@ -53,6 +53,9 @@ func TimeoutAt[T any](
 	)
 }
 
+// verdictName names the decision whether a timer that has fired has interrupted its block.
+const verdictName = "mq9:expired"
+
 // timeoutStart is the result of the first row of a timeout.
 type timeoutStart struct {
 	ID         string `json:"id"`
@@ -220,12 +223,12 @@ func (t *timeout) expiry(ctx context.Context, failure error) (err error) {
 	isCancellation := errors.Is(failure, context.Canceled) || errors.Is(failure, ErrExpired)
 	isUnfinished := isCancellation || isRetryLater(failure)
 	isExpired := isUnfinished || failure == nil && t.gate.isInterrupted.Load()
-	if !t.gate.isInterrupted.Load() {
+	ctx = Branch(context.WithoutCancel(ctx), t.ID+".end")
+	if !t.gate.isInterrupted.Load() && (isUnfinished || t.needsVerdict(ctx, failure)) {
 		// No call has recorded whether the block has seen the cancellation, and a replay can be
 		// faster or slower outside its steps.
 		verdict := func(string) (bool, error) { return isExpired, nil }
-		ctx = Branch(context.WithoutCancel(ctx), t.ID+".end")
-		isExpired, err = decide(ctx, t.form, "mq9:expired", verdict)
+		isExpired, err = decide(ctx, t.form, verdictName, verdict)
 	}
 	if err != nil || !isExpired {
 		return err
@@ -235,4 +238,21 @@ func (t *timeout) expiry(ctx context.Context, failure error) (err error) {
 		t.run.task.makeFinal(err)
 	}
 	return err
+}
+
+// needsVerdict is false if the block has ended with the error of a call, unless the journal has a
+// verdict already. That error replays anyway, and a decision after it would make it final.
+func (t *timeout) needsVerdict(ctx context.Context, failure error) (isNeeded bool) {
+	if failure == nil || !t.isRecorded {
+		return true
+	}
+	verdict := t.newDecision(ctx, verdictName, nil)
+	isVerdict := func(record *callRecord) bool {
+		return record.began.Name == verdict.Name && record.began.Scope == verdict.Scope
+	}
+	t.run.locked(func() {
+		isOfCall := len(causesOf(failure, t.run.failed)) > 0
+		isNeeded = !isOfCall || slices.ContainsFunc(t.run.machine.journal.records, isVerdict)
+	})
+	return isNeeded
 }
