@@ -68,6 +68,16 @@ class FormPrograms:
         except TimeoutError:
             return "expired"
 
+    async def checkout(self, task: mq9.RunningTask, items: list[str]) -> Any:
+        """Run a step for each item, and `fallback` after each error. Defer for the last item's."""
+        for item in items:
+            try:
+                await self._step(task, item, item)
+            except Exception as failure:
+                await self._step(task, "fallback", "fallback")
+                if item == items[-1]:
+                    raise mq9.RetryLater(0) from failure
+
     async def deadline(self, task: mq9.RunningTask, items: list[str]) -> Any:
         """Wait a day for one signal for each item, and return the items that got theirs."""
         arrived = []

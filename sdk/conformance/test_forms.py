@@ -5,6 +5,7 @@ python_forms.py has the programs. Each one ends with a wait for the signal `end`
 
 from __future__ import annotations
 
+import re
 from typing import Any
 from uuid import UUID
 
@@ -175,3 +176,18 @@ async def test_recorded_values(clocked: MemoryServer, client: Any) -> None:
     assert int(time_ms) == pytest.approx(clocked.clock.real_ms(), abs=600_000)
     assert (UUID(uuid).version, len(bytes.fromhex(rows["mq9:random"]))) == (4, 16)
     assert 0 <= float(number) < 1
+
+
+async def test_retry_later_repeats_only_the_named_error(client: Any) -> None:
+    """S32: both errors have one text and a fallback. The one that runs again gets a notice."""
+    _, task, worker = await begin(client, "checkout", "card", "ship")
+    for name in ("card", "ship"):
+        await (await tries(worker, 1))[name].fail("overloaded")
+        await (await tries(worker, 1))["fallback"].finish(None)
+    repeated = await worker.event("try")
+    assert repeated.name == "ship"
+    (notice,) = [each.error for each in await task.steps() if each.kind == "warning"]
+    assert re.search(r"(?i)fallback. has followed .*ship.*attempts.*on_?abort", notice)
+    await repeated.finish(None)
+    await task.signal("end")
+    await task.result()

@@ -130,6 +130,25 @@ async def test_handled_error_replays(client: Any) -> None:
     assert await task.result() == "sent"
 
 
+@pytest.mark.parametrize("place", ["function", "branch"])
+async def test_unrelated_retry_later_keeps_a_fallback(client: Any, place: str) -> None:
+    """S32: the card is not charged after the wallet. A delay without progress gets a notice."""
+    box = await new_box(client)
+    task, worker = await client.submit(box, "go"), await client.work(box, strict=True)
+    run = await worker.event("run")
+    await fail_step(run, "card", "declined")
+    await run_step(await run.branch() if place == "branch" else run, "wallet", "paid")
+    for notice_count in (0, 1):
+        await run.fail("no stock", delay_s=0)
+        run = await worker.event("run")
+        await error_of(run.step("card"), "declined")
+        assert await (await run.branch() if place == "branch" else run).step("wallet") == "paid"
+        warnings = [each.error for each in await task.steps() if each.kind == "warning"]
+        assert ["does not repeat step" in each for each in warnings] == [True] * notice_count
+    await run.finish("done")
+    assert await task.result() == "done"
+
+
 async def test_undone_order_does_not_continue(client: Any) -> None:
     """S32: a function refunds and raises the error again. A further attempt would ship the order."""
     box = await new_box(client)

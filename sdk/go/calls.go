@@ -236,6 +236,7 @@ func (c *durableCall) onFailed() {
 	for _, each := range c.scope.gates {
 		if c.isCanceled && each.isRemoved.happened() {
 			each.isInterrupted.Store(true)
+			c.isExpired = c.isExpired || each.deadlineMs != 0
 		}
 	}
 }

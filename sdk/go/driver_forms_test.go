@@ -29,6 +29,7 @@ func (p formPrograms) work(ctx context.Context, task *RunningTask) (any, error) 
 		"payments":  p.payments,
 		"first_key": p.firstKey,
 		"deferral":  p.deferral,
+		"checkout":  p.checkout,
 		"deadline":  p.deadline,
 		"approvals": p.approvals,
 		"offer":     p.offer,
@@ -97,6 +98,22 @@ func (p formPrograms) deferral(ctx context.Context, _ *RunningTask, _ []string) 
 		return "expired", nil
 	}
 	return nil, err
+}
+
+func (p formPrograms) checkout(ctx context.Context, _ *RunningTask, items []string) (any, error) {
+	for index, item := range items {
+		_, failure := p.step(ctx, item, item)
+		if failure == nil {
+			continue
+		}
+		if _, err := p.step(ctx, "fallback", "fallback"); err != nil {
+			return nil, err
+		}
+		if index == len(items)-1 {
+			return nil, errors.Join(failure, &RetryLater{Delay: Now})
+		}
+	}
+	return nil, nil
 }
 
 func (p formPrograms) deadline(

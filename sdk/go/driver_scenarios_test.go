@@ -154,7 +154,11 @@ func (s *scenario) apply(o operation) (seen []string) {
 		for _, label := range o.Causes {
 			causes = append(causes, s.calls[label])
 		}
-		seen = s.labeled("again", m.fail(causes, o.Defers))
+		var named []*runCall
+		if o.Defers {
+			named = causes
+		}
+		seen = s.labeled("again", m.fail(causes, named))
 		s.write(&row{Kind: kindCalls})
 	default:
 		panic("unknown operation " + o.Do)

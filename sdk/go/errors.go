@@ -129,6 +129,9 @@ func taskFailed(format string, values ...any) *TaskFailed {
 // not available.
 //
 // The group gets the message again after the delay. This does not count as an attempt, so it can last for days.
+//
+// A failed step after which another call has succeeded runs again only if the error of the function
+// wraps its error, or contains its text: errors.Join(err, &RetryLater{}).
 type RetryLater struct {
 	// Delay is one minute by default. Now means at once.
 	Delay  time.Duration

@@ -757,20 +757,14 @@ func isLostReaction(record *callRecord) bool {
 
 // fail voids the errors that have ended this attempt, and returns the calls that run again.
 //
-// The error of the function comes from those of causes. defers says that the function itself has
-// returned a RetryLater. void_errors.go has the rules.
-func (m *machine) fail(causes []*runCall, defers bool) (again []*runCall) {
+// The error of the function comes from those of causes. If the function itself has returned a
+// RetryLater, named has the causes that it repeats. void_errors.go has the rules.
+func (m *machine) fail(causes, named []*runCall) (again []*runCall) {
 	if m.missing() != nil { // the function has failed before it had replayed the whole journal
 		return nil
 	}
-	isCause := map[*runCall]bool{}
-	for _, call := range causes {
-		isCause[call] = true
-	}
-	void := unhandledFailures(m.errors, m.calls, isCause)
-	if defers {
-		void = append(void, deferredFailures(m.errors, isCause)...)
-	}
+	void := unhandledFailures(m.errors, m.calls, callSet(causes))
+	void = append(void, deferredFailures(m.errors, callSet(named))...)
 	void = append(void, canceledSiblings(m.errors, void)...)
 	unreceived := filter(m.open, func(call *runCall) bool { return call.record.hasError() })
 

@@ -332,14 +332,20 @@ func (r *taskRun) onFailed(err error) error {
 		isFromStep := func(call *durableCall) bool {
 			return isRetryLater(call.err) && errors.Is(err, call.err)
 		}
-		again = r.machine.fail(
-			causes,
-			isRetryLater(err) && !slices.ContainsFunc(failed, isFromStep),
-		)
+		var named []*runCall
+		defers := isRetryLater(err) && !slices.ContainsFunc(failed, isFromStep)
+		if defers {
+			named = namedCauses(callSet(causes), failed)
+		}
+		again = r.machine.fail(causes, named)
 		needsRow = slices.ContainsFunc(
 			again,
 			func(call *runCall) bool { return call.record.lastRow().Number != 0 || call.isUnstored },
 		)
+		if found := r.machine.retryNotice(again, defers); found != nil {
+			r.keepWarning(callID{Name: found.name, Key: found.code}, shortReason(found.text))
+			needsRow = true
+		}
 	})
 	if needsRow {
 		_ = r.flushEvents() // otherwise the next attempt gets the errors again, and comes here
@@ -354,6 +360,20 @@ func (r *taskRun) onFailed(err error) error {
 		}
 	}
 	return err
+}
+
+// namedCauses returns the causes that a RetryLater names. Of errors with the same text, it names
+// only the latest, because an earlier one can have a fallback that has succeeded.
+func namedCauses(isCause map[*runCall]bool, failed []*durableCall) (named []*runCall) {
+	isTaken := map[string]bool{}
+	for _, call := range slices.Backward(failed) {
+		text := errorText(orDefault(call.causedBy, call.err))
+		if isCause[&call.runCall] && !isTaken[text] {
+			named = append(named, &call.runCall)
+			isTaken[text] = !call.isDecision // a fan-out passes on the error of its item
+		}
+	}
+	return named
 }
 
 // faultOfCode explains an error that the first run cannot have had. It is empty if another attempt may succeed.

@@ -70,6 +70,7 @@ type runCall struct {
 	isUnstored  bool // its outcome
 	isDelivered bool
 	isCanceled  bool // its outcome is the cancellation of its context
+	isExpired   bool // a Timeout has caused that cancellation
 }
 
 // inSequence reports whether it belongs to calls with one order: of the function, or of a scope.

@@ -29,16 +29,23 @@ func unhandledFailures(
 		}
 	}
 	lastSuccess, lastJoin, isFollowed := -1, -1, map[*runCall]bool{}
+	lastOrphan := -1 // the last success of a branch that is not known to follow any call
 	for number, call := range slices.Backward(calls) {
 		isInVain := call.Kind == kindSubtask && failedSubtasks[call.Name]
 		hasSucceeded := call.isDelivered && !call.record.hasError() && !isInVain
 		if hasSucceeded {
 			lastSuccess = max(lastSuccess, number)
+			if call.follows == nil && !call.Main && !call.isDecision {
+				lastOrphan = max(lastOrphan, number)
+			}
 		}
 		if hasSucceeded || isFollowed[call] {
 			if isFollowed[call.follows] = true; call.Joins {
 				lastJoin = max(lastJoin, number)
 			}
+		} else if call.hasActed() && !isCause[call.follows] {
+			// Another branch has ended the attempt before this fallback got its outcome.
+			isFollowed[call.follows] = true
 		}
 	}
 	for _, each := range failures {
@@ -47,7 +54,10 @@ func unhandledFailures(
 		case !isCause[each.call] && !each.call.hasFailed():
 			isHandled = each.callsBefore < len(calls) // the function has continued
 		case !isCause[each.call] && len(isCause) > 0:
-			isHandled = each.callsBefore <= lastSuccess
+			isHandled = isFollowed[each.call] || each.callsBefore <= lastSuccess
+		case len(isCause) == 0 && each.call.Main:
+			// A new goroutine follows no call, and can still be a fallback of the function.
+			isHandled = isHandled || each.callsBefore <= lastOrphan
 		}
 		if !isHandled {
 			void = append(void, each.call)
@@ -56,18 +66,33 @@ func unhandledFailures(
 	return void
 }
 
-// deferredFailures returns the calls that RetryLater repeats, whatever has followed them.
-//
-// If the error of the function wraps those of calls, these are the reason for the delay. Repeating
-// the others could pay by card after a fallback has paid by debit. Otherwise each can be the
-// reason.
-func deferredFailures(failures []seenError, isCause map[*runCall]bool) (void []*runCall) {
+// hasActed reports whether a step has a result or a subtask runs, even if the function has
+// received nothing.
+func (c *runCall) hasActed() bool {
+	if c.Kind == kindResult {
+		return c.record != nil && !c.hasFailed()
+	}
+	hasResult := c.record != nil && c.record.ended != nil && !c.record.ended.Error
+	return hasResult && c.Kind == kindStep && !c.isDecision
+}
+
+// deferredFailures returns the calls that RetryLater repeats, whatever has followed them: those
+// that it names. Repeating the others could pay by card after a fallback has paid by wallet.
+func deferredFailures(failures []seenError, isNamed map[*runCall]bool) (void []*runCall) {
 	for _, each := range failures {
-		if isCause[each.call] || len(isCause) == 0 && each.call.hasFailed() {
+		if isNamed[each.call] {
 			void = append(void, each.call)
 		}
 	}
 	return void
+}
+
+func callSet(calls []*runCall) map[*runCall]bool {
+	set := map[*runCall]bool{}
+	for _, call := range calls {
+		set[call] = true
+	}
+	return set
 }
 
 // canceledSiblings returns the calls that a void error may have canceled. They run again with it.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
@@ -106,6 +107,23 @@ async def test_fallback_counts_before_its_branch_has_the_result(ending):
 
     await simulate(function, attempts=2)
     assert shop.used == ["wallet", "stock"]
+
+
+async def test_fallback_in_a_thread_keeps_the_error():
+    shop, runs = Shop(card=1), []
+
+    def function(_, task):
+        try:
+            task.step("card", shop.use, "card")
+        except ConnectionError:
+            with ThreadPoolExecutor(1) as pool:
+                pool.submit(task.step, "wallet", shop.use, "wallet").result()
+        runs.append(task)
+        if len(runs) == 1:
+            raise mq9.RetryLater(1)
+
+    await simulate(function)
+    assert shop.used == ["wallet"]
 
 
 @pytest.mark.parametrize("place", ["function", "around items", "item"])

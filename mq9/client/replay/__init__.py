@@ -10,6 +10,7 @@ displaced.py            the records that a later call can fit better
 index.py                the lookups of unclaimed records
 repairs.py              the decisions of operators
 retries.py              which errors run again after a failed attempt
+notices.py              the places where a function has left the contract of replay
 reports.py              the texts of pauses and warnings
 stored_errors.py        exceptions as JSON; classes.py finds their classes again
 unordered_journal.py    journals that an older broker has stored

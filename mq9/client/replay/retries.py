@@ -39,6 +39,7 @@ def unhandled_failures(
     # The indexes in `calls` of the last success, and of the last reaction to other branches that
     # has led to a success; -1 if there is none.
     last_success = last_join = -1
+    last_orphan = -1  # The last success of a branch that is not known to follow any call.
     # The calls that a success follows, directly or through other calls. So the loop runs backwards.
     handled: set[Call] = set()
     for number in reversed(range(len(calls))):
@@ -47,12 +48,14 @@ def unhandled_failures(
         has_succeeded = call in delivered and not (has_error(call) or is_in_vain)
         if has_succeeded:
             last_success = max(last_success, number)
+            if not (call.follows or call.main or call.is_decision):
+                last_orphan = max(last_orphan, number)
         if has_succeeded or call in handled:
             handled.update(preceding(call))
             if call.joins:
                 last_join = max(last_join, number)
-        elif _is_finished_step(call):
-            # Another branch has ended the attempt before this fallback got its stored result.
+        elif _has_acted(call):
+            # Another branch has ended the attempt before this fallback got its outcome.
             handled.update(each for each in preceding(call) if each not in causes)
 
     def is_handled(call: Call, calls_before: int) -> bool:
@@ -60,7 +63,9 @@ def unhandled_failures(
             return calls_before < len(calls)  # The function has continued after a cancellation.
         if causes and call not in causes:
             return call in handled or calls_before <= last_success
-        return call in handled or calls_before <= last_join
+        # A thread can hide which call it follows, and still be a fallback of the function.
+        has_hidden_fallback = call.main and not causes and calls_before <= last_orphan
+        return call in handled or calls_before <= last_join or has_hidden_fallback
 
     return [call for call, count in failures.items() if not is_handled(call, count)]
 
@@ -70,9 +75,11 @@ def preceding(call: Call) -> Collection[Call]:
     return call.joined if call.follows is None else {*call.joined, call.follows}
 
 
-def _is_finished_step(call: Call) -> bool:
-    """Whether a step of the program has a result, even one that the function has not received."""
+def _has_acted(call: Call) -> bool:
+    """Whether a step has a result or a subtask runs, even if the function has received nothing."""
     ended = call.record.ended if call.record else None
+    if call.kind == RESULT:
+        return not has_error(call)
     return call.kind == STEP and not call.is_decision and ended is not None and not ended.error
 
 

@@ -166,6 +166,9 @@ impl Error {
     ///
     /// The group gets the message again after the pause, which is at most a year. This does not count as an attempt, so it can
     /// last for days. The caller sees the reason.
+    ///
+    /// A failed step after which another call has succeeded runs again only if the reason contains
+    /// its `error.to_string()`.
     pub fn retry_later(pause: Duration, reason: impl Into<String>) -> Self {
         Self::RetryLater(Later {
             pause,

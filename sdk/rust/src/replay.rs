@@ -1,6 +1,6 @@
 //! The rules of replay, as a state machine without IO. All clients share it.
 //!
-//! docs/reference/replay.md has the four rules, and docs/design/replay.md their reasons.
+//! docs/design/replay.md has the rules, and their reasons.
 
 pub(crate) mod calls;
 mod displaced;
@@ -9,6 +9,7 @@ pub(crate) mod journal;
 mod lockstep;
 pub(crate) mod machine;
 pub(crate) mod matching;
+mod notices;
 mod peers;
 mod repairs;
 mod retries;

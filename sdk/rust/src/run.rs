@@ -321,7 +321,7 @@ impl Run {
         }
         let kind = caught(self.link.head().is_some(), || verdict(&*failure).0);
         let is_later = matches!(kind, Ok(Some(Error::RetryLater(_))));
-        let (needs_row, is_handled) = {
+        let (needs_row, is_handled, notice) = {
             let State {
                 machine,
                 dispatcher,
@@ -354,20 +354,27 @@ impl Run {
             let is_of_call = causes
                 .clone()
                 .any(|(_, error)| matches!(error, Error::RetryLater(_)));
+            let defers = is_later && !is_of_call;
+            let named = named_causes(machine, causes.clone().filter(|_| defers));
             let causes = Vec::from_iter(causes.map(|(call, _)| *call));
             if !causes.is_empty() {
                 separate_jobs(machine);
             }
-            let again = machine.fail(&causes, is_later && !is_of_call);
+            let again = machine.fail(&causes, &named);
+            let notice = machine.retry_notice(&again, defers);
             let is_of_step = causes
                 .iter()
                 .filter_map(|call| machine.record(*call))
                 .any(|record| record.began.kind == STEP);
             (
-                again.iter().any(|call| !writer.deferred.contains(call)),
+                notice.is_some() || again.iter().any(|call| !writer.deferred.contains(call)),
                 is_of_step && again.is_empty(),
+                notice,
             )
         };
+        if let Some(notice) = notice {
+            self.state().keep_warning(notice.code, notice.text);
+        }
         if needs_row {
             let _ = self.flush_events().await; // `conclude` reports the error
         }
@@ -503,4 +510,23 @@ impl Run {
             .await
             .inspect_err(|_| drop(self.state().sends.splice(..0, sends)))
     }
+}
+
+/// The causes that a `RetryLater` names. Of errors with the same text, it names only the latest,
+/// because an earlier one can have a fallback that has succeeded.
+fn named_causes<'a>(
+    machine: &Machine,
+    causes: impl DoubleEndedIterator<Item = &'a (CallId, Error)>,
+) -> Vec<CallId> {
+    let (mut named, mut taken) = (Vec::new(), HashSet::new());
+    for (id, error) in causes.rev() {
+        if !taken.contains(error.text()) {
+            named.push(*id);
+        }
+        // A fan-out passes on the error of its item.
+        if machine.calls.get(id).is_some_and(|call| !call.is_decision) {
+            taken.insert(error.text());
+        }
+    }
+    named
 }

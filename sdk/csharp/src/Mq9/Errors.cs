@@ -145,15 +145,32 @@ public sealed class TaskFailedException : Mq9Exception
 /// </remarks>
 /// <param name="delay">The pause before the next delivery: one minute by default.</param>
 /// <param name="reason">What the caller of a task sees.</param>
-public sealed class RetryLaterException(TimeSpan? delay = null, string reason = "")
-    : Exception(reason.Length > 0 ? reason : "the function cannot work now")
+/// <param name="innerException">
+/// The error of a step that must run again, even if a later call has succeeded.
+/// </param>
+public sealed class RetryLaterException(TimeSpan? delay, string reason, Exception? innerException)
+    : Exception(reason.Length > 0 ? reason : "the function cannot work now", innerException)
 {
+    /// <summary>The group gets the message again after the delay.</summary>
+    /// <param name="delay">The pause before the next delivery: one minute by default.</param>
+    /// <param name="reason">What the caller of a task sees.</param>
+    public RetryLaterException(TimeSpan? delay = null, string reason = "")
+        : this(delay, reason, null) { }
+
     /// <summary>The group gets the message again at this time, for example when a quota is renewed.</summary>
     /// <param name="at">The time of the next delivery. A time in the past means now.</param>
     /// <param name="reason">What the caller of a task sees.</param>
     [OverloadResolutionPriority(-1)]
     public RetryLaterException(DateTimeOffset at, string reason = "")
-        : this(at - DateTimeOffset.UtcNow, reason) => At = at;
+        : this(at, reason, null) { }
+
+    /// <summary>A failed step runs again at this time, even if a later call has succeeded.</summary>
+    /// <param name="at">The time of the next delivery. A time in the past means now.</param>
+    /// <param name="reason">What the caller of a task sees.</param>
+    /// <param name="innerException">The error of that step.</param>
+    [OverloadResolutionPriority(-1)]
+    public RetryLaterException(DateTimeOffset at, string reason, Exception? innerException)
+        : this(at - DateTimeOffset.UtcNow, reason, innerException) => At = at;
 
     /// <summary>The time of the next delivery, if the function has named one.</summary>
     public DateTimeOffset? At { get; }

@@ -13,7 +13,7 @@ internal sealed class FormPrograms(Func<string, CancellationToken, Task<object?>
     {
         var payload = task.Message.As<JsonNode>();
         string[] items = [.. payload["items"]!.AsArray().Select(each => $"{each}")];
-        object result = $"{payload["program"]}" switch
+        object? result = $"{payload["program"]}" switch
         {
             "orders" => await OrdersAsync(task, items),
             "payments" => await task.MapAsync(
@@ -35,6 +35,7 @@ internal sealed class FormPrograms(Func<string, CancellationToken, Task<object?>
                 stop
             ),
             "deferral" => await DeferralAsync(task),
+            "checkout" => await CheckoutAsync(task, items),
             "deadline" => await DeadlineAsync(task, items),
             "approvals" => await ApprovalsAsync(task, items),
             "offer" => await OfferAsync(task, items),
@@ -58,6 +59,26 @@ internal sealed class FormPrograms(Func<string, CancellationToken, Task<object?>
         {
             return "expired";
         }
+    }
+
+    private async Task<object?> CheckoutAsync(RunningTask task, string[] items)
+    {
+        foreach (var item in items)
+        {
+            try
+            {
+                await StepAsync(task, item, item);
+            }
+            catch (Exception failure) when (failure is not OperationCanceledException)
+            {
+                await StepAsync(task, "fallback", "fallback");
+                if (item == items[^1])
+                {
+                    throw new RetryLaterException(TimeSpan.Zero, "later", failure);
+                }
+            }
+        }
+        return null;
     }
 
     private static async Task<List<string>> DeadlineAsync(RunningTask task, string[] items)

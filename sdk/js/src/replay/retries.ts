@@ -43,8 +43,8 @@ export function unhandledFailures(outcomes: Outcomes, causes: Set<Call>): Call[]
     if (hasSucceeded || handled.has(call)) {
       for (const earlier of call.reactsTo) handled.add(earlier);
       if (call.joins) lastJoin = Math.max(lastJoin, number);
-    } else if (isFinishedStep(call)) {
-      // Another branch has ended the attempt before this fallback got its stored result.
+    } else if (hasActed(call)) {
+      // Another branch has ended the attempt before this fallback got its outcome.
       for (const earlier of call.reactsTo) if (!causes.has(earlier)) handled.add(earlier);
     }
   }
@@ -59,8 +59,10 @@ export function unhandledFailures(outcomes: Outcomes, causes: Set<Call>): Call[]
   return failed.filter((call) => !isHandled(call));
 }
 
-/** Whether a step of the program has a result, even one that the function has not received. */
-function isFinishedStep({ kind, isDecision, record }: Call): boolean {
+/** Whether a step has a result or a subtask runs, even if the function has received nothing. */
+function hasActed(call: Call): boolean {
+  const { kind, isDecision, record } = call;
+  if (kind === "result") return !hasError(call);
   return kind === "step" && !isDecision && Boolean(record?.ended && !record.ended.error);
 }
 

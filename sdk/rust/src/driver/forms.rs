@@ -25,6 +25,7 @@ impl Runs {
             }
             "first_key" => self.first_key(&task, items).await?.into(),
             "deferral" => self.deferral(&task).await?,
+            "checkout" => self.checkout(&task, items).await?,
             "deadline" => deadline(&task, items).await?,
             "approvals" => approvals(&task, items).await?,
             "offer" => self.offer(&task, items).await?.into(),
@@ -64,6 +65,19 @@ impl Runs {
             Err(Error::Expired(_)) => Ok("expired".into()),
             result => result,
         }
+    }
+
+    async fn checkout(&self, task: &RunningTask, items: Vec<String>) -> Result<Value, Error> {
+        for item in &items {
+            if let Err(failure) = self.labeled_step(task.clone(), item, item.clone()).await {
+                self.labeled_step(task.clone(), "fallback", "fallback".into())
+                    .await?;
+                if Some(item) == items.last() {
+                    return Err(Error::retry_later(Duration::ZERO, failure.to_string()));
+                }
+            }
+        }
+        Ok(Value::Null)
     }
 
     async fn orders(&self, task: &RunningTask, items: Vec<String>) -> Result<Value, Error> {

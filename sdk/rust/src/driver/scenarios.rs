@@ -202,7 +202,10 @@ impl Scenario {
                         .iter()
                         .filter_map(|label| self.id(label)),
                 );
-                let again = self.machine.fail(&causes, operation["defers"] == true);
+                let defers = operation["defers"] == true;
+                let again = self
+                    .machine
+                    .fail(&causes, if defers { &causes } else { &[] });
                 self.write(value);
                 return Ok(self.labeled("again", &again));
             }

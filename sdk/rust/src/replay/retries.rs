@@ -10,7 +10,7 @@ use std::collections::HashSet;
 use super::calls::CallId;
 use super::journal::{Ended, Event};
 use super::machine::Machine;
-use crate::rows::{RESULT, SUBTASK};
+use crate::rows::{RESULT, STEP, SUBTASK};
 
 /// A call has failed, or the function has canceled it.
 pub(super) struct Failure {
@@ -22,17 +22,17 @@ pub(super) struct Failure {
 impl Machine {
     /// Void the errors that have ended this attempt, and return the calls that run again.
     ///
-    /// `causes` are the calls whose errors are in the error of the function. `defers`: the function
-    /// itself has returned `RetryLater`.
-    pub fn fail(&mut self, causes: &[CallId], defers: bool) -> Vec<CallId> {
+    /// `causes` are the calls whose errors are in the error of the function. If the function
+    /// itself has returned `RetryLater`, it repeats the `named` ones, whatever has followed them.
+    /// Repeating the others could pay by card after a fallback has paid by wallet.
+    pub fn fail(&mut self, causes: &[CallId], named: &[CallId]) -> Vec<CallId> {
         if self.missing().is_some() {
             return Vec::new(); // the function has failed before it had replayed the whole journal
         }
         let causes = HashSet::from_iter(causes.iter().copied());
         let mut again = self.unhandled_failures(&causes);
-        if defers {
-            again.extend(self.deferred_failures(&causes));
-        }
+        let failed = self.failures.iter().map(|each| each.call);
+        again.extend(failed.filter(|call| named.contains(call)));
         again.extend(self.canceled_siblings(&again));
         // The function has not received these.
         again.extend(
@@ -69,15 +69,22 @@ impl Machine {
             .map(|began| &began.name)
             .collect();
         let (mut last_success, mut last_join, mut handled) = (None, None, HashSet::new());
+        let mut last_orphan = None; // of the successes in branches that follow no known call
         for (&id, call) in self.calls.iter().rev() {
             let is_in_vain =
                 call.began.kind == SUBTASK && failed_subtasks.contains(&call.began.name);
             let has_succeeded = call.is_delivered && !(has_error(id) || is_in_vain);
             last_success = last_success.max(has_succeeded.then_some(id));
+            if has_succeeded && call.follows.is_none() && !call.began.main && !call.is_decision {
+                last_orphan = last_orphan.max(Some(id));
+            }
             if has_succeeded || handled.contains(&id) {
                 handled.extend(call.follows);
                 handled.extend(call.joined.iter().copied());
                 last_join = last_join.max(call.joins.then_some(id));
+            } else if self.has_acted(id) {
+                // Another branch has ended the attempt before this fallback got its outcome.
+                handled.extend(call.follows.filter(|earlier| !causes.contains(earlier)));
             }
         }
         let last_call = self.calls.keys().next_back().copied();
@@ -86,9 +93,12 @@ impl Machine {
                 return last_call > Some(latest); // the function has continued after a cancellation
             }
             if !causes.is_empty() && !causes.contains(&call) {
-                return last_success > Some(latest);
+                return handled.contains(&call) || last_success > Some(latest);
             }
-            handled.contains(&call) || last_join > Some(latest)
+            // A spawned task follows no call, and can still be a fallback of the function.
+            let is_main = self.calls[&call].began.main;
+            let has_hidden_fallback = is_main && causes.is_empty() && last_orphan > Some(latest);
+            handled.contains(&call) || last_join > Some(latest) || has_hidden_fallback
         };
         self.failures
             .iter()
@@ -97,20 +107,16 @@ impl Machine {
             .collect()
     }
 
-    /// The calls that `RetryLater` repeats, whatever the function has done after them.
-    ///
-    /// If it names errors, these are the reason for the delay. Repeating the others could pay by
-    /// card after a fallback has paid by debit. If it names none, each can be the reason.
-    fn deferred_failures(&self, causes: &HashSet<CallId>) -> Vec<CallId> {
-        let is_reason = |call: &CallId| match causes.is_empty() {
-            true => self.error_of(*call).is_some(),
-            false => causes.contains(call),
-        };
-        self.failures
-            .iter()
-            .map(|each| each.call)
-            .filter(is_reason)
-            .collect()
+    /// Whether a step has a result or a subtask runs, even if the function has received nothing.
+    fn has_acted(&self, id: CallId) -> bool {
+        let (call, ended) = (
+            &self.calls[&id],
+            self.record(id).and_then(|record| record.ended),
+        );
+        if call.began.kind == RESULT {
+            return self.error_of(id).is_none();
+        }
+        call.began.kind == STEP && !call.is_decision && ended.is_some_and(|ended| !ended.error)
     }
 
     /// An error cancels the other branches of its group. If it runs again, so must they.

@@ -404,6 +404,19 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
         return again;
     }
 
+    /// <summary>The notice about the result of <see cref="Fail"/>.</summary>
+    /// <remarks>
+    /// There is at most one, because its row carries the voids, and an operator's retry finds the
+    /// final ones only in the last row.
+    /// </remarks>
+    public Notice? RetryNotice(List<Call> again, bool defers)
+    {
+        List<Call> calls = [.. _retries.Calls];
+        var mayKeepError = defers && Missing() is null;
+        return Notice.OfReaction(calls, again)
+            ?? (mayKeepError ? Notice.OfKeptError(calls, again, Journal.Last) : null);
+    }
+
     private static T[] Take<T>(List<T> items)
     {
         T[] taken = [.. items];

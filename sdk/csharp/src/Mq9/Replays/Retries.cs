@@ -41,16 +41,20 @@ internal sealed class Retries
         var again = Unhandled(causes);
         if (defers)
         {
-            // Errors in the chain are the reason for the delay. Repeating the others could pay by
-            // card after a fallback has paid by debit. Without a chain, each can be the reason.
-            Func<Call, bool> isReason = causes.Count > 0 ? causes.Contains : each => each.HasError;
-            again.AddRange(_failures.Keys.Where(isReason));
+            // Repeating an error that the exception does not name could pay by card after a
+            // fallback has paid by wallet.
+            again.AddRange(_failures.Keys.Where(causes.Contains));
         }
 
         // An error cancels the other branches of its group. If it runs again, so must they.
         var first = again.Where(each => each.HasError).Min(each => each.Record!.Ended?.At);
         return again.Union(_failures.Keys.Where(each => each.Record!.Dropped?.After >= first));
     }
+
+    /// <summary>Whether a step has a result or a subtask runs, even without a delivery.</summary>
+    private static bool HasActed(Call call) =>
+        call is { Kind: Kind.Step, IsDecision: false, Record.Ended.Error: false }
+            or { Kind: Kind.Result, HasError: false };
 
     /// <summary>The failed and canceled calls after which nothing has succeeded.</summary>
     private List<Call> Unhandled(HashSet<Call> causes)
@@ -61,16 +65,27 @@ internal sealed class Retries
             .Select(each => each.Name)
             .ToHashSet();
         var (lastSuccess, lastJoin) = (-1, -1);
+        var lastOrphan = -1; // the last success of a branch that is not known to follow any call
         HashSet<Call?> handled = [];
         foreach (var (number, call) in _calls.Index().Reverse())
         {
             var isInVain = call.Kind == Kind.Subtask && failedSubtasks.Contains(call.Name);
             var hasSucceeded = _delivered.Contains(call) && !call.HasError && !isInVain;
             lastSuccess = Math.Max(lastSuccess, hasSucceeded ? number : -1);
+            if (hasSucceeded && call is { Follows: null, Main: false, IsDecision: false })
+            {
+                lastOrphan = Math.Max(lastOrphan, number);
+            }
             if (hasSucceeded || handled.Contains(call))
             {
                 handled.UnionWith([call.Follows, .. call.Joined]);
                 lastJoin = Math.Max(lastJoin, call.Joins ? number : -1);
+            }
+            else if (HasActed(call))
+            {
+                // Another branch has ended the attempt before this fallback got its outcome.
+                Call?[] preceding = [call.Follows, .. call.Joined];
+                handled.UnionWith(preceding.OfType<Call>().Where(each => !causes.Contains(each)));
             }
         }
         return [.. _failures.Keys.Where(call => !IsHandled(call, _failures[call]))];
@@ -83,9 +98,12 @@ internal sealed class Retries
             }
             if (causes.Count > 0 && !causes.Contains(call))
             {
-                return callsBefore <= lastSuccess;
+                return handled.Contains(call) || callsBefore <= lastSuccess;
             }
-            return handled.Contains(call) || callsBefore <= lastJoin;
+
+            // A thread can hide which call it follows, and still be a fallback of the function.
+            var hasHiddenFallback = call.Main && causes.Count == 0 && callsBefore <= lastOrphan;
+            return handled.Contains(call) || callsBefore <= lastJoin || hasHiddenFallback;
         }
     }
 }

@@ -146,8 +146,13 @@ internal sealed class RunEnd(Run run)
         var defers = Failures
             .Chain(failure)
             .Any(each => each is RetryLaterException && !_unrecorded.ContainsKey(each));
+        var again = run.Dispatcher.With(replay => replay.Fail(causes, defers));
+        if (run.Dispatcher.With(replay => replay.RetryNotice(again, defers)) is { } notice)
+        {
+            run.Dispatcher.Warn(notice.Name, notice.Code, notice.Text);
+        }
         var mayDiffer = run.Dispatcher.With(replay =>
-            replay.Fail(causes, defers).Exists(causes.Contains) || replay.Missing() is not null
+            again.Exists(causes.Contains) || replay.Missing() is not null
         );
         await run.FlushAsync().ConfigureAwait(false);
         var reason = run.Link.Deciding(failure);

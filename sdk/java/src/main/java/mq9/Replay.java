@@ -11,6 +11,7 @@ import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.NavigableMap;
+import java.util.Optional;
 import java.util.Queue;
 import java.util.Set;
 import java.util.TreeMap;
@@ -738,5 +739,20 @@ final class Replay {
             events.add(event);
         }
         return again;
+    }
+
+    /**
+     * The notice about the result of {@link #fail}. There is at most one, because its row carries
+     * the voids, and an operator's retry finds the final ones only in the last row.
+     */
+    Optional<Notice> retryNotice(Set<Call> again, boolean defers) {
+        if (missing() != null) {
+            return Optional.empty();
+        }
+        Optional<Notice> reaction = Notice.ofReaction(retries.calls(), again);
+        if (reaction.isPresent() || !defers) {
+            return reaction;
+        }
+        return Notice.ofKeptError(retries.calls(), again, journal.last);
     }
 }

@@ -24,6 +24,10 @@ final class Retries {
     /** Errors and cancellations, each with the number of calls before it. */
     private final Map<Call, Integer> failures = new LinkedHashMap<>();
 
+    List<Call> calls() {
+        return calls;
+    }
+
     void onCall(Call call) {
         calls.add(call);
     }
@@ -43,11 +47,9 @@ final class Retries {
     Set<Call> voided(Set<Call> causes, boolean defers) {
         Set<Call> voided = unhandled(causes);
         if (defers) {
-            // If the exception names errors, these are the reason for the delay. Repeating the
-            // others could pay by card after a fallback has paid by debit.
-            failures.keySet().stream()
-                    .filter(causes.isEmpty() ? Call::hasError : causes::contains)
-                    .forEach(voided::add);
+            // Repeating an error that the exception does not name could pay by card after a
+            // fallback has paid by wallet.
+            failures.keySet().stream().filter(causes::contains).forEach(voided::add);
         }
         // An error cancels the other branches of its group. If it runs again, so must they.
         long first =
@@ -72,6 +74,7 @@ final class Retries {
                         .collect(Collectors.toSet());
         int lastSuccess = -1;
         int lastJoin = -1;
+        int lastOrphan = -1; // the last success of a branch that is not known to follow any call
         Set<Call> handled = new HashSet<>();
         for (int number = calls.size() - 1; number >= 0; number--) {
             Call call = calls.get(number);
@@ -79,10 +82,16 @@ final class Retries {
             boolean hasSucceeded = delivered.contains(call) && !call.hasError() && !isInVain;
             if (hasSucceeded) {
                 lastSuccess = Math.max(lastSuccess, number);
+                if (call.follows == null && !call.isMain && !call.isDecision) {
+                    lastOrphan = Math.max(lastOrphan, number);
+                }
             }
             if (hasSucceeded || handled.contains(call)) {
                 handled.add(call.follows);
                 lastJoin = Math.max(lastJoin, call.joins ? number : -1);
+            } else if (hasActed(call) && !causes.contains(call.follows)) {
+                // Another branch has ended the attempt before this fallback got its outcome.
+                handled.add(call.follows);
             }
         }
         Set<Call> unhandled = new LinkedHashSet<>();
@@ -93,14 +102,25 @@ final class Retries {
             if (!causes.contains(call) && !call.hasError()) {
                 isHandled = callsBefore < calls.size(); // it has continued after a cancellation
             } else if (!causes.isEmpty() && !causes.contains(call)) {
-                isHandled = callsBefore <= lastSuccess;
+                isHandled = handled.contains(call) || callsBefore <= lastSuccess;
             } else {
                 isHandled = handled.contains(call) || callsBefore <= lastJoin;
+                // A thread can hide which call it follows, and still be a fallback of the function.
+                isHandled |= call.isMain && causes.isEmpty() && callsBefore <= lastOrphan;
             }
             if (!isHandled) {
                 unhandled.add(call);
             }
         }
         return unhandled;
+    }
+
+    /** Whether a step has a result or a subtask runs, even if the function has received nothing. */
+    private static boolean hasActed(Call call) {
+        if (call.kind.equals(Row.RESULT)) {
+            return !call.hasError();
+        }
+        JournalEvent ended = call.record == null ? null : call.record.ended;
+        return call.kind.equals(Row.STEP) && !call.isDecision && ended != null && !ended.isError;
     }
 }

@@ -37,6 +37,30 @@ public final class RetryLater extends RuntimeException {
         this(pauseUntil(at), at, reason);
     }
 
+    /**
+     * Try a failed step again after a pause, even if a later call has succeeded.
+     *
+     * @param pause up to 365 days
+     * @param reason why, for the caller of the task
+     * @param cause the error of that step
+     */
+    public RetryLater(Duration pause, String reason, Throwable cause) {
+        this(pause, reason);
+        initCause(cause);
+    }
+
+    /**
+     * Try a failed step again at a time, even if a later call has succeeded.
+     *
+     * @param at within 365 days; a time in the past means now
+     * @param reason why, for the caller of the task
+     * @param cause the error of that step
+     */
+    public RetryLater(Instant at, String reason, Throwable cause) {
+        this(at, reason);
+        initCause(cause);
+    }
+
     private RetryLater(Duration pause, Instant at, String reason) {
         super(reason);
         if (pause.isNegative() || pause.compareTo(PAUSE_MAX) > 0) {

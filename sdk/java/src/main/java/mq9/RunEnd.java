@@ -125,6 +125,9 @@ final class RunEnd {
         Throwable reason = Failures.unwrapped(failure);
         boolean defers = reason instanceof RetryLater && !deferralsOfSteps.contains(reason);
         Set<Call> again = run.dispatcher.with(replay -> replay.fail(causes, defers));
+        run.dispatcher
+                .with(replay -> replay.retryNotice(again, defers))
+                .ifPresent(each -> run.dispatcher.warn(each.name(), each.code(), each.text()));
         run.flush();
         boolean hasOwnMeaning = reason instanceof TaskFailed || reason instanceof RetryLater;
         boolean mayDiffer =

@@ -33,6 +33,7 @@ record FormPrograms(Runs runs, AtomicInteger offerRuns) implements WorkFunction 
                                     TWO_AT_A_TIME);
                     case "first_key" -> firstKey(task, items);
                     case "deferral" -> deferral(task);
+                    case "checkout" -> checkout(task, items);
                     case "deadline" -> deadline(task, items);
                     case "approvals" ->
                             items.stream().map(item -> task.approve(item, forADay)).toList();
@@ -87,6 +88,20 @@ record FormPrograms(Runs runs, AtomicInteger offerRuns) implements WorkFunction 
         } catch (TimeoutExpiredException expired) {
             return "expired";
         }
+    }
+
+    private Object checkout(RunningTask task, List<String> items) throws Exception {
+        for (String item : items) {
+            try {
+                step(task, item, item);
+            } catch (Exception failure) {
+                step(task, "fallback", "fallback");
+                if (item.equals(items.get(items.size() - 1))) {
+                    throw new RetryLater(Duration.ZERO, "later", failure);
+                }
+            }
+        }
+        return null;
     }
 
     private static Object deadline(RunningTask task, List<String> items) {

@@ -1,0 +1,70 @@
+package mq9
+
+// Finds the places where a function has left the contract of replay. No IO.
+
+import (
+	"fmt"
+	"slices"
+)
+
+// notice is a warning row that names a call and its safe form. Unlike a mismatch, it changes no
+// outcome and pauses no worker, not even a strict one.
+type notice struct{ name, code, text string }
+
+// retryNotice returns the notice about the result of fail, or nil.
+func (m *machine) retryNotice(again []*runCall, defers bool) *notice {
+	calls, runsAgain := filter(m.calls, (*runCall).isOfProgram), callSet(again)
+	if found := reactionNotice(calls, runsAgain); found != nil || !defers {
+		return found
+	}
+	return keptErrorNotice(calls, runsAgain, m.journal.last)
+}
+
+// reactionNotice reports the first call that has followed an error or a cancellation which runs
+// again. An expiry does not count, because the timeout cancels its block in the next run too.
+func reactionNotice(calls []*runCall, runsAgain map[*runCall]bool) *notice {
+	for _, call := range calls {
+		failed := call.follows
+		if !runsAgain[failed] || failed.isDecision || failed.isExpired {
+			continue
+		}
+		if failed.hasRepeatableError() || !failed.hasFailed() {
+			const format = "%s %q has followed an error or a cancellation of %q, which a retry " +
+				"takes back: give the failing step Attempts, or clean up with OnAbort"
+			text := fmt.Sprintf(format, call.Kind, call.Name, failed.Name)
+			return &notice{call.Name, "reaction", text}
+		}
+	}
+	return nil
+}
+
+// keptErrorNotice reports the last error that RetryLater does not repeat, if the run has only
+// replayed. If that error is the reason for the delay, each further run ends in the same way.
+func keptErrorNotice(calls []*runCall, runsAgain map[*runCall]bool, lastRecorded int64) *notice {
+	hasNewOutcome := func(call *runCall) bool {
+		return call.record.ended != nil && call.record.ended.At > lastRecorded
+	}
+	if slices.ContainsFunc(calls, hasNewOutcome) {
+		return nil
+	}
+	for _, call := range slices.Backward(calls) {
+		if call.hasRepeatableError() && !runsAgain[call] {
+			const format = "RetryLater does not repeat %s %q, because a later call has " +
+				"succeeded: to repeat it, return errors.Join(err, &mq9.RetryLater{})"
+			return &notice{call.Name, "kept error", fmt.Sprintf(format, call.Kind, call.Name)}
+		}
+	}
+	return nil
+}
+
+// isOfProgram reports whether the call has a record, and is none of a fan-out's coordinator.
+func (c *runCall) isOfProgram() bool {
+	isOfCoordinator := c.isDecision && c.Keyed
+	return c.record != nil && !isOfCoordinator
+}
+
+// hasRepeatableError reports whether a further attempt can take back the call's error, without an
+// operator.
+func (c *runCall) hasRepeatableError() bool {
+	return c.hasFailed() && !c.isDecision && !c.record.ended.Final
+}

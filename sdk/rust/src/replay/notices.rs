@@ -1,0 +1,78 @@
+//! Finds the places where a function has left the contract of replay.
+
+use std::collections::HashSet;
+
+use super::calls::{Call, CallId};
+use super::machine::Machine;
+
+/// A `warning` row that names a call and its safe form. Unlike a mismatch, it changes no outcome
+/// and pauses no worker, not even a strict one.
+pub(crate) struct Notice {
+    pub code: &'static str,
+    pub text: String,
+}
+
+impl Machine {
+    /// The notice about the result of `fail`. `defers`: the function itself has returned
+    /// `RetryLater`.
+    pub fn retry_notice(&self, again: &[CallId], defers: bool) -> Option<Notice> {
+        let again = HashSet::from_iter(again.iter().copied());
+        match self.reaction_notice(&again) {
+            None if defers => self.kept_error_notice(&again),
+            notice => notice,
+        }
+    }
+
+    /// Reports the first call that has followed an error which runs again. No call follows a
+    /// cancellation in its branch, because a canceled future is dropped.
+    fn reaction_notice(&self, again: &HashSet<CallId>) -> Option<Notice> {
+        let is_taken_back = |id: &CallId| again.contains(id) && self.has_repeatable_error(*id);
+        self.calls_of_program().find_map(|(_, call)| {
+            let failed = &self.calls[&call.follows.filter(is_taken_back)?];
+            let text = format!(
+                "{} {:?} has followed an error of {:?}, which a retry takes back: give the failing \
+                 step `attempts`, or clean up with `on_abort`",
+                call.began.kind, call.began.name, failed.began.name
+            );
+            Some(Notice {
+                code: "reaction",
+                text,
+            })
+        })
+    }
+
+    /// Reports the last error that `RetryLater` does not repeat, if the run has only replayed. If
+    /// that error is the reason for the delay, each further run ends in the same way.
+    fn kept_error_notice(&self, again: &HashSet<CallId>) -> Option<Notice> {
+        let mut outcomes = self
+            .calls_of_program()
+            .filter_map(|(id, _)| self.record(*id)?.ended);
+        if outcomes.any(|ended| ended.at > self.journal().last) {
+            return None;
+        }
+        let (_, kept) = self
+            .calls_of_program()
+            .rfind(|(id, _)| self.has_repeatable_error(**id) && !again.contains(*id))?;
+        let text = format!(
+            "RetryLater does not repeat {} {:?}, because a later call has succeeded: to repeat it, \
+             return `Error::retry_later(pause, error.to_string())`",
+            kept.began.kind, kept.began.name
+        );
+        Some(Notice {
+            code: "kept error",
+            text,
+        })
+    }
+
+    /// The calls that have a record, except those of a fan-out's coordinator.
+    fn calls_of_program(&self) -> impl DoubleEndedIterator<Item = (&CallId, &Call)> {
+        self.calls
+            .iter()
+            .filter(|(_, call)| call.record.is_some() && !(call.is_decision && call.keyed))
+    }
+
+    /// Whether a call has an error that a further attempt can take back, without an operator.
+    fn has_repeatable_error(&self, call: CallId) -> bool {
+        self.error_of(call).is_some_and(|ended| !ended.is_final) && !self.calls[&call].is_decision
+    }
+}
