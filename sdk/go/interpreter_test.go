@@ -32,12 +32,15 @@ type programNode struct {
 	FirstIO                        bool `json:"first_io"`
 	ThenIO                         bool `json:"then_io"`
 	IsChanged                      bool `json:"is_changed"`
+	Limit, Take, Ms                int
+	FromRun                        int `json:"from_run"`
 }
 
 type randomProgram struct {
 	Seed, Stride, Crashes int
 	Varying, Release      string
-	Scoped                bool
+	Scoped, Retries       bool
+	InContract            bool `json:"in_contract"`
 	Root                  *programNode
 }
 
@@ -108,8 +111,10 @@ func (l *lane) work(ctx context.Context, task *RunningTask) (any, error) {
 	})
 	defer r.locked(func() { r.hasEnded = true })
 	err := r.run(ctx, r.Root)
-	if isProgramFailure(err) {
+	if isProgramFailure(err) && !r.InContract {
 		err = r.decide(ctx, "failure", failureName(err))
+	} else if isProgramFailure(err) && r.Retries {
+		err = errors.Join(err, &RetryLater{Delay: Now})
 	}
 	if err == nil {
 		err = r.call(ctx, &programNode{Kind: "step", Name: "end", Path: "end", Form: "input"})
@@ -294,11 +299,49 @@ func (r *programRun) block(ctx context.Context, node *programNode) error {
 		return err
 	case "queue":
 		return r.queue(ctx, children)
+	case "map", "completions", "timeout", "fallback", "patch":
+		return r.contractBlock(ctx, node)
 	}
 	if r.Scoped && node.Kind != "gather" {
 		return r.inForm(ctx, node, children)
 	}
 	return r.inGoroutines(ctx, node, children)
+}
+
+func (r *programRun) contractBlock(ctx context.Context, node *programNode) (err error) {
+	children, options := node.Children, MapOptions[*programNode]{Limit: node.Limit}
+	run := func(ctx context.Context, child *programNode) (any, error) {
+		return nil, r.run(ctx, child)
+	}
+	switch node.Kind {
+	case "map":
+		_, err = Map(ctx, node.Name, children, run, options)
+	case "completions":
+		place := 0
+		for done, err := range AsCompleted(ctx, node.Name, children, run, options) {
+			if place++; err == nil {
+				err = r.decide(ctx, fmt.Sprintf("%s.%d", node.Path, place), done.Item.Path)
+			}
+			if err != nil || place == node.Take {
+				return err
+			}
+		}
+	case "timeout":
+		block := func(ctx context.Context) (any, error) { return run(ctx, children[0]) }
+		_, err = Timeout(ctx, node.Name, time.Duration(node.Ms)*time.Millisecond, block)
+		if errors.Is(err, ErrExpired) {
+			return r.run(ctx, children[1])
+		}
+	case "fallback":
+		if err = r.run(ctx, children[0]); errors.As(err, new(*TaskFailed)) {
+			return r.run(ctx, children[1])
+		}
+	case "patch":
+		if r.number >= node.FromRun && r.task.Patched(node.Name) {
+			return r.run(ctx, children[0])
+		}
+	}
+	return err
 }
 
 // onCompleted reports whether the block needs further children.

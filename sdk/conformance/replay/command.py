@@ -19,11 +19,11 @@ from tests.support.server import ServerProcess
 BATCH_SIZE = 500  # programs with one broker; their faults are printed when all have ended
 
 
-def run(command: list[str], seeds: list[int]) -> list[Verdict]:
+def run(command: list[str], seeds: list[int], *, in_contract: bool = False) -> list[Verdict]:
     with tempfile.TemporaryDirectory() as folder:
         server = ServerProcess(Path(folder), storage="memory").start()
         try:
-            return asyncio.run(run_trials(server.url, command, seeds))
+            return asyncio.run(run_trials(server.url, command, seeds, in_contract=in_contract))
         finally:
             server.kill()
 
@@ -63,13 +63,14 @@ def main() -> int:
         "--evidence", type=Path, help="a folder for the program, runs and journal of each fault"
     )
     parser.add_argument("--baseline", help="a Python with the client of an earlier release")
+    parser.add_argument("--contract", action="store_true", help="only programs within the contract")
     options = parser.parse_args()
 
     command = interpreter_command(options.language)
     seeds = list(range(options.first, options.first + options.count))
     verdicts: list[Verdict] = []
     for start in range(0, len(seeds), BATCH_SIZE):
-        batch = run(command, seeds[start : start + BATCH_SIZE])
+        batch = run(command, seeds[start : start + BATCH_SIZE], in_contract=options.contract)
         verdicts += batch
         for fault in (each for each in batch if each.is_fault):
             print(describe(fault))

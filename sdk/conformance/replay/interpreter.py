@@ -128,6 +128,10 @@ class Run:
             try:
                 await self._run(self._program["root"])
             except FAILURES as failure:
+                if self._program["in_contract"]:
+                    if self._program["retries"]:
+                        raise mq9.RetryLater(0) from failure
+                    raise
                 self._retry_once(failure)
                 await self._decide("failure", type(failure).__name__)
             await self._call({"kind": "step", "name": "end", "path": "end", "form": "input"})
@@ -166,7 +170,9 @@ class Run:
     async def _run(self, node: Node) -> str:
         if node.get("first_io"):
             await jitter()
-        if "children" in node:
+        if "children" in node and self._program["in_contract"]:
+            await self._form(node)
+        elif "children" in node:
             await self._block(node)
         else:
             for call in self._released(node):
@@ -350,6 +356,41 @@ class Run:
             for branch in branches:
                 branch.cancel()
         await self._decide(node["path"], winner.result())
+
+    # --- The blocks of the contract ---------------------------------------------------------------
+
+    async def _form(self, node: Node) -> None:
+        task, name, children = self._task, node["name"], node["children"]
+        match node["kind"]:
+            case "map":
+                await task.map(name, self._run, children, limit=node["limit"])
+            case "completions":
+                await self._completions(node)
+            case "timeout":
+                try:
+                    async with task.timeout(name, node["ms"] / 1000):
+                        await self._run(children[0])
+                except TimeoutError:
+                    await self._run(children[1])
+            case "fallback":
+                try:
+                    await self._run(children[0])
+                except mq9.TaskFailed:
+                    await self._run(children[1])
+            case "patch":
+                if self._number >= node["from_run"] and task.patched(name):
+                    await self._run(children[0])
+            case _:
+                await self._block(node)
+
+    async def _completions(self, node: Node) -> None:
+        name, children, place = node["name"], node["children"], 0
+        async with self._task.as_completed(name, self._run, children, limit=node["limit"]) as done:
+            async for _, path in done:
+                place += 1
+                await self._decide(f"{node['path']}.{place}", path)
+                if place == node["take"]:
+                    break
 
     # --- Threads ----------------------------------------------------------------------------------
 

@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
-from sdk.conformance.replay.programs import Node, is_deterministic
+from sdk.conformance.replay.programs import Node, is_deterministic, nodes
 
 
 class Observation(NamedTuple):
@@ -35,11 +35,25 @@ def faults(program: Node, runs: Runs, stored_paths: Iterable[str]) -> Iterator[s
         if count > 1:
             yield f"repeated: {path} has {count} stored results"
     observations = [each for run in runs.values() for each in run]
+    if program["in_contract"]:
+        yield from _changed_outcomes(_without_passing_errors(program, observations))
+        yield from _changed_keys(observations)
+        return
     yield from _changed_outcomes(observations)
     if is_deterministic(program) and not program["retries"]:
         yield from _changed_orders(runs)
         if program["varying"] == "stable" and program["release"] == "none":
             yield from _changed_keys(observations)
+
+
+def _without_passing_errors(program: Node, observations: list[Observation]) -> list[Observation]:
+    """Within the contract, the own error of a step without `attempts` only ends an attempt."""
+    flaky = {each["path"] for each in nodes(program["root"]) if each["kind"] == "flaky"}
+
+    def is_passing(kind: str, path: str, value: Any) -> bool:
+        return kind == "own" and path in flaky and value[0] == path and not _is_result(path, value)
+
+    return [each for each in observations if not is_passing(*each)]
 
 
 def _changed_outcomes(observations: list[Observation]) -> Iterator[str]:

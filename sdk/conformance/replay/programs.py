@@ -103,6 +103,8 @@ def is_deterministic(program: Node) -> bool:
 
 def may_pause(program: Node) -> bool:
     """A pause is safe, but a fault if the program is deterministic or scoped."""
+    if program["in_contract"]:
+        return False
     if program["release"] not in _REFACTORINGS:
         return True
     if program["has_item_inputs"] and program["varying"] != "stable":
@@ -135,6 +137,7 @@ class _Generator:
             "retries": "retries" in features and is_plain and rng.random() < 0.15,
             "stride": rng.choice((1, 2, 3, 5)),
             "crashes": 3,
+            "in_contract": False,
             "has_item_inputs": "item inputs" in features,
         }
 

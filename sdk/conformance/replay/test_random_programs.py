@@ -31,3 +31,15 @@ async def test_replay_is_faithful(
     counts = Counter(each.name for each in verdicts)
     assert not [each for each in verdicts if each.is_fault], counts
     assert sum(len(each.runs) for each in verdicts) > 2 * count, "the interpreter forces no replays"
+
+
+@pytest.mark.parametrize(
+    "count",
+    [pytest.param(16, marks=pytest.mark.slow), pytest.param(1000, marks=pytest.mark.long)],
+)
+async def test_contract_holds(interpreter: list[str], start_server: MakeServer, count: int) -> None:
+    """Within the contract, each task completes without a warning, a notice or a pause."""
+    url = start_server(storage="memory").url
+    verdicts = await run_trials(url, interpreter, range(count), in_contract=True)
+    assert not [each for each in verdicts if each.name != "right"]
+    assert sum(len(each.runs) for each in verdicts) > count, "the interpreter forces no replays"

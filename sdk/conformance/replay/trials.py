@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 import mq9
+from sdk.conformance.replay.contract_programs import generate_in_contract
 from sdk.conformance.replay.interpreter import jitter, latency
 from sdk.conformance.replay.oracle import Runs, faults, read_runs
 from sdk.conformance.replay.programs import Node, generate, may_pause, nodes
@@ -30,7 +31,7 @@ class Ending(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """`name` is `right` or `paused`, or a fault: `wrong`, `stuck` or `needless pause`."""
+    """`name` is `right` or `paused`, or a fault: `wrong`, `warned`, `stuck` or `needless pause`."""
 
     program: Node
     name: str
@@ -43,13 +44,17 @@ class Verdict(NamedTuple):
         return self.name not in ("right", "paused")
 
 
-async def run_trials(url: str, interpreter: Sequence[str], seeds: Sequence[int]) -> list[Verdict]:
-    """`interpreter` is its command."""
+async def run_trials(
+    url: str, interpreter: Sequence[str], seeds: Sequence[int], *, in_contract: bool = False
+) -> list[Verdict]:
+    """`interpreter` is its command. With `in_contract`, the programs keep the contract of replay."""
     ends: dict[int, Ending] = {}
     async with mq9.connect(url, timeout_s=DEADLINE_S) as client:
         # With a time limit, workers do not fetch ahead. So one that stops returns its message at once.
         echo, *boxes = [
-            await client.mailbox_create(retry_delay_s=[0], attempt_timeout_s=DEADLINE_S)
+            await client.mailbox_create(
+                retry_delay_s=[0], max_deliver=RUNS_MAX, attempt_timeout_s=DEADLINE_S
+            )
             for _ in range(min(LANES, len(seeds)) + 1)
         ]
         pipe = asyncio.subprocess.PIPE
@@ -61,7 +66,10 @@ async def run_trials(url: str, interpreter: Sequence[str], seeds: Sequence[int])
         try:
             features = json.loads(await process.stdout.readline())["features"]
             output = asyncio.create_task(process.stdout.read())
-            programs = [generate(seed, features) for seed in seeds]
+            programs = [
+                generate_in_contract(seed) if in_contract else generate(seed, features)
+                for seed in seeds
+            ]
             async with client.work(echo, _echo, concurrency=LANES):
                 remaining = iter(programs)
                 await asyncio.gather(*(_feed(client, box, remaining, ends) for box in boxes))
@@ -75,8 +83,11 @@ async def run_trials(url: str, interpreter: Sequence[str], seeds: Sequence[int])
 def _judge(program: Node, runs: Runs, ending: Ending) -> Verdict:
     """Neither a warning nor a later pause excuses a fault."""
     fault = next(faults(program, runs, ending.stored_paths), "")
+    warnings = [row["error"] for row in ending.rows if row["kind"] == "warning"]
     if fault:
         name = "wrong"
+    elif warnings and program["in_contract"]:
+        name, fault = "warned", warnings[0]
     elif ending.state == "completed":
         name = "right"
     elif ending.state.startswith("paused"):

@@ -33,7 +33,11 @@ internal sealed class ProgramRun(
             {
                 await RunNodeAsync(program["root"]!, stop);
             }
-            catch (Exception failure) when (IsFailure(failure))
+            catch (OverloadedException failure) when (Flag(program, "retries"))
+            {
+                throw new RetryLaterException(TimeSpan.Zero, "later", failure);
+            }
+            catch (Exception failure) when (IsFailure(failure) && !Flag(program, "in_contract"))
             {
                 await DecideAsync("failure", failure.GetType().Name, stop);
             }
@@ -225,9 +229,70 @@ internal sealed class ProgramRun(
             case "except" or "finally":
                 await RunGuardedAsync(children, isFinally: $"{node["kind"]}" == "finally", stop);
                 break;
-            default:
+            case "race" or "select" or "as_completed":
                 await RaceAsync(node, children, stop);
                 break;
+            default:
+                await RunContractBlockAsync(node, children, stop);
+                break;
+        }
+    }
+
+    private async Task RunContractBlockAsync(
+        JsonNode node,
+        JsonNode[] children,
+        CancellationToken stop
+    )
+    {
+        var (name, limit) = ($"{node["name"]}", (int?)node["limit"] ?? 1);
+        switch ($"{node["kind"]}")
+        {
+            case "map":
+                await task.MapAsync(name, children, RunNodeAsync, new() { Limit = limit }, stop);
+                break;
+            case "completions":
+                var place = 0;
+                var results = task.AsCompletedAsync(
+                    name,
+                    children,
+                    RunNodeAsync,
+                    new() { Limit = limit },
+                    stop
+                );
+                await foreach (var (_, winner) in results)
+                {
+                    await DecideAsync($"{node["path"]}.{++place}", winner, stop);
+                    if (place == (int)node["take"]!)
+                    {
+                        break;
+                    }
+                }
+                break;
+            case "timeout":
+                var time = TimeSpan.FromMilliseconds((int)node["ms"]!);
+                await FallBackAsync<TimeoutException>(
+                    task.TimeoutAsync(name, time, own => RunNodeAsync(children[0], own), stop)
+                );
+                break;
+            case "fallback":
+                await FallBackAsync<TaskFailedException>(RunNodeAsync(children[0], stop));
+                break;
+            case "patch" when _number >= (int)node["from_run"]! && task.Patched(name):
+                await RunNodeAsync(children[0], stop);
+                break;
+        }
+
+        async Task FallBackAsync<TError>(Task first)
+            where TError : Exception
+        {
+            try
+            {
+                await first;
+            }
+            catch (TError)
+            {
+                await RunNodeAsync(children[1], stop);
+            }
         }
     }
 

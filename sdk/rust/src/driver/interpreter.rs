@@ -7,6 +7,7 @@
 use std::collections::{HashMap, HashSet};
 use std::future::pending;
 use std::io::{Read, stdin};
+use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -148,6 +149,14 @@ impl Run {
             .node(task.clone(), self.program["root"].clone())
             .await
         {
+            Err(failure) if self.program["in_contract"] == true => {
+                return Err(
+                    match is_failure(&failure) && self.program["retries"] == true {
+                        true => Error::retry_later(Duration::ZERO, failure.to_string()),
+                        false => failure,
+                    },
+                );
+            }
             Err(failure) if is_failure(&failure) => {
                 let is_first = self.lane.history(&self.program, |history| {
                     !std::mem::replace(&mut history.has_retried, true)
@@ -375,12 +384,58 @@ impl Run {
                         .await?;
                 }
             }
-            _ => {
+            "race" | "select" => {
                 let winner = select_all(branches()).await.0?;
                 self.decide(task, &path, &winner).await?;
             }
+            _ => self.contract_block(task, node).await?,
         }
         Ok(())
+    }
+
+    async fn contract_block(
+        self: &Arc<Self>,
+        task: &RunningTask,
+        node: &Value,
+    ) -> Result<(), Error> {
+        let (name, children) = (text(&node["name"]), list(&node["children"]).to_vec());
+        let item = |task: RunningTask, child: Value| self.clone().node(task, child);
+        let run = |task: RunningTask, index: usize| item(task, node["children"][index].clone());
+        let limit = integer(&node["limit"]) as usize;
+        match &*text(&node["kind"]) {
+            "map" => task.map(&name, children, item).limit(limit).await.map(drop),
+            "completions" => {
+                let mut place = 0;
+                let on_completed = move |_: Value, winner: String| {
+                    place += 1;
+                    async move {
+                        let path = format!("{}.{place}", text(&node["path"]));
+                        self.decide(task, &path, &winner).await?;
+                        Ok(match place == integer(&node["take"]) {
+                            true => ControlFlow::Break(()),
+                            false => ControlFlow::Continue(()),
+                        })
+                    }
+                };
+                let results = task.as_completed(&name, children, item).limit(limit);
+                results.for_each(on_completed).await
+            }
+            "timeout" => {
+                let time = Duration::from_millis(integer(&node["ms"]) as u64);
+                match task.timeout(&name, time, |task| run(task, 0)).await {
+                    Err(Error::Expired(_)) => run(task.clone(), 1).await.map(drop),
+                    result => result.map(drop),
+                }
+            }
+            "fallback" => match run(task.clone(), 0).await {
+                Err(Error::TaskFailed { .. }) => run(task.clone(), 1).await.map(drop),
+                result => result.map(drop),
+            },
+            "patch" if self.number >= integer(&node["from_run"]) && task.patched(&name) => {
+                run(task.clone(), 0).await.map(drop)
+            }
+            _ => Ok(()),
+        }
     }
 
     async fn fan_out(

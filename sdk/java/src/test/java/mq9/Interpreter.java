@@ -123,6 +123,10 @@ final class Interpreter {
                     root.call();
                 }
             } catch (Overloaded | TaskFailed | Mq9Exception.RequestTimeout failure) {
+                if (program.flag("in_contract")) {
+                    boolean defers = program.flag("retries");
+                    throw defers ? new RetryLater(Duration.ZERO, "later", failure) : failure;
+                }
                 decide("failure", failure.getClass().getSimpleName());
             }
             call(stepNode("end", "end"));
@@ -295,7 +299,55 @@ final class Interpreter {
                 joinAll(task.executor(), List.of(consume, consume));
             }
             case "except", "finally" -> guarded(children, node.text("kind").equals("finally"));
-            default -> race(node, children);
+            case "race", "select", "as_completed" -> race(node, children);
+            default -> contractBlock(node, children);
+        }
+    }
+
+    private void contractBlock(Fields node, List<Fields> children) {
+        String name = node.text("name");
+        switch (node.text("kind")) {
+            case "map" -> task.map(name, children, this::run, mapOptions(node));
+            case "completions" -> completions(node, children);
+            case "timeout" -> {
+                StepFunction<String, RuntimeException> block = () -> run(children.get(0));
+                try {
+                    task.timeout(name, Duration.ofMillis(node.number("ms")), block);
+                } catch (TimeoutExpiredException expired) {
+                    run(children.get(1));
+                }
+            }
+            case "fallback" -> {
+                try {
+                    run(children.get(0));
+                } catch (TaskFailed failure) {
+                    run(children.get(1));
+                }
+            }
+            case "patch" -> {
+                if (number >= node.number("from_run") && task.patched(name)) {
+                    run(children.get(0));
+                }
+            }
+            default -> throw new IllegalArgumentException(node.text("kind"));
+        }
+    }
+
+    private static MapOptions<Fields> mapOptions(Fields node) {
+        int limit = (int) node.number("limit");
+        return new MapOptions<Fields>().limit(limit).key(child -> child.text("path"));
+    }
+
+    private void completions(Fields node, List<Fields> children) {
+        ItemFunction<Fields, String, RuntimeException> item = this::run;
+        try (var results = task.asCompleted(node.text("name"), children, item, mapOptions(node))) {
+            int place = 0;
+            for (var done : results) {
+                decide(node.text("path") + "." + ++place, done.result());
+                if (place == node.number("take")) {
+                    break;
+                }
+            }
         }
     }
 
