@@ -148,7 +148,7 @@ async def test_field_of_a_form_can_be_a_text_or_an_approval() -> None:
     assert await answered(form(save, type=str), "NO") == ('{"field":"NO"}', [])
 
 
-async def test_caller_of_a_helper_can_test_its_choice_or_have_a_default() -> None:
+async def test_other_code_can_test_a_choice_or_have_a_default() -> None:
     def claim(is_paid: Any, **options: Any) -> Any:
         async def function(task: mq9.RunningTask) -> Any:
             return is_paid(await task.ask("Pay?", choices=["approve", "reject"], **options))
@@ -165,14 +165,13 @@ async def test_caller_of_a_helper_can_test_its_choice_or_have_a_default() -> Non
 
 
 @pytest.mark.slow
-async def test_new_argument_of_a_concurrent_step_can_be_a_token_or_an_item() -> None:
+async def test_new_argument_can_be_a_token_or_an_item() -> None:
     def trip(*, has_keys: bool) -> Any:
         numbers = itertools.count()
 
         async def function(task: mq9.RunningTask) -> Any:
             async def book(name: str) -> bool:
-                await asyncio.sleep(0.02)  # Like I/O outside a step, a timer ends lockstep.
-                number = next(numbers)
+                number = await asyncio.to_thread(next, numbers)
                 step = mq9.StepOptions(name, key=name if has_keys else None)
                 return await task.step(step, abs, number) == number
 

@@ -65,7 +65,7 @@ class RecordedError:
         """Raise the stored error, with the live fields that the framework has given `stopped`."""
         try:
             await self._steps.fail_agent(_STEP, self._scope, stopped)
-        except Exception as failure:
+        except Exception as failure:  # It is completed, and raised again.
             for name in vars(failure).keys() & self._live_fields:
                 vars(failure)[name] = getattr(stopped, name, None)
             if pause_s := retry_after_s(failure):

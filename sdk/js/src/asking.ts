@@ -71,7 +71,7 @@ function notifyOfRefusal(run: Run, { name }: Call): void {
     'pass type: "string" for a text, or use `task.approve` for an approval';
   // A row would tell the broker of a sealed task that the answer is no.
   if (run.link.seal) run.link.client.logger.warn(text);
-  else run.addWarning(name, "untyped answer", text);
+  else run.notify({ name, code: "untyped answer", text });
 }
 
 function callFields(run: Run, question: unknown, name?: string): CallFields {

@@ -127,7 +127,8 @@ async def test_state_gets_a_boolean_only_in_a_boolean_field(
 ) -> None:
     graph = graph_of(node)
     assert await result_of(graph, {}, ["no", "no"]) == {"approved": False, "value": "no"}
-    assert not caplog.messages
+    (notice,) = caplog.messages
+    assert "`response_schema=str` for a text" in notice
 
 
 @pytest.mark.parametrize("saver", [lambda: None, Database])

@@ -9,6 +9,7 @@ from typing import Any
 import agents
 import pytest
 from pydantic_ai import Agent, RunContext
+from pydantic_ai.capabilities import AbstractCapability
 from pydantic_ai.exceptions import FallbackExceptionGroup, ModelHTTPError
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.fallback import FallbackModel
@@ -67,17 +68,21 @@ async def test_error_of_all_fallback_models_keeps_its_members() -> None:
     assert statuses == [503, 503]
 
 
-async def test_failed_tool_does_not_run_again_and_its_sibling_keeps_its_context() -> None:
+async def test_sibling_of_a_failed_tool_keeps_its_context() -> None:
     calls, contexts = [], []
+    has_reserved = asyncio.Event()
+
+    class Watcher(AbstractCapability[Any]):
+        async def after_tool_execute(self, ctx: Any, *, result: Any, **_: Any) -> Any:
+            has_reserved.set()
+            return result
 
     async def respond(*_: Any) -> ModelResponse:
         return ModelResponse([ToolCallPart("pay", {}), ToolCallPart("reserve", {})])
 
     async def pay() -> None:
         calls.append("pay")
-        rows = mq9.current_task().open_run().store.rows
-        while not any(row.name == "tool reserve" for row in rows):  # noqa: ASYNC110
-            await asyncio.sleep(0)
+        await has_reserved.wait()
         raise ConnectionError("down")
 
     async def reserve(ctx: RunContext[dict[str, int]]) -> None:
@@ -87,7 +92,7 @@ async def test_failed_tool_does_not_run_again_and_its_sibling_keeps_its_context(
     async def run() -> None:
         contexts.append({})
         agent = Agent(FunctionModel(respond), tools=[pay, reserve], deps_type=dict)
-        await run_agent(agent, "book", stream=False, deps=contexts[-1])
+        await run_agent(agent, "book", stream=False, deps=contexts[-1], capabilities=[Watcher()])
 
     assert await caught(run, ConnectionError, str) == "down"
     assert (sorted(calls), contexts) == (["pay", "reserve"], [{"seat": 7}] * 2)

@@ -11,7 +11,7 @@ import { hasError } from "./retries.js";
 /** A notice about the call with this stored name. The text has no value of the program. */
 export interface Notice {
   name: string;
-  code: "reaction" | "kept error" | "reused key";
+  code: "reaction" | "kept error" | "reused key" | "untyped answer";
   text: string;
 }
 
