@@ -60,6 +60,9 @@ CONFORMANCE: Final = Suite(
     kept=r"reply\.(fetch|unacked|group_lag|task_group)",
     without=(
         "sdk/conformance/test_steps.py::test_sealed_task",  # It reads one page without a client.
+        # These two check the usual sizes of the client's batches.
+        "sdk/conformance/test_defaults.py::test_defaults",
+        "sdk/conformance/test_scripted_callers.py::test_submit_many",
         *_files("sdk/conformance", "dist documents"),  # They build packages and examples.
     ),
 )

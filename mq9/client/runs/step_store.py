@@ -92,7 +92,8 @@ class StepStore:
         """Return whether a TASK.STEPS reply has only the last known row, and no new retry."""
         retries = reply.get("round") or 0, reply.get("retried_at") or 0
         numbers = [each["number"] for each in reply.get("steps") or ()]
-        return retries == (self.round, self.retried_at) and numbers == [self.rows[-1].number]
+        is_unchanged = numbers == [self.rows[-1].number] and not reply.get("next")
+        return is_unchanged and retries == (self.round, self.retried_at)
 
     async def value(self, row: Row) -> dict[str, Any]:
         """Return the value of a row. Raises NOT_SEALED unless this agent sealed it for the row."""
