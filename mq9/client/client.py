@@ -342,7 +342,7 @@ class Client(
         arrive.
 
         This belongs to no group: it acknowledges nothing, and each reader gets all messages. With
-        `urgent_first`, the messages that are already stored come in the order of their priorities.
+        `urgent_first`, each page of stored messages comes in the order of their priorities.
         """
         check_options(start, StartOptions)
         return watch(self, mail_address, start, urgent_first=urgent_first)

@@ -72,7 +72,7 @@ WITHOUT_OPTION = {
 # Only the Python client filters by the prefix of a task id and by fair key.
 PYTHON_FILTERS = {
     (call, option) for call in ("task_list", "task_count", "task_bulk") for option in ("id", "key")
-} | {("query", "from_id")}
+}
 
 
 @pytest.fixture

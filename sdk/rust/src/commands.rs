@@ -24,18 +24,18 @@ use crate::message::{
 };
 use crate::options::{
     Ack, AckOptions, CreateMailbox, Discover, Fetch, FetchOptions, Headers, ListMailboxes,
-    MailboxOptions, MailboxSettings, Nack, Query, Reply, SendMessage, SendOptions, Unregister,
+    MailboxOptions, MailboxSettings, Nack, Reply, SendMessage, SendOptions, Unregister,
     UpdateMailbox,
 };
+use crate::queries::MessagePage;
 use crate::replay::journal::FORMAT;
 use crate::retry::{Backoff, either, is_late};
 use crate::sealing::MessageSeal;
 use crate::spans::{Context, Span};
 use crate::times::{duration_s, seconds, seconds_list, unix_s};
 use crate::wire::{
-    body, encode_message, integer, leased_from, list, messages_from, milliseconds, not_empty,
-    optional_text, reply_fields, send_headers, short_reason, subject, target, text, time_s,
-    unix_ms,
+    body, encode_message, integer, leased_from, list, milliseconds, not_empty, optional_text,
+    reply_fields, send_headers, short_reason, subject, target, text, time_s, unix_ms,
 };
 
 // A broker may first load its language model, so REGISTER and DISCOVER wait this many more deadlines.
@@ -59,8 +59,6 @@ pub(crate) struct Batch {
     /// The length of the lease: as requested, or as the mailbox defines it. Older brokers do not
     /// say it.
     pub lease: Duration,
-    /// The size of the whole reply, with headers and envelopes.
-    pub size_bytes: usize,
 }
 
 /// A request that the client may send several times.
@@ -628,8 +626,7 @@ impl Client {
             ..Request::new(self.target("MSG.FETCH", mail_address, &[])?)
         };
         let data = |earlier| body(&fetch_fields(options, earlier));
-        let decode = |reply: &[u8]| Ok((leased_from(reply)?, reply.len()));
-        let ((mut messages, lease), size_bytes) = self.exchange(&request, data, decode).await.0?;
+        let (mut messages, lease) = self.exchange(&request, data, leased_from).await.0?;
         self.on_fetched(
             &mut messages,
             mail_address,
@@ -642,7 +639,6 @@ impl Client {
         Ok(Batch {
             messages,
             lease: options.ack_wait.or(lease).unwrap_or(LEASE),
-            size_bytes,
         })
     }
 
@@ -798,33 +794,24 @@ impl Client {
         })
     }
 
-    /// Get the stored messages that match the options, in order of their ids. This leases nothing and changes no group.
-    pub fn query(&self, mail_address: &str) -> Query<Reply<Vec<Message>>> {
-        let (client, address) = (self.clone(), mail_address.to_owned());
-        Query::call(move |options| async move {
-            let data = body(&json!({
-                "key": options.key, "limit": options.limit, "since": since(options.since), "tags": not_empty(options.tags),
-                "encoding": "base64",
-            }));
-            client
-                .at_address(&address, |address| client.query_at(address, &data))
-                .await
-        })
-    }
-
-    async fn query_at(&self, address: String, data: &[u8]) -> Result<Vec<Message>, Error> {
+    /// Send one QUERY.
+    pub(crate) async fn query_at(
+        &self,
+        address: String,
+        data: &[u8],
+    ) -> Result<MessagePage, Error> {
         let send = async || {
             let request = Request::new(self.target("MSG.QUERY", &address, &[])?);
-            self.exchange(&request, |_| data.to_vec(), messages_from)
+            self.exchange(&request, |_| data.to_vec(), MessagePage::from_reply)
                 .await
                 .0
         };
-        let mut messages = match send().await {
+        let mut page = match send().await {
             Err(failure) if self.opens_with_key(&failure, &address).await => send().await,
             result => result,
         }?;
-        self.open(&mut messages, &address, false).await;
-        Ok(messages)
+        self.open(&mut page.messages, &address, false).await;
+        Ok(page)
     }
 
     /// Delete one message.

@@ -441,6 +441,7 @@ async fn call_client(request: &Request, client: Client) -> Result<Value, Error> 
         }
         "receive" => with_options!(request, client.receive(address)).await.map(|message| keep_message(request, message)),
         "consume" => Ok(keep_loop(request, with_options!(request, client.consume(address)).start())),
+        "query_all" => Ok(keep_loop(request, with_options!(request, client.query_all(address)).start())),
         "watch" => Ok(keep_loop(request, with_options!(request, client.watch(address)).start())),
         "work" => start_worker(request, &client, address),
         "agent" => {

@@ -69,6 +69,7 @@ mod panics;
 mod paths;
 mod pattern;
 mod probe;
+mod queries;
 mod questions;
 mod receive;
 mod reference;

@@ -11,6 +11,7 @@ use crate::errors::{Error, Failure};
 use crate::health::{Health, Listener};
 use crate::message::{Json, Priority};
 use crate::paths::AnnouncedServers;
+use crate::stream::Items;
 use crate::wire::SendItem;
 
 /// The result of a call that is under way. Dropping it cancels the call, and loses no message.
@@ -400,6 +401,8 @@ calls! {
         key: String,
         /// The maximum number of messages.
         limit: usize,
+        /// Only messages with this id or a higher one.
+        from_id: i64,
         /// Only messages that are not older.
         since: SystemTime,
         /// Only messages that have all these tags.
@@ -662,6 +665,13 @@ impl<T> ReadStream<T> {
 impl<T> WatchRegistry<T> {
     /// Start to watch. The first request waits for the first step of the loop.
     pub fn start(self) -> T {
+        (self.run)(self.options)
+    }
+}
+
+impl<T> Query<Items<T>> {
+    /// Start to read.
+    pub fn start(self) -> Items<T> {
         (self.run)(self.options)
     }
 }

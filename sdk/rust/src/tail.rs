@@ -1,20 +1,17 @@
 //! Reads all messages of a mailbox, in the order of their ids.
 
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use tracing::warn;
 
 use crate::client::Client;
-use crate::commands::Batch;
 use crate::consumer::{FETCH_MESSAGES_MAX, WAIT};
 use crate::errors::Error;
 use crate::message::{Message, public_address};
-use crate::options::{FetchOptions, Watch, WatchOptions};
+use crate::options::{FetchOptions, QueryOptions, Watch, WatchOptions};
+use crate::queries::QueryPages;
 use crate::retry::Backoff;
 use crate::stream::Items;
-
-const COMPLETE_BELOW: usize = 2 << 20; // bytes; the size limit did not cut a reply that is smaller than this
 
 impl Client {
     /// Read all messages of a mailbox in the order of their ids, and then new ones as they arrive:
@@ -25,10 +22,11 @@ impl Client {
         let (client, mail_address) = (self.clone(), mail_address.to_owned());
         Watch::new(move |options| {
             let tail = Tail {
+                pages: pages_from(&client, &mail_address, &options),
                 client,
                 mail_address,
                 options,
-                since: None,
+                is_behind: false,
                 messages: Vec::new(),
             };
             let tail = Arc::new(tokio::sync::Mutex::new(tail));
@@ -43,14 +41,16 @@ impl Client {
 
 /// A position in a mailbox.
 ///
-/// A FETCH without a group returns the messages from a position on, the most urgent first, limited in number and size. A
-/// reply clearly below the limits contains all messages. A reply near the limits may lack less urgent messages with smaller
-/// ids. Then the tail reads with QUERY, which returns messages in order of their ids.
+/// The tail waits with FETCH. Its reply has the most urgent messages first and can be cut, so it
+/// can lack messages with smaller ids. The position moves behind it only if its ids follow the
+/// position without a gap. Otherwise the tail reads with QUERY until it has caught up.
 struct Tail {
     client: Client,
     mail_address: String,
     options: WatchOptions,
-    since: Option<SystemTime>,
+    pages: QueryPages,
+    /// The last page has ended before the end of the mailbox.
+    is_behind: bool,
     messages: Vec<Message>, // in reverse order
 }
 
@@ -69,19 +69,20 @@ impl Tail {
                     );
                     pauses.pause().await;
                 }
-                result => result?,
+                result => self.messages = result?,
             }
         }
     }
 
-    /// Get the messages since the last call, and wait for the first one.
-    async fn read(&mut self) -> Result<(), Error> {
-        let (client, address) = (&self.client, &self.mail_address);
+    /// Get the next messages in reverse order of their ids, and wait some time for the first one.
+    async fn read(&mut self) -> Result<Vec<Message>, Error> {
         if self.options.deliver.as_deref() == Some("latest") {
             // An id, so that the tail misses no message between the first two reads.
-            let latest = client.mailbox_info(address).await?.last_msg_id;
-            (self.options.deliver, self.options.from_id) =
-                (Some("from_id".into()), Some(latest + 1));
+            let info = self.client.mailbox_info(&self.mail_address).await?;
+            self.move_to(info.last_msg_id + 1);
+        }
+        if self.is_behind {
+            return self.read_page(Vec::new()).await;
         }
         let options = FetchOptions {
             deliver: self.options.deliver.clone(),
@@ -92,33 +93,66 @@ impl Tail {
             max_wait: Some(WAIT),
             ..Default::default()
         };
-        let Batch {
-            mut messages,
-            size_bytes,
-            ..
-        } = client.fetch_leased(address, options).await?;
-        if messages.len() >= FETCH_MESSAGES_MAX || size_bytes >= COMPLETE_BELOW {
-            let mut query = client.query(address).limit(FETCH_MESSAGES_MAX);
-            query.options.since = self.since.or(self.options.from_time);
-            query.options.tags = self.options.tags.clone();
-            let mut page = query.await?;
-            page.retain(|message| {
-                self.options
-                    .from_id
-                    .is_none_or(|first| message.msg_id >= first)
-            });
-            if !page.is_empty() {
-                messages = page;
-            }
+        let batch = self
+            .client
+            .fetch_leased(&self.mail_address, options)
+            .await?;
+        let mut fetched = batch.messages;
+        if fetched.is_empty() {
+            return Ok(fetched);
         }
-        messages.sort_by_key(|message| -message.msg_id);
-        if let Some(last) = messages.first() {
-            self.since = Some(last.create_time);
-            (self.options.deliver, self.options.from_id) =
-                (Some("from_id".into()), Some(last.msg_id + 1));
-            self.options.from_time = None;
+        fetched.sort_by_key(|message| -message.msg_id);
+        let (first_id, last_id) = (fetched[fetched.len() - 1].msg_id, fetched[0].msg_id);
+        if first_id < self.pages.from_id {
+            // A FETCH from beyond the end gets the next new message, as in a recreated mailbox.
+            self.move_to(first_id);
         }
-        self.messages = messages;
-        Ok(())
+        let has_gaps = usize::try_from(last_id - self.pages.from_id + 1) != Ok(fetched.len());
+        if has_gaps {
+            return self.read_page(fetched).await;
+        }
+        self.move_to(last_id + 1);
+        Ok(fetched)
     }
+
+    /// Get the next page, with the `fetched` messages that have left it meanwhile.
+    async fn read_page(&mut self, mut fetched: Vec<Message>) -> Result<Vec<Message>, Error> {
+        let page = self.pages.read().await?;
+        self.is_behind = page.next.is_some();
+        let mut messages = page.messages;
+        for message in messages.iter_mut().filter(|each| !each.task.is_empty()) {
+            message.task = format!("{}/{}", message.mail_address, message.task);
+        }
+        if self.pages.is_stalled && !fetched.is_empty() {
+            self.pages.skip_empty_page()?;
+            self.pages.from_id = self.pages.from_id.min(fetched[0].msg_id + 1);
+        }
+        fetched.retain(|message| message.msg_id < self.pages.from_id);
+        messages.extend(fetched);
+        messages.sort_by_key(|message| -message.msg_id);
+        messages.dedup_by_key(|message| message.msg_id);
+        // After a stalled page without messages, the start time can still be ahead.
+        if !messages.is_empty() || !self.pages.is_stalled {
+            self.move_to(self.pages.from_id);
+        }
+        Ok(messages)
+    }
+
+    fn move_to(&mut self, from_id: i64) {
+        self.options.deliver = Some("from_id".into());
+        self.options.from_id = Some(from_id);
+        self.options.from_time = None;
+        self.pages = pages_from(&self.client, &self.mail_address, &self.options);
+    }
+}
+
+fn pages_from(client: &Client, mail_address: &str, start: &WatchOptions) -> QueryPages {
+    let deliver = start.deliver.as_deref();
+    let query = QueryOptions {
+        from_id: start.from_id.filter(|_| deliver == Some("from_id")),
+        since: start.from_time.filter(|_| deliver == Some("from_time")),
+        tags: start.tags.clone(),
+        ..Default::default()
+    };
+    QueryPages::new(client.clone(), mail_address.to_owned(), query)
 }

@@ -54,8 +54,8 @@ internal sealed record Command(string Name, JsonObject Body, params string[] Tok
     }
 }
 
-/// <summary>The messages of a FETCH, the length of their lease if the broker says it, and the size of the reply.</summary>
-internal sealed record Fetched(IReadOnlyList<Message> Messages, TimeSpan? Lease, int Bytes);
+/// <summary>The messages of a FETCH, and the length of their lease if it is known.</summary>
+internal sealed record Fetched(IReadOnlyList<Message> Messages, TimeSpan? Lease);
 
 // One method for each command of the protocol. More are in Schedules.cs, Delays.cs, Webhooks.cs and Files.cs.
 public sealed partial class Mq9Client
@@ -293,29 +293,6 @@ public sealed partial class Mq9Client
             new() { Outcome = Outcome.Retry, Delay = delay },
             cancellationToken
         );
-
-    /// <summary>
-    /// The stored messages that match the options, in order of their ids. It leases nothing and changes no group.
-    /// </summary>
-    public async Task<IReadOnlyList<Message>> QueryAsync(
-        string mailAddress,
-        QueryOptions? options = null,
-        CancellationToken cancellationToken = default
-    )
-    {
-        var body = new JsonObject
-        {
-            ["key"] = options?.Key,
-            ["limit"] = options?.Limit,
-            ["since"] = options?.Since?.ToUnixTimeMilliseconds(),
-            ["tags"] = Wire.List(options?.Tags),
-            ["encoding"] = "base64",
-        };
-        var command = new Command("MSG.QUERY", body, mailAddress);
-        var reply = await CallAsync(command, WireJson.Default.MessagesReply, cancellationToken)
-            .ConfigureAwait(false);
-        return MessagesOf(reply, KnownAddress(mailAddress), taskPrefix: "", hasGroup: false);
-    }
 
     /// <summary>Deletes one message.</summary>
     public Task DeleteAsync(
@@ -591,11 +568,7 @@ public sealed partial class Mq9Client
             KnownAddress(mailAddress),
             !string.IsNullOrEmpty(options.GroupName)
         );
-        return new(
-            messages,
-            options.AckWait ?? Reply.Duration(reply.AckWaitMs / 1000.0),
-            reply.Size
-        );
+        return new(messages, options.AckWait ?? Reply.Duration(reply.AckWaitMs / 1000.0));
     }
 
     /// <summary>The messages of a FETCH, with the complete ids of their tasks.</summary>

@@ -476,6 +476,9 @@ public sealed record QueryOptions
     /// <summary>The maximum number of messages.</summary>
     public int? Limit { get; init; }
 
+    /// <summary>Only messages with this id or a higher one.</summary>
+    public long? FromId { get; init; }
+
     /// <summary>Only messages from this time on.</summary>
     public DateTimeOffset? Since { get; init; }
 

@@ -75,9 +75,6 @@ internal record Reply
     /// <summary>The task token. Only the reply to TASK.TOKEN has it.</summary>
     public string? Token { get; set; }
 
-    /// <summary>The size of the reply's JSON, in bytes.</summary>
-    internal int Size { get; private set; }
-
     /// <summary>Decodes a reply. Throws the error that it contains.</summary>
     public static T Decode<T>(ReadOnlySpan<byte> data, JsonTypeInfo<T> type)
         where T : Reply
@@ -93,7 +90,6 @@ internal record Reply
                 $"the reply has an unknown form at {failure.Path}; is this an mq9 broker?"
             );
         }
-        reply?.Size = data.Length;
         if (reply is not { Error.Length: > 0 })
         {
             return reply
@@ -276,7 +272,12 @@ internal sealed record RoutingReply(
 }
 
 /// <summary>The reply to a FETCH or a QUERY, with the length of the lease if there is one.</summary>
-internal sealed record MessagesReply(WireMessage?[]? Messages, long? AckWaitMs) : Reply;
+internal sealed record MessagesReply(
+    WireMessage?[]? Messages,
+    long? AckWaitMs,
+    long? Next = null,
+    long? LastMsgId = null
+) : Reply;
 
 /// <summary>One message of a reply.</summary>
 internal sealed record WireMessage(

@@ -2,60 +2,95 @@ namespace Mq9;
 
 /// <summary>A position in a mailbox, for a reader without a group.</summary>
 /// <remarks>
-/// A FETCH without a group returns the messages from a position on, the most urgent first, limited in number and size. A reply
-/// clearly below the limits contains all messages. A reply near the limits may lack less urgent messages with smaller ids. Then
-/// the tail reads with QUERY, which returns messages in order of their ids.
+/// The tail waits with FETCH. Its reply has the most urgent messages first and can be cut, so it
+/// can lack messages with smaller ids. The position moves behind it only if its ids follow the
+/// position without a gap. Otherwise the tail reads with QUERY until it has caught up.
 /// </remarks>
 internal sealed class Tail(Mq9Client client, string mailAddress, StartOptions start)
 {
-    private const int CompleteBelowBytes = 2 << 20; // the size limit did not cut a reply that is smaller than this
-
+    private readonly Mq9Client _client = client;
+    private readonly string _address = mailAddress;
     private FetchOptions _options = new(start)
     {
         NumMsgs = Consumer.FetchMessagesMax,
         MaxWait = Consumer.DefaultWait,
     };
-    private DateTimeOffset? _since = start.FromTime;
+    private QueryPages _pages = new(client, mailAddress, QueryFrom(start), PageUse.Watch);
+    private bool _isBehind; // The last page has ended before the end of the mailbox.
 
-    /// <summary>The messages since the last call. It waits for the first one.</summary>
+    /// <summary>The next messages in order of their ids. It waits some time for one.</summary>
     public async Task<Message[]> ReadAsync(CancellationToken cancellation)
     {
         if (_options.Deliver == Deliver.Latest)
         {
             // An id, so that the tail misses no message between the first two reads.
-            var info = await client
-                .MailboxInfoAsync(mailAddress, cancellation)
+            var info = await _client
+                .MailboxInfoAsync(_address, cancellation)
                 .ConfigureAwait(false);
             MoveTo(info.LastMsgId + 1);
         }
-        var (messages, _, bytes) = await client
-            .FetchLeasedAsync(mailAddress, _options, cancellation)
+        if (_isBehind)
+        {
+            return await ReadPageAsync([], cancellation).ConfigureAwait(false);
+        }
+        var reply = await _client
+            .FetchLeasedAsync(_address, _options, cancellation)
             .ConfigureAwait(false);
-        if (messages.Count >= Consumer.FetchMessagesMax || bytes >= CompleteBelowBytes) // the limit also counts the headers
+        Message[] fetched = [.. reply.Messages.OrderBy(each => each.MsgId)];
+        if (fetched.Length == 0)
         {
-            var query = new QueryOptions
-            {
-                Since = _since,
-                Tags = _options.Tags,
-                Limit = Consumer.FetchMessagesMax,
-            };
-            var page = await client
-                .QueryAsync(mailAddress, query, cancellation)
-                .ConfigureAwait(false);
-            messages = page.Where(each => each.MsgId >= (_options.FromId ?? 0)).ToArray()
-                is [_, ..] later
-                ? later
-                : messages;
+            return fetched;
         }
-        Message[] sorted = [.. messages.OrderBy(each => each.MsgId)];
-        if (sorted is [.., var last])
+        if (fetched[0].MsgId < _pages.FromId)
         {
-            MoveTo(last.MsgId + 1);
-            _since = last.CreateTime;
+            // A FETCH from beyond the end gets the next new message, as in a recreated mailbox.
+            MoveTo(fetched[0].MsgId);
         }
-        return sorted;
+        var hasGaps = fetched[^1].MsgId - _pages.FromId + 1 != fetched.Length;
+        if (hasGaps)
+        {
+            return await ReadPageAsync(fetched, cancellation).ConfigureAwait(false);
+        }
+        MoveTo(fetched[^1].MsgId + 1);
+        return fetched;
     }
 
-    private void MoveTo(long msgId) =>
+    private static QueryOptions QueryFrom(StartOptions start)
+    {
+        var fromId = start.Deliver is null or Deliver.FromId ? start.FromId : null;
+        var usesTime = fromId is null && start.Deliver is null or Deliver.FromTime;
+        return new()
+        {
+            FromId = fromId,
+            Since = usesTime ? start.FromTime : null,
+            Tags = start.Tags,
+        };
+    }
+
+    /// <summary>The next page, with the fetched messages that have left it meanwhile.</summary>
+    private async Task<Message[]> ReadPageAsync(Message[] fetched, CancellationToken cancellation)
+    {
+        var page = await _pages.ReadAsync(cancellation).ConfigureAwait(false);
+        _isBehind = page.Next is not null;
+        if (_pages.IsStalled && fetched is [.., var last])
+        {
+            _pages.SkipEmptyPage();
+            _pages.FromId = Math.Min(_pages.FromId, last.MsgId + 1);
+        }
+        var covered = fetched.Where(each => each.MsgId < _pages.FromId);
+        var merged = covered.UnionBy(page.Messages, each => each.MsgId);
+        Message[] messages = [.. merged.OrderBy(each => each.MsgId)];
+        // After a stalled page without messages, the start time can still be ahead.
+        if (messages.Length > 0 || !_pages.IsStalled)
+        {
+            MoveTo(_pages.FromId);
+        }
+        return messages;
+    }
+
+    private void MoveTo(long msgId)
+    {
         _options = _options with { Deliver = Deliver.FromId, FromId = msgId, FromTime = null };
+        _pages = new(_client, _address, QueryFrom(_options), PageUse.Watch);
+    }
 }

@@ -46,6 +46,7 @@ internal static class Mapping
                     ),
                     _ when parameter.ParameterType == typeof(CancellationToken) => call.Name
                         is "watch"
+                            or "query_all"
                             or "agent_watch"
                             or "mailbox_watch"
                             or "events"
