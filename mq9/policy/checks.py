@@ -25,7 +25,6 @@ from mq9.limits import (
     GRANT_CHARS_MAX,
     PATTERN_CHARS_MAX,
     PATTERNS_MAX,
-    POLICY_CANDIDATES_MAX,
     POLICY_SEARCH_BYTES_MAX,
     SENTENCE_CHARS_MAX,
     TOPIC_SENTENCES_MAX,
@@ -156,12 +155,10 @@ class Check:
     def unscored_rest(self) -> Finding:
         """Return the finding for text that has no score for prompt injection, because of a limit.
 
-        It never rejects, because the highest score would not do that either.
+        Its action is never stricter than that for the highest score.
         """
-        action = self.actions.get(PARTIAL, self.actions[UNCHECKED])
-        if action is Action.REJECT:
-            action = self.actions[INJECTION]
-        return Finding(PARTIAL, 1, action, self)
+        for_unread = self.actions.get(PARTIAL, self.actions[UNCHECKED])
+        return Finding(PARTIAL, 1, min(for_unread, self.actions[INJECTION]), self)
 
     def find_in_verdict(self, verdict: frozenset[str] | None, place: str) -> list[Finding]:
         """Return the findings for the model's topics. `verdict` is None if it read nothing."""
@@ -200,9 +197,8 @@ class Check:
             for kind, number in self.detector.find(text, coverage).items()
         ]
         if len(text) <= POLICY_SEARCH_BYTES_MAX:
-            if not coverage.is_complete:  # Long lists of ids are common, so the default is mild.
-                action = self.actions.get(PARTIAL, Action.TAG)
-                findings.append(Finding(PARTIAL, 1, action, self, place))
+            if not coverage.is_complete:  # Long lists of ids are common, and always accepted.
+                findings.append(Finding(PARTIAL, 1, Action.TAG, self, place))
             return findings
         if PARTIAL in self.actions or self.for_rest is None:
             return findings + self.found(PARTIAL, place)
@@ -263,8 +259,6 @@ def violation(findings: list[Finding], remark: str = "") -> Mq9Error:
     places = " and ".join(dict.fromkeys(each.place for each in findings))
     if all(each.kind == PARTIAL for each in findings):
         limit = f"{POLICY_SEARCH_BYTES_MAX} bytes"
-        if findings[0].check.actions.keys() >= {PARTIAL, "card"}:
-            limit += f" with {POLICY_CANDIDATES_MAX} ids"
         if findings[0].check.topics:
             limit += f" and {TOPIC_SENTENCES_MAX} sentences"
         remark += f"; only {limit} can be searched, and the line needs partial=tag to accept more"

@@ -88,9 +88,11 @@ def test_waiting_message_gets_an_error_when_the_broker_stops(site: TargetMailbox
     [
         ("injection=quarantine into=review", False),
         ("injection=tag partial=reject", False),
-        ("injection=tag partial=quarantine into=review", True),
-        ("injection=tag unchecked=quarantine into=review", True),
-        ("injection=tag unchecked=quarantine partial=tag into=review", False),
+        ("injection=tag partial=quarantine into=review", False),
+        ("injection=tag unchecked=quarantine into=review", False),
+        ("injection=quarantine partial=reject into=review", True),
+        ("injection=quarantine unchecked=quarantine into=review", True),
+        ("injection=quarantine unchecked=quarantine partial=tag into=review", False),
     ],
 )
 @pytest.mark.slow
