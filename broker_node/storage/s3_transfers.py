@@ -132,12 +132,22 @@ class Bucket:
         reply = self._client.get_object(Bucket=self._name, Key=key, **span)
         with closing(reply["Body"]) as body:
             size = reply.get("ContentLength")
-            if size is None or (span and size > _RANGE_BYTES):
+            if size is None:  # A proxy may pass the content on in chunks, without its length.
+                size = self._size_of(key)
+                if "ContentRange" in reply:
+                    size = min(size - start, _RANGE_BYTES)
+            if span and size > _RANGE_BYTES:
                 raise TransferError(f"the store does not return byte ranges of {key}")
             content, expected_bytes = body.read(_RANGE_BYTES), min(size, _RANGE_BYTES)
         if len(content) < expected_bytes:
             raise IncompleteReadError(actual_bytes=len(content), expected_bytes=expected_bytes)
         return content, size
+
+    def _size_of(self, key: str) -> int:
+        size: int | None = self._client.head_object(Bucket=self._name, Key=key).get("ContentLength")
+        if size is None:
+            raise TransferError(f"the store does not report the size of {key}")
+        return size
 
     def _on_request(self, context: dict[str, Any], **_: Any) -> None:
         context[_STARTED] = time.monotonic()

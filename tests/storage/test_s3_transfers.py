@@ -115,3 +115,12 @@ def test_failed_backup_leaves_a_concurrent_one(store: AwkwardStore, tmp_path: Pa
     _back_up(data=b"winner")
     loser.discard()
     assert store.objects[f"{BUCKET}/daily/data"] == b"winner"
+
+
+def test_replies_without_a_length_are_read(store: AwkwardStore, tmp_path: Path) -> None:
+    store.sends_chunks = True
+    content = _content(2 * PART_BYTES + 100)
+    _back_up(data=content)
+    restore(URL, tmp_path / "restored")
+    is_restored = (tmp_path / "restored" / "data").read_bytes() == content
+    assert is_restored

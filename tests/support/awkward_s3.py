@@ -41,6 +41,7 @@ class AwkwardStore:
         self.has_object_lock = False  # uploads need a checksum, and nothing can be deleted
         self.hidden_reads = 0  # so many reads of existing objects do not find them
         self.changes_content = False
+        self.sends_chunks = False  # in reply to GET, and so no Content-Length
         self.is_closing = threading.Event()
         self._faults: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)
         self.parts: defaultdict[str, dict[int, bytes]] = defaultdict(dict)  # of unfinished uploads
@@ -198,7 +199,12 @@ class _Handler(BaseHTTPRequestHandler):
         self, status: int, body: bytes = b"", *, is_cut: bool = False, **headers: str
     ) -> None:
         self.send_response(status)
-        for name, value in {**headers, "Content_Length": str(len(body))}.items():
+        if self.store.sends_chunks and self.command == "GET" and body:
+            headers["Transfer_Encoding"] = "chunked"
+            body = b"%x\r\n%b\r\n0\r\n\r\n" % (len(body), body)
+        else:
+            headers["Content_Length"] = str(len(body))
+        for name, value in headers.items():
             self.send_header(name.replace("_", "-"), value)
         self.end_headers()
         if self.command == "HEAD":
