@@ -106,6 +106,8 @@ LAME_DUCK_CLOSE_S: Final = 30.0
 ACCESS_DOCUMENT_BYTES_MAX: Final = 256 * 1024
 #: of a file that is read whole, such as settings or cards, and of one line of standard input
 TEXT_FILE_BYTES_MAX: Final = 64 * 1024 * 1024
+#: of a payload on standard input, or of the inputs of a task group, that a command holds in memory
+INPUT_BYTES_MAX: Final = 1024 * 1024 * 1024
 #: of a file with a token, a password or NATS credentials: the longest CONNECT fits in any encoding
 SECRET_FILE_BYTES_MAX: Final = 64 * 1024
 #: credentials of users; the broker reads all of them in 0.2 s

@@ -11,6 +11,7 @@ from __future__ import annotations
 import errno
 import io
 import json
+import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -110,13 +111,24 @@ def reading(name: str | PathLike[str]) -> Iterator[None]:
         ) from failure
     except ValueError as failure:
         raise error("INVALID_REQUEST", reason=f"cannot read {name}: {failure}") from None
+    except MemoryError:
+        raise error("INVALID_REQUEST", reason=f"cannot read {name}: not enough memory") from None
 
 
 def _read_all(stream: BinaryIO, name: str, bytes_max: int) -> bytes:
-    content = read_beginning(stream, bytes_max)
-    if len(content) > bytes_max:
-        raise OSError(errno.EFBIG, f"it exceeds the limit of {bytes_max:,} bytes", name)
-    return content
+    if _known_rest_bytes(stream) <= bytes_max:
+        content = read_beginning(stream, bytes_max)
+        if len(content) <= bytes_max:
+            return content
+    raise OSError(errno.EFBIG, f"it exceeds the limit of {bytes_max:,} bytes", name)
+
+
+def _known_rest_bytes(stream: BinaryIO) -> int:
+    """Return the unread size of a regular file, and 0 for a pipe or a device."""
+    try:
+        return os.fstat(stream.fileno()).st_size - stream.tell()
+    except OSError:
+        return 0
 
 
 def _line_number(before: str) -> int:

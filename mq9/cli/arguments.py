@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final
 import click
 
 from mq9.cli.parameters import option
-from mq9.limits import TEXT_FILE_BYTES_MAX
+from mq9.limits import INPUT_BYTES_MAX, TEXT_FILE_BYTES_MAX
 from mq9.text_files import read_beginning, read_stdin
 
 _UNITS_S: Final = {
@@ -108,9 +108,7 @@ def read_payload(word: str | None) -> bytes:
         return word.encode()
     if sys.stdin.isatty():
         sys.stderr.write("reading the payload from the terminal; press Ctrl-D at its end\n")
-    from mq9.client.data.content import LOADED_BYTES_MAX  # noqa: PLC0415  # slow for --help
-
-    return read_stdin(LOADED_BYTES_MAX)  # A receiver would not load a larger value either.
+    return read_stdin(INPUT_BYTES_MAX)
 
 
 def read_value(word: str | None, kind: str | None) -> Any:

@@ -133,3 +133,13 @@ def test_deep_nesting_is_refused(
     path.write_text(beginning + "[" * 30_000)
     done = _run_with_input(server.url, command.format(path), path)
     assert (place in done.stderr, "Traceback" in done.stderr) == (True, False)
+
+
+@pytest.mark.slow
+def test_token_that_the_server_finds_too_long_is_named(
+    server: ServerProcess, tmp_path: Path
+) -> None:
+    path = tmp_path / "token"
+    path.write_text("x" * 20_000)
+    done = _run_with_input(server.url, f"mailbox ls --token-file {path}", path)
+    assert f"the credentials in {path} may be too long" in done.stderr

@@ -42,6 +42,7 @@ from mq9.client.transport.paths import Servers
 from mq9.client.transport.race import Race
 from mq9.client.transport.servers import Server, redacted
 from mq9.errors import Forbidden, Mq9Error, error
+from mq9.nats.frames import CONTROL_LINE_TOO_LONG
 from mq9.nats.tls_first import GREETING_WAIT_S, NO_GREETING
 
 log = logging.getLogger("mq9.client")
@@ -417,10 +418,16 @@ class Dialer:
             return error(
                 "UNAVAILABLE", reason=f"no server at {self.where}: start one with `mq9 server`"
             )
-        return error(
-            "UNAVAILABLE",
-            reason=f"cannot connect to {self.where}: {str(cause) or type(cause).__name__}",
-        )
+        reason = f"cannot connect to {self.where}: {str(cause) or type(cause).__name__}"
+        # Only the server knows its limit: that of a nats-server is a setting.
+        if CONTROL_LINE_TOO_LONG in str(cause).lower():
+            reason += f"; {self._describe_credentials()} may be too long for this server"
+        return error("UNAVAILABLE", reason=reason)
+
+    def _describe_credentials(self) -> str:
+        files = map(self._options.get, ("token_file", "password_file", "credentials"))
+        names = " and ".join(str(file) for file in files if file)
+        return f"the credentials in {names}" if names else "the credentials"
 
     @property
     def where(self) -> str:
