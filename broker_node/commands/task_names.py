@@ -36,7 +36,7 @@ def audit_first_message(request: Request, task_id: bytes) -> None:
     task = request.partition.tasks.store.find(request.mailbox(), task_id)
     if task is not None and task.head.first_message is not None:
         _, msg_id = task.head.first_message
-        request.event.add_id(msg_id)
+        request.event.set_ids((msg_id,))
 
 
 def _find_id(request: Request) -> bytes:

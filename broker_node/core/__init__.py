@@ -71,6 +71,7 @@ from broker_node.dispatch.port import (
 )
 from broker_node.mailbox.audit_log import AuditEvent, SlotAudit, trace_id_in
 from broker_node.mailbox.audit_log import name_of as audited_name
+from broker_node.mailbox.eviction_log import Evicted
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import (
     EMPTY_STATE,
@@ -348,6 +349,7 @@ __all__ = [  # noqa: RUF022  # by topic
     "MOVES",
     "Mailbox",
     "Mailboxes",
+    "Evicted",
     "MessageWriter",
     "NEVER_MS",
     "NO_GROUP",

@@ -60,7 +60,7 @@ class Housekeeping:
         self._history_count.close()
         self._history_deletion.close()
         self._disk.deletions.flush()
-        self._disk.audit.flush()
+        self._disk.evictions.flush()
 
     def _check_space(self) -> StoreStat:
         """Tell each partition whether it has room for new messages."""
@@ -86,7 +86,6 @@ class Housekeeping:
             if partition.audit is not None
             for slot, slot_log in partition.audit.logs.items()
         }
-        budget.tick(now_s)
         if not (sizes or budget.report):
             return  # This broker has no audit log, and no report to withdraw.
         budget.update(sizes, (peer.audit_bytes for peer in self._disk.peers.values()))
@@ -103,6 +102,7 @@ class Housekeeping:
         least_above_share = min(self._accounts.above_share.values(), default=0)
         self._disk.update(stat, now_s, least_above_share)
         self._disk.deletions.tick(now_s)
+        self._disk.evictions.tick(now_s)
         if not stat.failed:
             self._history_count.tick()
             self._history_deletion.tick()

@@ -8,29 +8,23 @@ A slot whose size is unknown counts as empty. A missing report thus never causes
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Iterable
 from typing import Final
 
-log = logging.getLogger("mq9.reclaim")
-
 SlotSizes = dict[int, int]  # the bytes of each slot's audit log
 
 _REPORT_INTERVAL_S: Final = 1.0  # Sizes change all the time, and a report goes to every broker.
-_WARNING_INTERVAL_S: Final = 60.0
 
 
 class AuditBudget:
-    """What one broker knows of the sizes of all logs, and what it has deleted early."""
+    """What one broker knows of the sizes of all logs."""
 
     def __init__(self) -> None:
         self.report: SlotSizes = {}  # for the other brokers
         self._ascending_sizes: list[int] = []
         self._total_bytes = 0
         self._next_report_s = -math.inf
-        self._unlogged_events = 0
-        self._next_warning_s = -math.inf
 
     def update(self, own: SlotSizes, of_peers: Iterable[SlotSizes]) -> None:
         """Take the present sizes. A moving slot can be in two reports, and counts once."""
@@ -57,23 +51,3 @@ class AuditBudget:
             bytes_left -= size
             logs_left -= 1
         return bytes_left // logs_left
-
-    def on_evicted(self, events: int) -> None:
-        """Record that events were deleted before the end of their retention."""
-        self._unlogged_events += events
-
-    def tick(self, now_s: float) -> None:
-        """Warn of evicted events, unless the last warning is too recent."""
-        if self._unlogged_events and now_s >= self._next_warning_s:
-            self._next_warning_s = now_s + _WARNING_INTERVAL_S
-            self.flush()
-
-    def flush(self) -> None:
-        """Warn of all events that were evicted since the last warning."""
-        if self._unlogged_events:
-            log.warning(
-                "the audit log is full: deleted %d events before the end of --audit-retention-s; "
-                "raise --audit-max-bytes to keep them longer",
-                self._unlogged_events,
-            )
-            self._unlogged_events = 0

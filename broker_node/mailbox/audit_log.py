@@ -20,7 +20,6 @@ An event is first in `AuditLog._events`. Its log becomes *due* when the open bat
 
 from __future__ import annotations
 
-import hashlib
 import re
 import struct
 from collections import deque
@@ -33,6 +32,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 import msgspec
 
 from broker_node.base.holdings import holds
+from broker_node.mailbox.eviction_log import Evicted
 from broker_node.mailbox.host import PartitionHost
 from broker_node.mailbox.model import Mailbox, StorageBackend, Transfer
 from broker_node.storage.interface import Row, Store, Table
@@ -51,6 +51,7 @@ from mq9.features import AUDIT, SHARED_AUDIT
 from mq9.limits import AUDIT_EVENTS_PER_ROW, AUDIT_WAIT_MS, GENERATED_ADDRESS_CHARS
 from mq9.nats.frames import Sent
 from mq9.protocol.message import Fetched
+from mq9.protocol.task_names import task_digest
 
 T = TypeVar("T")
 
@@ -60,7 +61,6 @@ _HEAD: Final = struct.Struct("<QQI")  # see `_Head`
 _SEAL_BYTES: Final = len(seal(b"", b""))
 _DELETE_BYTES_MAX: Final = 4 * 1024 * 1024  # of the rows that one step reads and deletes
 _ID_END: Final = 1 << 63  # no message has this id, or a higher one
-_TASK_DIGEST_BYTES: Final = 8
 _SLOT_NUMBER: Final = re.compile(rb"\d{1,5}")
 _TRACE_ID: Final = re.compile(rb"(?i)\r\ntraceparent[ \t]*:[ \t]*[0-9a-f]{2}-([0-9a-f]{32})-")
 # The name of `target` in JSON, by the first word of the command; for others, it is "mailbox".
@@ -85,7 +85,7 @@ class AuditEvent(msgspec.Struct, array_like=True, gc=False):
 
     def set_task(self, task_id: bytes) -> None:
         """Name a task by a digest, because its id is a permission."""
-        self.task_digest = hashlib.sha256(task_id).digest()[:_TASK_DIGEST_BYTES]
+        self.task_digest = task_digest(task_id)
 
     def set_ids(self, ids: Iterable[int]) -> None:
         """Set the messages that the event concerns. Impossible ids from a client are left out."""
@@ -98,11 +98,6 @@ class AuditEvent(msgspec.Struct, array_like=True, gc=False):
             else:
                 ranges.append((msg_id, msg_id))
         self.msg_ids = ranges
-
-    def add_id(self, msg_id: int) -> None:
-        """Add one message to those that the event concerns."""
-        if (msg_id, msg_id) not in self.msg_ids:  # A request that had to wait runs again.
-            self.msg_ids = [*self.msg_ids, (msg_id, msg_id)]
 
     def set_duplicate(self, msg_id: int) -> None:
         """Record that the SEND has stored nothing, because this message exists."""
@@ -164,6 +159,7 @@ class AuditLog:
         self._counters = host.counters
         self._slots = 1 if backend.shard is None else slots
         self._budget = host.disk.audit
+        self._evictions = host.disk.evictions
         self._budget_bytes = host.settings.audit_max_bytes
         self.logs = {
             slot: SlotAudit(backend.store, slot, host, on_damaged) for slot in backend.shard or (0,)
@@ -252,6 +248,10 @@ class AuditLog:
             len(transfer.payload),
         )
         event.set_ids((mailbox.last_id,))
+        self.add_for(mailbox, event)
+
+    def add_for(self, mailbox: Mailbox, event: AuditEvent) -> None:
+        """Add the event of a change in a mailbox, to the same commit if the mailbox is durable."""
         if mailbox.backend is self._backend:
             self.add_change(event)
         else:
@@ -396,7 +396,7 @@ class AuditLog:
     def _count_if_evicted(self, log: SlotAudit, deleted: _Head) -> None:
         if not log.is_expired(deleted):
             self._counters.audit_events_evicted += deleted.events
-            self._budget.on_evicted(deleted.events)
+            self._evictions.add(Evicted.AUDIT_EVENTS, deleted.events)
 
     @property
     def size_bytes(self) -> int:

@@ -29,6 +29,7 @@ from typing import Final
 import msgspec
 
 from broker_node.mailbox.audit_budget import AuditBudget
+from broker_node.mailbox.eviction_log import EvictionLog
 from broker_node.mailbox.writing.deletion_log import DeletionLog
 from broker_node.storage.commit import Commit
 from broker_node.storage.interface import StoreStat
@@ -75,6 +76,7 @@ class DiskSpace:
         self._is_worker = is_worker
         self.report = DiskReport()
         self.deletions = DeletionLog()
+        self.evictions = EvictionLog()
         self.audit = AuditBudget()
         # The cluster sets these two: the name of this broker, and the reports of the others.
         self.node = HERE

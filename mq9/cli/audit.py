@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -12,11 +13,15 @@ from mq9.cli import output
 from mq9.cli.command import Session, command
 from mq9.cli.fetch import FromTime
 from mq9.cli.parameters import option
+from mq9.protocol.task_names import task_digest
+from mq9.text_files import STDIN, read_stdin, utf8
 
 if TYPE_CHECKING:
     from mq9.client.client import Client
 
 app = click.Group()
+
+_TASK_ID: Final = re.compile(r"\b[a-z0-9]{26}\b")
 
 POLL_S: Final = 1.0
 # requests at the same time: a cluster has 256 partitions
@@ -30,23 +35,64 @@ async def audit(
     follow: Annotated[
         bool, option("--follow", "-f", help="Keep printing new events until Ctrl-C.")
     ] = False,
+    task: Annotated[
+        str | None,
+        option(
+            "--task",
+            help="Print only events that name this task id; `-`: any id on standard input.",
+        ),
+    ] = None,
 ) -> None:
     """Print who did what, and when; see docs/run/access.md. The order across partitions is approximate."""
     import asyncio  # noqa: PLC0415  # --help does not need it
 
+    task_ids = None if task is None else _ids_by_digest(task)
     start = {"since_ms": round((since or 0) * 1000)}
     positions: dict[int, dict[str, int]] = {0: start}
     async with session.client() as client:
         try:
             while positions:
                 events, positions = await _read(client, positions, start, follow=follow)
-                for event in sorted(events, key=lambda event: str(event["time"])):
+                for event in sorted(
+                    _of_tasks(events, task_ids), key=lambda event: str(event["time"])
+                ):
                     _print(event, as_json=session.json)
                 sys.stdout.flush()
                 if follow and not events:
                     await asyncio.sleep(POLL_S)
         except asyncio.CancelledError:
             return  # Ctrl-C
+
+
+def _ids_by_digest(task: str) -> dict[str, str]:
+    """Return the task ids that `--task` selects, by their names in events."""
+    if task == STDIN:
+        ids = _TASK_ID.findall(utf8(read_stdin()).decode(errors="replace"))
+    elif not (ids := _TASK_ID.findall(task.rpartition("/")[2])):
+        raise click.UsageError("--task needs a whole task id, not a msg_id")
+    return {task_digest(task_id.encode()).hex(): task_id for task_id in ids}
+
+
+def _of_tasks(
+    events: list[dict[str, Any]], task_ids: dict[str, str] | None
+) -> list[dict[str, Any]]:
+    """Return the events that name one of these tasks, each with its id. None selects all."""
+    if task_ids is None:
+        return events
+    return [
+        event | {"task_id": task_ids[event["task"]]}
+        for event in events
+        if event.get("task") in task_ids
+    ]
+
+
+def _warn_of_gap(partition: int, offset: int, reply: dict[str, Any]) -> None:
+    """Say so if the reply lacks events from `offset` on, as when a full log overtakes a reader."""
+    missing = reply["next"] - offset - len(reply["events"])
+    if missing > 0:
+        output.note(
+            f"skipped {missing} events of partition {partition}: they are deleted or damaged"
+        )
 
 
 async def _read(
@@ -62,6 +108,9 @@ async def _read(
             return await client.command("AUDIT.READ", str(partition), fields=positions[partition])
 
     replies = dict(zip(positions, await asyncio.gather(*map(read, positions)), strict=True))
+    for partition, position in positions.items():
+        if "offset" in position:
+            _warn_of_gap(partition, position["offset"], replies[partition])
     following = {
         partition: {"offset": reply["next"]}
         for partition, reply in replies.items()
@@ -83,7 +132,7 @@ def _print(event: dict[str, Any], *, as_json: bool) -> None:
         str(first) if first == last else f"{first}-{last}"
         for first, last in event.get("msg_ids", ())
     )
-    words = (
+    words = [
         event["time"],
         event.get("user", "-"),
         event.get("address", "-"),
@@ -91,5 +140,7 @@ def _print(event: dict[str, Any], *, as_json: bool) -> None:
         target,
         ids or "-",
         event["result"],
-    )
+    ]
+    if "task_id" in event:
+        words.append(event["task_id"])
     output.line("\t".join(words))

@@ -11,10 +11,12 @@ from typing import Any
 
 import pytest
 
+import mq9
 from mq9.access import operator_key
 from mq9.access.identities import new_api_key
 from mq9.access.passwords import hash_password
-from tests.cli.conftest import COMMAND, TIMEOUT_S, environment
+from mq9.cli.audit import _read
+from tests.cli.conftest import COMMAND, TIMEOUT_S, Cli, environment
 from tests.conftest import MakeServer
 from tests.support.raw import Closed, RawClient
 from tests.support.server import ServerProcess
@@ -150,6 +152,41 @@ def test_command_prints_the_log(server: ServerProcess) -> None:
         ["planner", "127.0.0.1", "MSG.SEND", "orders.eu", "1", "ok\n"],
         ["planner", "127.0.0.1", "MSG.DELETE", "orders.eu", "1", "ok\n"],
     ]
+
+
+@pytest.mark.slow
+def test_command_finds_the_events_of_tasks(server: ServerProcess) -> None:
+    planner, auditor = Cli(server.url), Cli(server.url)
+    planner.env["MQ9_TOKEN"], auditor.env["MQ9_TOKEN"] = PLANNER_KEY, AUDITOR_KEY
+    planner.ok("mailbox", "create", "orders.eu")
+    tasks = [planner.ok("task", "submit", "orders.eu", "x").out.strip() for _ in range(2)]
+    ids = [task.rpartition("/")[2] for task in tasks]
+    for task in tasks:
+        planner.ok("task", "cancel", task)
+    lines = auditor.ok("audit", "--task", tasks[1]).out.splitlines()
+    assert [line.split("\t")[-3:] for line in lines if "CANCEL" in line] == [["2", "ok", ids[1]]]
+    listing = planner.ok("task", "ls", "orders.eu", "--all", "--json").out
+    found = auditor.ok("audit", "--json", "--task", "-", stdin=listing).json_lines
+    assert [each["task_id"] for each in found if each["command"] == "TASK.CANCEL"] == ids
+    assert "whole task id" in auditor("audit", "--task", "orders.eu/order-7").err
+
+
+@pytest.mark.slow
+@pytest.mark.anyio
+async def test_overtaken_reader_reports_what_it_has_missed(
+    start_server: MakeServer, document: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    server = start_server(access_file=document, audit_retention_s=DAY_S, audit_max_bytes=1000)
+    planner = server.raw(auth_token=PLANNER_KEY)
+    planner.call(b"$mq9.AI.MAILBOX.CREATE", {"name": "orders.eu"})
+    async with await mq9.connect(server.url, token=AUDITOR_KEY) as client:
+        first = 0
+        while not first:
+            assert "skipped" not in capsys.readouterr().err
+            planner.call(b"$mq9.AI.MSG.SEND.orders.eu", b"x")
+            events, _ = await _read(client, {0: {"offset": 0}}, {}, follow=True)
+            first = events[0]["offset"]
+    assert f"skipped {first} events of partition 0" in capsys.readouterr().err
 
 
 @pytest.mark.slow

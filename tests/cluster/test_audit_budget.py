@@ -71,7 +71,7 @@ def test_largest_log_makes_room_even_if_it_is_idle(
     audited.send_to("b", 25)
     assert 0.95 * BUDGET_BYTES < audited.stored_bytes() <= BUDGET_BYTES
     assert audited.log_of("b").first_offset == 0
-    audited["a"].broker.disk.audit.flush()
+    audited["a"].broker.disk.evictions.flush()
     logged = re.findall(r"audit log is full: deleted (\d+) events", caplog.text)
     assert sum(map(int, logged)) == audited.evicted() == audited.log_of("a").first_offset
 

@@ -168,6 +168,17 @@ tests:
       - expr: 'count by (instance) (ALERTS{alertstate="firing", alertname="Mq9AuditEventsEvicted"})'
         eval_time: 15m
         exp_samples: [{ labels: '{instance="full"}', value: 1 }]
+  - interval: 1m
+    input_series:
+      - { series: 'mq9_tasks_evicted_total{instance="tasks"}', values: "0+10x20" }
+      - { series: 'mq9_tasks_trimmed_total{instance="steps"}', values: "0+10x20" }
+      - { series: 'mq9_disk_reclaimed_bytes_total{instance="disk"}', values: "0+10x20" }
+      - { series: 'mq9_outputs_dropped_total{instance="output"}', values: "0+10x20" }
+      - { series: 'mq9_tasks_evicted_total{instance="enlarged"}', values: "50x20" }
+    promql_expr_test:
+      - expr: 'count(ALERTS{alertstate="firing", alertname="Mq9HistoryEvicted"})'
+        eval_time: 15m
+        exp_samples: [{ labels: "{}", value: 4 }]
   # Three meta nodes in two zones, in three zones, and without zones.
   - interval: 1m
     input_series:

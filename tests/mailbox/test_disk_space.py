@@ -127,6 +127,33 @@ def test_history_leaves_half_of_the_disk_to_other_workers(workers):
 
 
 @pytest.mark.slow
+def test_worker_keeps_the_amount_of_history_that_it_starts_with():
+    machine = Machine(reuse_port=True)
+    with closing(machine.host):
+        machine.process("jobs", 100)  # Without peers, this fills more than half of the disk.
+        before = machine.messages("jobs")
+        machine.restart()
+        machine.host.broker.disk.peers = {"other": DiskReport()}
+        machine.wait(30)
+        assert machine.messages("jobs") == before
+        machine.process("jobs", 300)
+        assert machine.messages("jobs") >= 0.8 * before
+
+
+@pytest.mark.parametrize(
+    ("is_read", "words"), [(True, "tasks whose result was read"), (False, "failed tasks or unread")]
+)
+def test_evictions_of_a_full_mailbox_are_logged(caplog, is_read, words):
+    caplog.set_level(logging.INFO, "mq9.reclaim")
+    machine = Machine(max_mailbox_bytes=10 * SIZE)
+    with closing(machine.host):
+        machine.run_tasks("jobs", 20, is_read=is_read)
+        counters = machine.host.broker.counters
+    logged = re.findall(rf"evicted (\d+) {words}", caplog.text)
+    assert sum(map(int, logged)) == counters.tasks_evicted > len(logged)
+
+
+@pytest.mark.slow
 def test_queues_without_a_backlog_never_fill_the_disk(machine):
     for number in range(60):
         machine.process(f"jobs{number % 20}", 5)

@@ -25,6 +25,7 @@ from broker_node.commands.cursors import decode_cursor, encode_cursor
 from broker_node.commands.handlers.task_delete import delete
 from broker_node.commands.handlers.task_retry import retry
 from broker_node.commands.request import Permission, Request
+from broker_node.mailbox.audit_log import name_of
 from broker_node.mailbox.reports.task_search import CHUNK_ROWS, TaskSearch, check_times
 from broker_node.mailbox.tasks.task_store import Task
 from mq9.clock import shown_ms
@@ -298,8 +299,7 @@ class _Batch:
             try:
                 yield from self._change(task)
                 cursor.done += 1
-                if self._request.event is not None and msg_id:
-                    self._request.event.add_id(msg_id)
+                self._audit(task_id, msg_id)
             except NotLoaded:
                 raise  # The broker repeats the request when the data is loaded.
             except Mq9Error as failure:
@@ -308,6 +308,17 @@ class _Batch:
                     cursor.failures.append(
                         {"task": task_id.decode(), "code": failure.code, "error": failure.text}
                     )
+
+    def _audit(self, task_id: bytes, msg_id: int) -> None:
+        """Add an event for a changed task. That of the request can be in an earlier commit."""
+        audit = self._request.partition.audit
+        if audit is None:
+            return
+        mailbox, event = self._request.mailbox(), self._request.new_event()
+        event.target, event.size, event.detail = name_of(mailbox), 0, self._body.action
+        event.set_task(task_id)
+        event.set_ids((msg_id,))
+        audit.add_for(mailbox, event)
 
     def _change(self, task: Task) -> Scan:
         request, body, done = self._request, self._body, self._commit_results.append

@@ -14,6 +14,7 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from broker_node.base.callbacks import ignore_result
+from broker_node.mailbox.eviction_log import Evicted
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.ledger import (
@@ -154,6 +155,7 @@ class Eviction:
                 return
             if not head.is_trimmed:
                 self._mailboxes.counters.tasks_trimmed += 1
+                self._mailboxes.disk.evictions.add(Evicted.STEPS)
             rows = self._trim_next(mailbox, task)
             self._store.stage(mailbox, task, None)
             yield _TASK_ROWS + rows
@@ -190,6 +192,9 @@ class Eviction:
                 rows = self._trim_next(mailbox, task)
             if rank is Rank.UNREAD:
                 self._mailboxes.counters.unread_tasks_evicted += 1
+                self._mailboxes.disk.evictions.add(Evicted.UNREAD_TASKS)
+            else:
+                self._mailboxes.disk.evictions.add(Evicted.READ_TASKS)
             # The latest turn of a conversation keeps its record, which shows that the history is
             # lost.
             if self._tasks.ranking.rank(mailbox, task) is Rank.NEEDED:

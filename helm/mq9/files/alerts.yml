@@ -111,6 +111,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "To free space, {{ $labels.instance }} has evicted failed tasks or results that nobody had read"
+      - alert: Mq9HistoryEvicted
+        # A busy mailbox does this in normal operation, so it should wake nobody.
+        expr: >-
+          increase(mq9_tasks_evicted_total[15m]) > 0 or increase(mq9_tasks_trimmed_total[15m]) > 0
+          or increase(mq9_disk_reclaimed_bytes_total[15m]) > 0 or increase(mq9_outputs_dropped_total[15m]) > 0
+        labels: { severity: info }
+        annotations:
+          summary: "To free space, {{ $labels.instance }} deletes finished tasks, steps, live output or acknowledged messages early"
       - alert: Mq9AuditEventsEvicted
         expr: increase(mq9_audit_events_evicted_total[15m]) > 0
         labels: { severity: warning }

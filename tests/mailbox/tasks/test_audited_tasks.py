@@ -10,6 +10,10 @@ import pytest
 from tests.mailbox.audit_events import audited, events
 
 
+def _digest(task: str) -> str:
+    return hashlib.sha256(task.encode()).hexdigest()[:16]
+
+
 @pytest.mark.parametrize("is_delayed", [False, True])
 def test_signal_and_cancel_name_their_task(*, is_delayed: bool) -> None:
     with closing(audited()) as broker:
@@ -21,7 +25,7 @@ def test_signal_and_cancel_name_their_task(*, is_delayed: bool) -> None:
         client.command(f"TASK.SIGNAL.box.{task}", {"name": "paid"})
         client.command("TASK.CANCEL.box.order-7")
         found = events(broker)
-    names = hashlib.sha256(task.encode()).hexdigest()[:16], None if is_delayed else [[2, 2]]
+    names = _digest(task), None if is_delayed else [[2, 2]]
     assert [
         (each["command"], each["result"], each["task"], each.get("msg_ids")) for each in found[-2:]
     ] == [("TASK.SIGNAL", "ok", *names), ("TASK.CANCEL", "ok", *names)]
@@ -32,12 +36,15 @@ def test_bulk_cancel_names_each_task() -> None:
     with closing(audited()) as broker:
         client = broker.client()
         client.command("MAILBOX.CREATE", {"name": "box"})
-        for tag in ("old", "new", "old"):
-            client.send("box", b"job", task="new", tags=tag)
+        # So many changes take several steps and commits.
+        old = [client.send("box", b"job", task="new", tags="old")["task"] for _ in range(60)]
+        client.send("box", b"job", task="new", tags="new")
+        old.append(client.send("box", b"job", task="new", tags="old", delay="60")["task"])
         broker.advance(1)
         body = {"action": "cancel", "filter": {"tags": ["old"]}}
         while cursor := (reply := client.command("TASK.BULK.box", body)).get("next"):
             body["after"] = cursor
-        assert reply.get("done") == 2, reply
+        assert reply.get("done") == len(old), reply
         bulk = [each for each in events(broker) if each["command"] == "TASK.BULK"]
-    assert sorted(ids for each in bulk for ids in each.get("msg_ids", ())) == [[1, 1], [3, 3]]
+    assert sorted(each["task"] for each in bulk if "task" in each) == sorted(map(_digest, old))
+    assert sorted(each["msg_ids"][0][0] for each in bulk if "msg_ids" in each) == [*range(1, 61)]

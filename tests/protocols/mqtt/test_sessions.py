@@ -276,7 +276,9 @@ def test_only_priority_and_ttl_control_a_queue(broker: InProcessBroker) -> None:
     )
 
 
-def test_full_queue_drops_oldest_of_lowest_priority(broker: InProcessBroker) -> None:
+def test_full_queue_drops_oldest_of_lowest_priority(
+    broker: InProcessBroker, caplog: pytest.LogCaptureFixture
+) -> None:
     offline(broker, "forgotten", "a")
     publisher = clean(broker)
     publisher.publish(packet("a", b"stop", "critical"))
@@ -286,6 +288,8 @@ def test_full_queue_drops_oldest_of_lowest_priority(broker: InProcessBroker) -> 
         assert publisher.publish(packet("a", b"%d" % number)) == [None]
         if number == 97:
             assert stats(broker)["dropped"] == 1
+            broker.advance(1)
+            assert "have dropped 1 messages" in caplog.text
     assert Device(broker, "forgotten").payloads() == [
         b"stop",
         *(b"%d" % number for number in range(1, 100)),

@@ -17,6 +17,7 @@ from broker_node.core import (
     LIVE_START,
     TIERS,
     Activity,
+    Evicted,
     Mailbox,
     MessageHead,
     Need,
@@ -365,4 +366,6 @@ class Queues:
             if int.from_bytes(row[0][-8:]) not in queue.staged.deletions:
                 dropped.append((row, unpack_head(*row)))
                 messages, size_bytes = messages - 1, size_bytes - len(row[1])
-        self._host.dropped += self._remove_rows(queue, dropped)
+        removed = self._remove_rows(queue, dropped)
+        self._host.dropped += removed
+        self._partition.mailboxes.disk.evictions.add(Evicted.QUEUED_MESSAGES, removed)
