@@ -448,7 +448,7 @@ async def answer_all(
         for status in asking:
             task = client.task(status.id)  # It answers only the question that it has read.
             with bulk.guard(status.id):
-                is_selected = await _still_asks(task, status.generation, question)
+                is_selected = await _has_asked(task, status.generation, question)
                 if not is_selected or not await _answer_own(task, words, type_):
                     continue
                 answered.append(status.id)
@@ -461,10 +461,15 @@ async def answer_all(
     bulk.finish({"answered": answered})
 
 
-async def _still_asks(task: Task, generation: int, text: str) -> bool:
-    """Whether the question of this generation is still the latest event, and contains the text."""
-    events = [event async for event in task.events(after=generation - 1, follow=False)]
-    return len(events) == 1 and text.casefold() in one_line(events[0].value).casefold()
+async def _has_asked(task: Task, generation: int, text: str) -> bool:
+    """Whether the question of this generation contains the text. `task` then answers only this one.
+
+    Later events do not matter, because a question stays open while other branches of its task run.
+    """
+    event = await anext(task.events(after=generation - 1, follow=False), None)
+    if event is None or event.generation != generation:
+        return False
+    return text.casefold() in one_line(event.value).casefold()
 
 
 @command(app, "move")

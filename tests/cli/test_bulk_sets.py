@@ -8,6 +8,7 @@ import pytest
 
 import mq9
 from mq9.cli.redrive import GROUP
+from mq9.cli.task import _has_asked
 from mq9.testing.server import MemoryServer
 from tests.cli.conftest import Cli
 from tests.client.clocked_client import clocked
@@ -143,3 +144,23 @@ async def test_answer_all_leaves_the_questions_that_its_answers_cause(tenant):
     async with client.work("a", ask), client.work("b", ask):
         done = await asyncio.to_thread(cli.ok, "task", "answer-all", "pay", "yes")
     assert len(done.lines) == 30
+
+
+@pytest.mark.parametrize(("later_key", "is_answered"), [("first", True), ("second", False)])
+async def test_answer_all_keeps_a_question_while_other_branches_run(tenant, later_key, is_answered):
+    _, client = tenant
+    task = await client.submit("a", "order")
+
+    async def run_and_ask(key):
+        config = {"fence": True, "max_wait_ms": 5000}
+        fetch = {"group_name": "g", "deliver": "earliest", "config": config}
+        [run] = (await client.command("MSG.FETCH", "a", fields=fetch))["messages"]
+        question = {"state": "input-required", "event": "Pay?", "question_key": key}
+        update = {"fence": run["fence"], "wait": {"until_ms": 1}, **question}
+        await client.command("TASK.UPDATE", "a", run["task"], fields=update)
+
+    await run_and_ask("first")
+    [listed] = [each async for each in task.events(follow=False) if each.value == "Pay?"]
+    await run_and_ask(later_key)
+    assert await _has_asked(task, listed.generation, "pay")
+    assert await task.answer(True) == is_answered
