@@ -9,8 +9,8 @@ The rows for each min_confidence are the curve of this trade-off. Equally fit ag
 under load. The rows of semantic-router need `pip install semantic-router`.
 
 The last rows take each agent out in turn, and repeat the requests that have reached it. They have
-the percentage that then goes to another agent: while the agent is absent, and if the broker has no
-card of it. A judge takes no part in these rows.
+the percentage that then goes to another agent: while the agent is absent, after it has unregistered,
+and if the broker has no card of it. A judge takes no part in these rows.
 """
 
 from __future__ import annotations
@@ -50,6 +50,7 @@ COSINES: Final = (0.2, 0.3, 0.4)
 LABELS_MAX: Final = 250  # that semantic-router gets for one fleet
 CLOSE_CALLS: Final = "close calls that a judge would get"
 ABSENT: Final = "elsewhere, its agent is absent"
+UNREGISTERED: Final = "elsewhere, its agent is unregistered"
 UNKNOWN: Final = "elsewhere, its agent is unknown"
 # An excluded agent is gone at once, and the card of a revoked one does not count.
 _EXCLUSIONS: Final = {ABSENT: EXCLUDED, UNKNOWN: REVOKED}
@@ -103,17 +104,29 @@ def set_exclusion(local: LocalRegistry, name: str, kind: str | None) -> None:
         local.run_next()
 
 
+def unregister(local: LocalRegistry, name: str) -> None:
+    replies: list[object] = []
+    local.registry.unregister(json.dumps({"name": name}).encode(), replies.append)
+    while not replies:
+        local.run_next()
+
+
 def diversions(fleet: Fleet, embedder: Embedder | None) -> dict[str, list[bool]]:
     """For each request that reaches its agent, whether another one gets it without that agent."""
-    diverted: dict[str, list[bool]] = {row: [] for row in _EXCLUSIONS}
+    diverted: dict[str, list[bool]] = {row: [] for row in (ABSENT, UNREGISTERED, UNKNOWN)}
     with registry_of(fleet, embedder) as local:
+        served: dict[str, list[str]] = defaultdict(list)
         for text, agent in fleet.requests:
-            if agent is None or agent not in recipients(local, text):
-                continue
+            if agent is not None and agent in recipients(local, text):
+                served[agent].append(text)
+        for agent, texts in served.items():
             for row, kind in _EXCLUSIONS.items():
                 set_exclusion(local, agent, kind)
-                diverted[row].append(bool(recipients(local, text)))
+                diverted[row] += [bool(recipients(local, text)) for text in texts]
             set_exclusion(local, agent, None)
+            unregister(local, agent)
+            diverted[UNREGISTERED] += [bool(recipients(local, text)) for text in texts]
+            local.register_all([{"name": agent, **fleet.cards[agent]}], outstanding=1)
     return diverted
 
 

@@ -332,6 +332,10 @@ class _TenantRequest(Request):
         # TASKGROUP.GET has the questions of subtasks in this form.
         if "index" in fields and "question" in fields:
             fields["question"] = self._shown(fields["question"], names)
+        # The reason `agent_gone` has a command, which must work as the tenant reads it.
+        if "waiting" in fields and self.names.is_exact:
+            command = rb"(`mq9 agent exclude '?)" + re.escape(self.prefix).encode()
+            fields["waiting"] = Raw(re.sub(command, rb"\1", bytes(fields["waiting"])))
         for name in names.intersection(fields):
             fields[name] = self._shown(fields[name], _SHOWN_OF_AGENT if name == "agents" else names)
         return Raw(_encode(fields))

@@ -72,6 +72,7 @@ class Agent:
     revision: int = 0
     checksum: int = 0  # of its card
     created_ms: int = 0
+    known_since_ms: int = 0  # like `created_ms`, but a restart of the agent does not change it
     last_seen_ms: int = 0  # without the heartbeats of its leases: see `seen_ms`
     ttl_s: int = 0
     expires_ms: int = NEVER_MS
@@ -114,6 +115,7 @@ class Agent:
         self.instance = instance_of(registration)
         self.signing_keys = tuple(map(intern, registration.signing_keys))
         self.created_ms = registration.created_ms
+        self.known_since_ms = registration.known_since_ms or self.created_ms
         mailbox_order = registration.mailbox_order or order_at(self.created_ms)
         self.mailbox_order = mailbox_order if registration.may_create else _NO_ORDER
         self.tags = tuple(map(intern, map(str.lower, registration.tags)))
@@ -376,6 +378,7 @@ class AgentTable:
         self.shares = Shares(agents_max)
         self.stopped = Shares(agents_max)  # their cards take no place from other agents
         self.expired = Shares(min(agents_max, EXPIRED_CARDS_MAX))
+        self._expired_cards: dict[str, Agent] = {}  # by name, in the order of their arrival
         self.on_size = on_size
         self.signer_of = signer_of  # the trusted signer that has one of the keys
         # A callback for each watched tag. It gets each agent with the tag that may have changed,
@@ -431,7 +434,7 @@ class AgentTable:
 
     def resize(self, agent: Agent, size_bytes: int, report_bytes: int) -> None:
         """Set the disk space of an agent, and charge the difference to its account."""
-        if self.by_name.get(agent.name) is agent:
+        if self.unexpired(agent.name) is agent:
             self.on_size(
                 agent.account, size_bytes + report_bytes - agent.size_bytes - agent.report_bytes
             )
@@ -451,6 +454,12 @@ class AgentTable:
             insort(self._names, card.name)
         self._add(card)
         self.refresh(card, now_ms)
+
+    def oldest_expired(self, account: str) -> Agent | None:
+        """Return the account's expired card that has been in this table for the longest time."""
+        if not self.expired.of(account):
+            return None
+        return next(card for card in self._expired_cards.values() if card.account == account)
 
     def unexpired(self, name: str) -> Agent | None:
         """Return the agent with this name, also a stopped one, unless it has expired."""
@@ -484,6 +493,8 @@ class AgentTable:
         self._count(agent, 1)
         self.by_name[agent.name] = agent
         self.by_doc[agent.doc] = agent
+        if agent.has_expired:
+            self._expired_cards[agent.name] = agent
         self.newest_order = max(self.newest_order, agent.order)
         self._by_slot.setdefault(agent.key[:2], {})[agent.name] = agent
         if agent.mailbox != agent.name and not agent.is_stopped:
@@ -519,6 +530,7 @@ class AgentTable:
         self._count(agent, -1)
         self._changed.add(agent.name)
         del self.by_name[agent.name]
+        self._expired_cards.pop(agent.name, None)
         del self._by_slot[agent.key[:2]][agent.name]
         self.by_doc.pop(agent.doc, None)
         self._unavailable.discard(agent.name)

@@ -1,6 +1,8 @@
 """What remains of an expired agent: a card that only routing sees, and that gets no work.
 
-Without it, the requests of an agent that stays away beyond its `ttl` would go to the runner-up.
+An agent expires after its `ttl`, or at once with an UNREGISTER, which a plain NATS client sends
+whenever it exits. Without the card, its requests would then go to the runner-up.
+
 The card is a stopped agent with `has_expired`. It keeps the registration, the vectors and the
 search document. See docs/design/routing.md#successors.
 """
@@ -16,8 +18,10 @@ from mq9.limits import EXPIRED_CARD_BYTES_MAX, EXPIRED_CARD_KEEP_S
 
 
 def card_left_by(agent: Agent, now_ms: int) -> Agent | None:
-    """Return the card of an agent that has just left the table, or None if it leaves none."""
-    kept_until_ms = agent.expires_ms + 1000 * EXPIRED_CARD_KEEP_S
+    """Return the card of an agent that expires or unregisters, or None if it leaves none."""
+    is_early = now_ms < agent.expires_ms
+    last_seen_ms = (agent.left_ms(now_ms) or now_ms) if is_early else agent.last_seen_ms
+    kept_until_ms = min(agent.expires_ms, now_ms) + 1000 * EXPIRED_CARD_KEEP_S
     is_outdated = agent.has_expired or kept_until_ms <= now_ms
     if is_outdated or agent.state == REVOKED or agent.size_bytes > EXPIRED_CARD_BYTES_MAX:
         return None
@@ -26,7 +30,8 @@ def card_left_by(agent: Agent, now_ms: int) -> Agent | None:
         gone=False,
         is_stopped=True,
         has_expired=True,
-        ttl_s=(kept_until_ms - agent.last_seen_ms) // 1000,
+        last_seen_ms=last_seen_ms,
+        ttl_s=(kept_until_ms - last_seen_ms) // 1000,
         presence=DISCONNECTED,
         roster=None,
         roster_bytes=0,

@@ -78,6 +78,8 @@ class Registration(msgspec.Struct, array_like=True, frozen=True):
     # `mailbox_order` of the first registration of this owner; 0: this one is the first
     name_order: int = 0
     tenant_prefix: str = ""  # that the broker has added to the name
+    # `created_ms` of the first run, if the agent has returned while routing had its card; else 0.
+    known_since_ms: int = 0
 
     @property
     def size_bytes(self) -> int:

@@ -465,6 +465,7 @@ class Registry:
             claim = claim._replace(name_order=name_order(current))
         elif hold is not None and is_returning_owner:
             claim = claim._replace(name_order=hold.order)
+        claim = claim._replace(known_since_ms=self._known_since_ms(body.name, current))
         registration = make_registration(
             body, claim, current, self._state(body.name), client, now_ms
         )
@@ -644,15 +645,17 @@ class Registry:
         now_ms = self.expire()
         by_mailbox = not name and not body.has_name
         name = name or body.name
-        is_release = not body.mailbox or body.fields.get("release") is True
+        is_final = body.fields.get("release") is True  # Routing forgets the card too.
+        is_release = is_final or not body.mailbox
         hold = self.hold_of(name) if is_release else None
         if hold is not None and self._current(hold.name) is None:
             self._release_as_owner(hold, body, client, done)
             return
         stopped = None if "instance" in body.fields else self._stopped(name)
-        # An expired agent is not registered, so only an explicit release finds its card.
-        if stopped is not None and (body.fields.get("release") is True or not stopped.has_expired):
-            if not client.has_grant(stopped.mailbox):
+        # An expired agent is not registered, so only an explicit release finds its card. Without a
+        # hold its name is free, so that needs no owner token.
+        if stopped is not None and (is_final or not stopped.has_expired):
+            if not (stopped.has_expired or client.has_grant(stopped.mailbox)):
                 self._check_owner(body, stopped, client)
             self._remove(stopped, self._commit_for(stopped.key), done)
             return
@@ -676,14 +679,22 @@ class Registry:
             lambda hold: is_release and is_owner(hold, body, client),
         )
         state = self._state(agent.name)
-        if current is None or is_release or not self.instances.stop(change, body, current):
+        if current is None or is_final:
             self._remove(agent, commit, done)
-            return
-        # The agent is stopped: its card stays for routing, and a last report marks it.
+        elif not is_release and self.instances.stop(change, body, current):
+            self._stage_stop(change, current, state, done)
+        else:
+            self._remove(agent, commit, done, card=self._card_left_by(agent, now_ms))
+
+    def _stage_stop(
+        self, change: AgentChange, current: Registration, state: str, done: Done
+    ) -> None:
+        """Write the last report of a stopped agent, whose card stays for routing."""
+        agent = change.agent
         self.liveness.forget(agent)
         change.write(pulse_key(agent.key), None)
         last = Report(
-            now_ms,
+            change.now_ms,
             ttl_s=current.ttl_s,
             heartbeat_s=0,
             state=state,
@@ -728,12 +739,16 @@ class Registry:
             raise refusal(hold)
         self.release(hold, done)
 
-    def _remove(self, agent: Agent, commit: Commit, done: Done) -> None:
+    def _remove(self, agent: Agent, commit: Commit, done: Done, card: Agent | None = None) -> None:
+        """Remove an agent. Once that is durable, routing has `card` in its place."""
         # The agent's pending registrations receive a reply, but do not become active.
         agent.is_unregistering = True
-        self._delete_rows(agent, commit)
+        if card is None:
+            self._delete_rows(agent, commit)
+        else:
+            stage_expired_card(commit.batch, agent, last_report(card))
         self._staged[agent.name] = None
-        commit.then(self._on_unregistered, agent, done)
+        commit.then(self._on_unregistered, agent, card, done)
 
     def _delete_rows(self, agent: Agent, commit: Commit, *, keeps_vectors: bool = False) -> None:
         pending = self._staged.get(agent.name)
@@ -843,20 +858,37 @@ class Registry:
             if not is_changing:
                 # If a card expires before its agent's rows are deleted, only the agent knows them.
                 self._expired.setdefault(agent.name, agent)
-            if is_changing or not self._keep_card(agent, now_ms):
+            card = None if is_changing else self._card_left_by(agent, now_ms)
+            if card is None or not self._keep_card(card, now_ms):
                 self.background.submit(RemoveJob([agent.doc]))
         return now_ms
 
-    def _keep_card(self, expired: Agent, now_ms: int) -> bool:
-        """Keep the card of an expired agent for routing, if possible. Return whether it stays."""
-        if not (self.table.expired.has_room(expired.account) and self._may_keep_expired()):
-            return False
-        card = card_left_by(expired, now_ms)
-        if card is None:
-            return False
+    def _card_left_by(self, agent: Agent, now_ms: int) -> Agent | None:
+        """Return the card that routing may keep of an agent. It must be searchable already."""
+        pending = self._staged.get(agent.name)
+        is_searchable = pending is None or pending.doc == agent.doc
+        return card_left_by(agent, now_ms) if is_searchable and self._may_keep_expired() else None
+
+    def _keep_card(self, card: Agent, now_ms: int) -> bool:
+        """Put the card of an expired agent into the table. Return whether it has found a place.
+
+        At the limit it replaces the oldest card of its account. Otherwise, programs that take a new
+        name at each start would use up the places for a week.
+        """
+        if not self.table.expired.has_room(card.account):
+            oldest = self.table.oldest_expired(card.account)
+            if oldest is None:
+                return False
+            self._discard_card(oldest)
         card.order = self._next_order(now_ms)
         self.table.add_expired(card, now_ms)
         return True
+
+    def _discard_card(self, card: Agent) -> None:
+        """Forget an expired card. `tick` deletes its rows, unless a request has replaced them."""
+        self._remove_from_table(card)
+        if card.name not in self._staged:
+            self._expired.setdefault(card.name, card)
 
     def _check_owner(
         self, body: AgentBody, registered: Agent | Registration, client: Registrant
@@ -1005,6 +1037,13 @@ class Registry:
             return AddressClaim(kept, current.may_create, current.mailbox_order)
         order = current.mailbox_order if mailbox == current.mailbox else self._next_order(now_ms)
         return AddressClaim(mailbox, may_create, order)
+
+    def _known_since_ms(self, name: str, current: Registration | None) -> int:
+        """Return `Registration.known_since_ms` for the next registration of a name."""
+        if current is not None:
+            return current.known_since_ms
+        earlier = self.table.by_name.get(name)
+        return earlier.known_since_ms if earlier is not None and self._may_keep_expired() else 0
 
     def _next_order(self, now_ms: int) -> int:
         self._last_order = max(self._last_order + 1, order_at(now_ms))
@@ -1186,11 +1225,19 @@ class Registry:
         agent.exclusion = self.exclusions.kind_of(agent.key)
         self.liveness.plan(agent, now_ms)
 
-    def _on_unregistered(self, failure: Mq9Error | None, agent: Agent, done: Done) -> None:
+    def _on_unregistered(
+        self, failure: Mq9Error | None, agent: Agent, card: Agent | None, done: Done
+    ) -> None:
         if agent.name in self._staged and self._staged[agent.name] is None:
             del self._staged[agent.name]  # No REGISTER has followed this UNREGISTER.
         agent.is_unregistering = failure is None
-        if failure is None:
+        if failure is None and card is not None and not agent.gone:
+            self.table.remove(agent)
+            if self._keep_card(card, self._clock.wall_ms()):
+                self._refresh(card)  # Its exclusion can have changed during the commit.
+            else:
+                self._discard_card(card)
+        elif failure is None:
             # If `agent` has never become active, the table can still have its stopped predecessor.
             in_table = self.table.by_name.get(agent.name, agent)
             self._remove_from_table(agent)

@@ -194,6 +194,7 @@ class AddressClaim(NamedTuple):
     may_create: bool
     order: int
     name_order: int = 0
+    known_since_ms: int = 0
 
 
 def make_registration(
@@ -234,6 +235,7 @@ def make_registration(
         restricted=body.restricted,
         name_order=claim.name_order,
         tenant_prefix=body.names.prefix,
+        known_since_ms=claim.known_since_ms,
     )
 
 

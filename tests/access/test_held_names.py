@@ -74,6 +74,14 @@ def test_only_the_owner_registers_the_name_of_a_stopped_agent(scene: BrokersWith
     assert held(scene) == []
 
 
+def test_only_the_owner_names_the_successor_of_a_held_name(scene: BrokersWithUsers) -> None:
+    start(scene, "", state="revoked")  # Such an agent leaves no card.
+    call(scene, "", "AGENT.UNREGISTER", name=NAME, mailbox=OWN)
+    fields = {"name": NAME, "exclusion": "replaced", "successor": "other"}
+    assert call(scene, "", "AGENT.EXCLUDE", **fields)["code"] == "FORBIDDEN"
+    assert call(scene, "", "AGENT.EXCLUDE", mailbox=OWN, **fields) == {"error": "", "known": False}
+
+
 def test_name_leads_to_the_chosen_mailbox_of_its_owner(scene: BrokersWithUsers) -> None:
     scene.grant(*GRANTS)
     run_once(scene, "anna", first := inbox(scene, "anna"))

@@ -12,6 +12,7 @@ from bench.local_registry import LocalRegistry
 from bench.routing import (
     ABSENT,
     UNKNOWN,
+    UNREGISTERED,
     chosen_by,
     diversions,
     fits_of,
@@ -166,7 +167,8 @@ def test_agents_with_one_sentence_get_their_requests(embedder: Embedder) -> None
 def test_requests_of_an_absent_agent_do_not_go_elsewhere(embedder: Embedder) -> None:
     [fleet] = titled("HWU64")
     diverted = diversions(fleet._replace(requests=fleet.requests[::4]), embedder)
-    assert sum(diverted[ABSENT]) <= 0.02 * len(diverted[ABSENT]) < sum(diverted[UNKNOWN])
+    for row in (ABSENT, UNREGISTERED):
+        assert sum(diverted[row]) <= 0.02 * len(diverted[row]) < sum(diverted[UNKNOWN])
 
 
 @pytest.mark.parametrize(

@@ -79,7 +79,7 @@ def test_card_is_that_of_the_newest_running_instance(make_broker: MakeBroker, se
     for version in silent_s:
         with suppress(NotFound):
             stop(broker, version)
-    assert rows(broker) == []
+    assert without_expired_cards(rows(broker)) == []
 
 
 def test_rollback_restores_what_searches_find(broker: RegistryBroker) -> None:
@@ -158,7 +158,7 @@ def test_instances_are_limited_and_lapsed_ones_make_room(make_broker: MakeBroker
     start(broker, "more")
     assert shown(broker) == ["more"]
     stop(broker, "more")
-    assert rows(broker) == []
+    assert without_expired_cards(rows(broker)) == []
 
 
 @pytest.mark.slow

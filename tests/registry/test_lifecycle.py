@@ -15,6 +15,7 @@ from mq9.limits import EXPIRED_CARD_KEEP_S, EXPIRED_CARDS_MAX
 from mq9.testing.broker import InProcessBroker
 from tests.registry.broker import RegistryBroker, WordModel
 from tests.registry.conftest import MakeBroker
+from tests.registry.steps import fitting
 
 GEO = {
     "agent_card": {
@@ -113,8 +114,32 @@ def test_expired_rows_are_deleted_in_steps(make_broker: MakeBroker) -> None:
     left = []
     for _ in range(3):
         tick(broker)
-        left.append(rows(broker) - 2 * EXPIRED_CARDS_MAX)  # so many leave a card and a report
-    assert left == [1500, 500, 0]
+        left.append(rows(broker))
+    # The first 1,500 agents lose their row, and each of the others gains a last report.
+    assert left == [1500, 1000 + 500, 2 * EXPIRED_CARDS_MAX]
+
+
+def test_newest_unregistered_agents_leave_their_cards(make_broker: MakeBroker) -> None:
+    broker = make_broker(None, max_agents=2)
+    for name in "abcd":
+        broker.register(name, description="apples")
+        broker.call("unregister", {"name": name})
+    tick(broker)
+    assert (fitting(broker, "apples", with_retired=True), rows(broker)) == ({"c", "d"}, 4)
+    assert broker.names(status="any") == []
+    with pytest.raises(NotFound):
+        broker.call("unregister", {"name": "d"})
+
+
+@pytest.mark.parametrize("verbs", [("register", "unregister"), ("unregister", "register")])
+def test_card_survives_requests_in_one_commit(broker: RegistryBroker, verbs: tuple[str]) -> None:
+    broker.register("a", description="apples")
+    answers = [broker.send(verb, {"name": "a", "description": "apples"}) for verb in verbs]
+    broker.loop.run_until(lambda: all(answers))
+    for step in (tick, RegistryBroker.restart):
+        step(broker)
+        assert broker.names(text="apples") == (["a"] if verbs[-1] == "register" else [])
+        assert fitting(broker, "apples", with_retired=True) == {"a"}
 
 
 def test_agent_without_heartbeats_is_offline(broker: RegistryBroker) -> None:
@@ -205,7 +230,7 @@ def test_number_of_stored_versions_is_limited(broker: RegistryBroker) -> None:
     assert broker.names(name="a", version="4") == []
     assert broker.names(name="a", version="5") == ["a"]
     broker.call("unregister", {"name": "a"})
-    assert rows(broker) == 0
+    assert rows(broker) == 3  # Routing keeps the newest card, its vectors and a last report.
 
 
 # --- Restarts ---------------------------------------------------------------------------------------------------

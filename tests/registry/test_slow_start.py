@@ -55,7 +55,7 @@ def test_load_survives_a_failed_start(first_request, model):
         broker.register("leaves", description="weather")
         broker.is_at_limit = True
         broker.restart()
-        broker.call("unregister", {"name": "leaves"})
+        broker.call("unregister", {"name": "leaves", "release": True})
         broker.register("joins", description="maps")
         broker.register("joins", description="weather")
 

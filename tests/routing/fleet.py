@@ -72,7 +72,7 @@ class Fleet:
         for name in names:
             self.create(name)
             self.agents[name] = Candidate(name, name, confidence, "", "online", True, True, verdict)
-            self.change(name, created_ms=next(self._moments))
+            self.change(name, known_since_ms=next(self._moments))
             if self.is_registered:
                 self._tell_registry("register", name)
 

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 
 NEED = "cancel an order"
 TTL_S = 1000
-ABSENCES = ["stopped", "crashed", "silent", "offline", "excluded", "expired"]
+ABSENCES = ["stopped", "crashed", "silent", "offline", "excluded", "expired", "unregistered"]
 
 
 def search_all_brokers(host: ClusterBroker) -> None:
@@ -78,6 +78,8 @@ class Shop:
             self.call("AGENT.UNREGISTER", name="old", mailbox="old", instance="1")
         elif how == "unregistered":
             self.call("AGENT.UNREGISTER", name="old")
+        elif how == "forgotten":
+            self.call("AGENT.UNREGISTER", name="old", release=True)
         elif how == "crashed":
             self.program.close()
         elif how == "offline":
@@ -114,19 +116,20 @@ def shop(request: pytest.FixtureRequest) -> Iterator[Shop]:
 def test_work_of_an_absent_agent_waits_for_the_same_job(shop: Shop, how: str) -> None:
     sent = shop.submit()
     shop.leave(how)
-    assert shop.route()["code"] == "NO_AGENT"
+    refused = shop.route()
+    assert (refused["code"], "`mq9 agent unregister old`" in refused["error"]) == ("NO_AGENT", True)
     assert "`mq9 agent exclude old --successor NAME`" in shop.status(sent)["waiting"]["text"]
     shop.add("new", "Cancels orders")
     shop.check_tasks()
     assert (shop.route()["agent"], shop.status(sent)["moved_to"]) == ("new", "new")
 
 
-@pytest.mark.parametrize("how", ["unregistered", "revoked"])
+@pytest.mark.parametrize("how", ["forgotten", "revoked"])
 def test_task_remembers_the_job_of_an_agent_without_a_card(shop: Shop, how: str) -> None:
     sent = shop.submit()
     shop.leave(how)
     assert (shop.route()["agent"], shop.status(sent).get("moved_to")) == ("ordering", None)
-    shop.call("AGENT.UNREGISTER", name="ordering")
+    shop.call("AGENT.UNREGISTER", name="ordering", release=True)
     shop.add("shipping", "Ships orders")
     shop.check_tasks()
     assert (shop.route()["agent"], shop.status(sent).get("moved_to")) == ("shipping", None)
@@ -152,23 +155,24 @@ def test_subtask_and_conversation_do_not_go_to_the_runner_up(shop: Shop) -> None
     assert shop.route(session="boss")["code"] == "NO_AGENT"
 
 
-def test_longer_description_makes_only_a_newcomer_a_successor(shop: Shop) -> None:
+@pytest.mark.parametrize("how", ["stopped", "unregistered"])
+def test_longer_description_makes_only_a_newcomer_a_successor(shop: Shop, how: str) -> None:
     shop.add("standing", "Cancels standing orders")
     sent = shop.submit("cancel")
-    shop.leave("stopped")
+    shop.leave(how)
     assert shop.route("cancel")["code"] == "NO_AGENT"
     shop.add("renamed", "Cancels orders quickly")
     shop.check_tasks()
     assert (shop.route("cancel")["agent"], shop.status(sent)["moved_to"]) == ("renamed", "renamed")
 
 
-@pytest.mark.parametrize("how", ["stopped", "expired", "unregistered"])
+@pytest.mark.parametrize("how", ["stopped", "expired", "forgotten"])
 def test_operator_names_any_agent_as_the_successor(shop: Shop, how: str) -> None:
     shop.add("desk", "Helps with everything")
     sent = shop.submit()
     shop.leave(how)
-    assert shop.name_successor("desk")["known"] == (how != "unregistered")
-    shop.skip(30 if how == "unregistered" else 1)  # Only a card leads to the mailbox at once.
+    assert shop.name_successor("desk")["known"] == (how != "forgotten")
+    shop.skip(30 if how == "forgotten" else 1)  # Only a card leads to the mailbox at once.
     assert shop.status(sent)["moved_to"] == "desk"
 
 
@@ -207,9 +211,29 @@ def test_tenant_names_its_own_agent_as_the_successor(shop: Shop) -> None:
     assert shop.route(agent_filter='{"prefix":"acme."}')["agent"] == "acme.ordering"
 
 
+def test_tenant_reads_the_command_with_its_own_name_of_the_agent(shop: Shop) -> None:
+    shop.add("acme.old", "Cancels orders")
+    sent = shop.call("AGENT.SEND", header_of(NEED, task="new", agent_filter='{"prefix":"acme."}'))
+    shop.call("AGENT.UNREGISTER", name="acme.old")
+    shop.check_tasks()
+    shop.site.grant(*tenant_lines("acme"))
+    status = enter(shop.site, "acme").request(f"$mq9.AI.TASK.GET.old.{sent['task']}", {"why": True})
+    assert "`mq9 agent exclude old --successor NAME`" in status["waiting"]["text"]
+
+
+def test_restart_does_not_make_a_neighbour_a_successor(shop: Shop) -> None:
+    shop.add("standing", "Cancels standing orders")
+    shop.leave("stopped")
+    shop.call("AGENT.UNREGISTER", name="standing")
+    for _ in range(2):  # The second REGISTER is a heartbeat.
+        shop.add("standing", "Cancels standing orders")
+        assert shop.route("cancel")["code"] == "NO_AGENT"
+
+
+@pytest.mark.parametrize("how", ["expired", "unregistered"])
 @pytest.mark.parametrize("end", ["time", "release", "return"])
-def test_expired_card_outlasts_a_failover_and_gets_no_work(shop: Shop, end: str) -> None:
-    shop.leave("expired")
+def test_expired_card_outlasts_a_failover_and_gets_no_work(shop: Shop, how: str, end: str) -> None:
+    shop.leave(how)
     shop.site.fail_over()
     shop.client = shop.site.host.client()
     assert shop.route(wait_for_offline=True)["code"] == "NO_AGENT"

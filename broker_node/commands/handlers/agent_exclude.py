@@ -87,6 +87,8 @@ def _manages_all_agents(request: Request, name: str) -> bool:
 
 def _check_owner(request: Request, body: AgentBody) -> None:
     """Raise FORBIDDEN unless the client could also unregister the agent."""
-    agent = request.broker.registry.table.by_name.get(body.name)
-    if agent is not None and not registrant_of(request).has_grant(agent.mailbox):
-        body.check_owner(agent.owner_hash)
+    registry = request.broker.registry
+    # A held name and the tasks that wait for it can outlast the card.
+    owned = registry.table.by_name.get(body.name) or registry.hold_of(body.name)
+    if owned is not None and not registrant_of(request).has_grant(owned.mailbox):
+        body.check_owner(owned.owner_hash)

@@ -121,7 +121,8 @@ class _TenantScan:
         prefix = self._owner.prefix
         for start in range(0, len(agents), _AGENTS_PER_STEP):
             for agent in agents[start : start + _AGENTS_PER_STEP]:
-                if agent.mailbox.startswith(prefix) and agent.mailbox == hashed_address(agent.name):
+                is_inside = agent.mailbox.startswith(prefix) and not agent.has_expired
+                if is_inside and agent.mailbox == hashed_address(agent.name):
                     self._note_collision(agent.name, agent.mailbox)
             yield None
 
@@ -133,7 +134,8 @@ class _TenantScan:
             is_held = agent.is_stopped and registry.held.get(agent.key) is not None
             is_leaving = agent.gone or agent.is_unregistering or is_held
             is_live = self._is_here(agent.name) and not is_leaving
-            yield TenantItem("agents", partial(self._unregister, agent.name)) if is_live else None
+            kind = "routing decisions" if agent.has_expired else "agents"
+            yield TenantItem(kind, partial(self._unregister, agent.name)) if is_live else None
         for hold in [each for each in registry.held if each.name.startswith(prefix)]:
             release = partial(registry.release, hold)
             yield TenantItem("agents", release) if self._is_here(hold.name) else None

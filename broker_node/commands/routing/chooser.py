@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import random
 import secrets
+import shlex
 from enum import Enum, auto
 from typing import Final
 
@@ -373,7 +374,9 @@ class AgentChooser:
             for each in nearest
         )
         best = fit.candidates[0]
-        handover = handover_advice(self._need.names.short(best.name))
+        name = self._need.names.short(best.name)
+        forgetting = f"`mq9 agent unregister {shlex.quote(name)}` forgets it for good"
+        handover = f"{handover_advice(name)}, and {forgetting}"
         if any(each.verdict == Verdict.OFFLINE for each in nearest):
             advice = "set wait_for_offline to queue the request"
             if best.is_gone:
@@ -381,7 +384,7 @@ class AgentChooser:
         elif fit.fitting:
             advice = "the client needs a grant to send there"
         elif best.verdict == Verdict.GONE:
-            advice = f"the best agent is excluded or has expired; {handover}"
+            advice = f"the best agent is excluded, unregistered or expired; {handover}"
         else:
             advice = fit.why_none_fits
         return f"the nearest: {listed}; {advice}"

@@ -82,7 +82,7 @@ class Candidate(msgspec.Struct, frozen=True):
     verdict: str = BELOW_THRESHOLD
     is_gone: bool = False  # it has been unavailable for longer than a restart takes
     is_retired: bool = False  # this and the next two fields: see `Agent`
-    created_ms: int = 0
+    known_since_ms: int = 0
     left_ms: int = 0
     successor: str = ""  # that the operator has named
 

@@ -159,7 +159,7 @@ class ShareSearch:
             is_permitted=self._query.recipients.includes(agent.name, agent.mailbox),
             is_gone=agent.is_gone_for_routing(now_ms),
             is_retired=agent.is_retired,
-            created_ms=agent.created_ms,
+            known_since_ms=agent.known_since_ms,
             left_ms=agent.left_ms(now_ms),
             successor=self._registry.exclusions.successor_of(agent.key),
         )

@@ -20,7 +20,7 @@ def is_successor(gone: Match, other: Match) -> bool:
     if not _has_same_details(old, new):
         return False
     signs = _extends(old, new), is_alike(old, new)
-    is_newcomer = 0 < gone.candidate.left_ms < other.candidate.created_ms
+    is_newcomer = 0 < gone.candidate.left_ms < other.candidate.known_since_ms
     return any(signs) if is_newcomer else all(signs)
 
 
