@@ -105,21 +105,25 @@ async def ls(
 ) -> None:
     """List the dead letters of a mailbox or of all mailboxes, with their origins and reasons."""
     rows: list[tuple[object, ...]] = []
+
+    def add(letter: Message, mailbox: str) -> None:
+        where = {} if address else {"mail_address": mailbox}
+        if session.json:
+            output.message_json(letter, **where)
+        else:
+            rows.append((*where.values(), *_row(letter)))
+
     async with session.open(address, dead_letters=True) as client:
         origins = await _origins(session, client, from_)
         for mailbox in (
             [address] if address is not None else await mailboxes_having(client, "dead_letters")
         ):
-            where = {} if address else {"mail_address": mailbox}
             selected = (
                 each async for each in _letters(client, mailbox) if _matches(each, origins, error)
             )
             try:
                 async for letter in _oldest(selected, limit, mailbox):
-                    if session.json:
-                        output.message_json(letter, **where)
-                    else:
-                        rows.append((*where.values(), *_row(letter)))
+                    add(letter, mailbox)
             except (Forbidden, NotFound) as failure:
                 if address:
                     raise

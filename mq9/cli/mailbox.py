@@ -319,18 +319,22 @@ def _describe(
     )
     if mailbox.groups:
         output.line("")
-        rows: list[tuple[object, ...]] = [
-            (group.name, group.lag, group.unacked, output.time_text(group.used_at))
-            for group in mailbox.groups
+        _describe_groups(mailbox)
+
+
+def _describe_groups(mailbox: MailboxInfo) -> None:
+    rows: list[tuple[object, ...]] = [
+        (group.name, group.lag, group.unacked, output.time_text(group.used_at))
+        for group in mailbox.groups
+    ]
+    titles = ["GROUP", "LAG", "UNACKED", "LAST USED"]
+    if any(group.tags for group in mailbox.groups):
+        titles.append("FIXED TAGS")
+        rows = [
+            (*row, ",".join(group.tags or ()) or "-")
+            for row, group in zip(rows, mailbox.groups, strict=True)
         ]
-        titles = ["GROUP", "LAG", "UNACKED", "LAST USED"]
-        if any(group.tags for group in mailbox.groups):
-            titles.append("FIXED TAGS")
-            rows = [
-                (*row, ",".join(group.tags or ()) or "-")
-                for row, group in zip(rows, mailbox.groups, strict=True)
-            ]
-        output.table(titles, rows)
+    output.table(titles, rows)
     for group in mailbox.groups:
         if group.is_lag_capped:
             output.note(f"the lag of {group.name} is at least {group.lag}; the count stops there")
