@@ -49,7 +49,7 @@ async def own_word(task: mq9.RunningTask) -> bool:
     if not answer:
         return True
     word = answer.strip()
-    return word == "yep"
+    return word in ("y", "yep")
 
 
 async def pattern(task: mq9.RunningTask) -> bool:
@@ -69,7 +69,14 @@ async def nested_match(task: mq9.RunningTask) -> bool:
     return True
 
 
-@pytest.mark.parametrize("function", [prefix, own_word, pattern, named_default, nested_match])
+async def missing_or_ok(task: mq9.RunningTask) -> bool:
+    answer = await task.ask("Deploy?")
+    return not answer or answer in ("ok", "yep")
+
+
+@pytest.mark.parametrize(
+    "function", [prefix, own_word, pattern, named_default, nested_match, missing_or_ok]
+)
 async def test_no_is_not_taken_for_a_missing_answer(function: Any) -> None:
     assert [(await answered(function, each))[0] for each in ("n", "yep")] == [False, True]
 
@@ -94,7 +101,41 @@ async def passed_to_a_step(task: mq9.RunningTask) -> bool:
     return await task.step("pay", str, answer) != "failed"
 
 
-@pytest.mark.parametrize("function", [last_test, variant_of_yes, passed_to_a_step])
+async def no_or_cancel(task: mq9.RunningTask) -> int:
+    answer = await task.ask("Pay?")
+    return 0 if not answer or answer == "cancel" else 100
+
+
+async def early_return(task: mq9.RunningTask) -> str:
+    answer = await task.ask("Pay?")
+    if not answer:
+        return ""
+    return "paid" if answer == "ok" else "paid with a comment"
+
+
+async def other_refusal(task: mq9.RunningTask) -> bool:
+    if answer := await task.ask("Pay?"):
+        return not answer.startswith("reject")
+    return False
+
+
+async def unless_letter(task: mq9.RunningTask) -> int:
+    answer = await task.ask("Pay?")
+    return 100 if answer and answer.upper() != "N" else 0
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        last_test,
+        variant_of_yes,
+        passed_to_a_step,
+        no_or_cancel,
+        early_return,
+        other_refusal,
+        unless_letter,
+    ],
+)
 async def test_no_stays_false_where_the_test_decides(function: Any) -> None:
     result, (notice,) = await answered(function, "no")
     assert not result
@@ -123,10 +164,10 @@ async def test_guard_can_precede_a_word_for_yes_or_for_no() -> None:
         answer = await task.ask("Publish?")
         return not answer or answer == word
 
-    # With "ok", True would publish. With "cancel", False does, and only the notice helps.
-    for word in ("ok", "cancel"):
+    # With "hold", True stops the article. With "ship", it publishes, and only the notice helps.
+    for word in ("hold", "ship"):
         result, (notice,) = await answered(lambda task, word=word: is_missing_or(task, word), "no")
-        assert (result, "task.approve" in notice) == (False, True)
+        assert (result, "task.approve" in notice) == (True, True)
 
 
 async def test_field_of_a_form_can_be_a_text_or_an_approval() -> None:

@@ -84,7 +84,7 @@ async def ask(
             answer = rules.converted(deepcopy(result_in(value)))
         else:
             continue
-        if rules.use.reads_text and not _was_plain_text(call, value):
+        if rules.use.reads_text(answer) and not _was_plain_text(call, value):
             answer = false_if_refusal(answer)
         notify_of_refusal(run, call.name, answer, rules.use, _REMEDY)
         snapshot.may_have_refusals |= has_refusal(answer)
@@ -99,7 +99,7 @@ def _was_plain_text(call: Call, value: dict[str, Any]) -> bool:
 
 def notify_of_refusal(run: Run, name: str, answer: Any, use: AnswerUse, remedy: str) -> None:
     """Give a notice if the truth of this answer rests on a guess."""
-    if not is_refusal(false_if_refusal(answer) if use.reads_text else answer):
+    if not is_refusal(false_if_refusal(answer) if use.reads_text(answer) else answer):
         return
     notice = refusal_notice(name, is_false=not answer, remedy=remedy)
     if run.link.is_sealed:  # A row would tell the broker that the answer is no.
@@ -148,7 +148,7 @@ def _judged(asked: Asked, rules: AnswerRules) -> dict[str, Any]:
         # An earlier run has accepted it. No row depends on it, so if it cannot
         # become a value of the present type, a new answer is better than a pause.
         fits = _conversion_problem(value | {FITS: True}, rules) is None
-    return value | {FITS: fits} | ({_AS_TEXT: True} if rules.use.reads_text else {})
+    return value | {FITS: fits} | ({_AS_TEXT: True} if rules.use.text_prefixes else {})
 
 
 def _is_accepted(value: dict[str, Any], rules: AnswerRules) -> bool:

@@ -28,8 +28,12 @@ class AnswerUse(msgspec.Struct, frozen=True, omit_defaults=True):
     is_shown: bool = False
     # It recognizes a refusal itself, or wants any text: its tests only look for an answer.
     is_text: bool = False
-    # It tests whether there is an answer, and then decides by its text.
-    reads_text: bool = False
+    # After a test for a missing answer, it recognizes the refusals that begin with one of these.
+    text_prefixes: tuple[str, ...] = ()
+
+    def reads_text(self, answer: Any) -> bool:
+        """Whether the function decides by the text of this answer, and not by its truth."""
+        return isinstance(answer, str) and answer.lower().startswith(self.text_prefixes)
 
     def fit(self, answer: Any) -> Any:
         """Return the answer in the form that the function understands.
@@ -52,7 +56,7 @@ class AnswerUse(msgspec.Struct, frozen=True, omit_defaults=True):
         """
         if self.is_condition or self.is_shown:
             return False if consent_in(parsed(value)) is False else value
-        if self.is_text or self.words or (self.reads_text and isinstance(value, str)):
+        if self.is_text or self.words or self.reads_text(value):
             return value
         return false_if_refusal(value)
 

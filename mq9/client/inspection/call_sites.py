@@ -8,7 +8,6 @@ docs/design/frameworks.md#approvals has the reasons.
 from __future__ import annotations
 
 import ast
-import builtins
 import linecache
 import sys
 from collections.abc import Iterator
@@ -21,7 +20,6 @@ from mq9.client.inspection.answer_use import AnswerUse
 from mq9.protocol.consent import CONSENT_FIELDS, consent_in
 
 _FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
-_GUARDS: Final = (ast.UnaryOp, ast.BoolOp)  # `not answer`, `answer and ...`, `answer or ...`
 _PARSERS: Final = (
     "int",
     "float",
@@ -84,48 +82,45 @@ class CallSite:
         return AnswerUse(
             is_inspected=any(map(self._is_inspected, uses)),
             is_text=is_text,
-            reads_text=not is_text and self._decides_by_text(uses),
+            text_prefixes=() if is_text else tuple(self._recognized_refusals(uses)),
         )
 
-    def _decides_by_text(self, uses: list[ast.AST]) -> bool:
-        """Whether the tests of the answer only look for a missing one, before its text decides.
+    def _recognized_refusals(self, uses: list[ast.AST]) -> Iterator[str]:
+        """Yield how the refusals begin that the function tells from a yes, after its last test.
 
-        A false refusal would count as missing, as in `not answer or answer.startswith("y")`. A test
-        that comes last is an approval. So is `if answer:`, unless a yes or a no is compared in it.
+        That test looks for a missing answer, as in `not answer or answer.startswith("y")`, and a
+        false refusal would count as missing. Before any other word, it can be the only approval.
         """
         values = [each for each in uses if isinstance(each, ast.expr)]
-        guards = [each for each in values if isinstance(self._parents[each], _GUARDS)]
-        tests = {*guards, *(each for each in values if self._is_condition(each, frozenset()))}
-        if not tests:
-            return False
-        last_test = max(map(_end_of, tests))
-        decisions = [
-            decision
+        tests = [
+            each
             for each in values
-            for decision in self._decisions_on(each)
-            if _end_of(decision) > last_test
+            if self._is_condition(each, frozenset()) or isinstance(self._parents[each], ast.BoolOp)
         ]
-        words = (_text_in(part) for each in decisions for part in ast.walk(each))
-        knows_consent = any(consent_in(word) is not None for word in words)
-        return knows_consent or (bool(decisions) and tests == set(guards))
+        if not tests:
+            return
+        test = max(tests, key=_end_of)
+        comparisons = [found for each in values for found in self._comparisons_of(each)]
+        for comparison in (each for each in comparisons if _end_of(each) > _end_of(test)):
+            words, parent = _words_in(comparison), self._parents[comparison]
+            is_beside_test = isinstance(parent, ast.BoolOp) and test in ast.walk(parent)
+            # Elsewhere, "ok" can mean that an approval has no comment.
+            if any(map(consent_in, words)) or ("ok" in words and is_beside_test):
+                yield ""
+            elif not (self._is_negated(test) or self._is_negated(comparison)):
+                yield from (word for word in words if consent_in(word) is False)
 
-    def _decisions_on(self, node: ast.AST) -> Iterator[ast.expr | ast.pattern]:
+    def _comparisons_of(self, node: ast.AST) -> Iterator[ast.expr | ast.pattern]:
         """Yield the expressions that compare the text of this value, or a part of that text."""
         if self._field_of(node):
             return
         match parent := self._parents[node]:
-            case ast.Compare(comparators=[ast.Constant(None | bool() | "")]):
-                pass
-            case ast.Compare(ops=[ast.Eq() | ast.NotEq() | ast.In() | ast.NotIn()]):
+            case ast.Compare() | ast.Call(ast.Attribute(attr="startswith" | "match")):
                 yield parent
             case ast.Match(cases=cases):
                 yield from (each.pattern for each in cases)
-            case ast.Call(ast.Attribute(attr="startswith" | "endswith")):
-                yield parent
             case ast.Call(args=arguments) if node in arguments and _called_name(parent) != "str":
-                is_alternative = isinstance(getattr(self._parents[parent], "op", None), ast.Or)
-                if is_alternative and not hasattr(builtins, _called_name(parent)):
-                    yield parent
+                pass
             case ast.IfExp(test) if test is node:
                 pass
             case ast.Attribute() | ast.Subscript() | ast.Call() | ast.IfExp() | ast.BoolOp():
@@ -133,7 +128,11 @@ class CallSite:
                 for each in self._uses(parent):
                     is_later = isinstance(each, ast.expr) and _end_of(each) > _end_of(parent)
                     if each is parent or is_later:
-                        yield from self._decisions_on(each)
+                        yield from self._comparisons_of(each)
+
+    def _is_negated(self, node: ast.AST) -> bool:
+        has_negation = any(isinstance(each, ast.NotEq | ast.NotIn) for each in ast.walk(node))
+        return has_negation or isinstance(self._parents[node], ast.UnaryOp)
 
     def reads_answer(self) -> bool:
         """Whether the instruction takes the latest answer apart, or parses it."""
@@ -366,6 +365,12 @@ def _called_name(node: ast.AST) -> str:
         case ast.Call(ast.Name(name) | ast.Attribute(attr=name)):
             return name
     return ""
+
+
+def _words_in(node: ast.AST) -> list[str]:
+    """Return the texts in an expression, in lower case. The letters "yY" count as "y"."""
+    texts = [_text_in(each).lower() for each in ast.walk(node)]
+    return [text[0] if len(set(text)) == 1 else text for text in texts]
 
 
 def _text_in(node: ast.AST | None) -> str:
