@@ -128,15 +128,30 @@ try {
   console.log("finally");
 }
 """
+JS_ABORTS = """
+const stop = new AbortController();
+process.once("SIGTERM", () => stop.abort());
+try {
+  process.kill(process.pid, "SIGTERM");
+  await client.receive("jobs", { signal: stop.signal });
+} catch (failure) {
+  if (failure.name !== "AbortError") throw failure;
+  await client.drain();
+} finally {
+  console.log("finally");
+}
+"""
 
 
 @pytest.mark.parametrize("language", ["js"])
+@pytest.mark.parametrize("ending", [JS_LEAVES, JS_ABORTS], ids=["leaves", "aborts"])
 def test_js_finishes_its_cleanup_after_it_has_left_its_loop(
+    ending: str,
     language: str,
     folder: Path,  # noqa: F811
     server: ServerProcess,
 ) -> None:
-    command = command_for(Example(language, JS_START + JS_LEAVES, 0), folder, folder)
+    command = command_for(Example(language, JS_START + ending, 0), folder, folder)
     with mq9.connect_sync(server.url) as client:
         client.send(client.mailbox_create("jobs", public=True), "first")
     with running(command, server, folder) as program:

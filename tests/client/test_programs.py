@@ -438,7 +438,7 @@ def test_signal_ends_a_program_that_has_left_its_loop(
         client.send(mailbox, "job")
         assert worker.read_line() == "job\n"
         worker.signal(number)
-        assert worker.wait(DEADLINE_S) == (0 if number == signal.SIGTERM else -signal.SIGINT)
+        assert worker.wait(DEADLINE_S) == -number
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=["sigterm", "ctrl-c"])

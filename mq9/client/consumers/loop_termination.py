@@ -67,7 +67,7 @@ class LoopSignals:
             if signal.getsignal(number) == self._on_signal:
                 signal.signal(number, handler)
         if self._received == signal.SIGTERM:
-            pending_exit.begin()
+            pending_exit.begin(reports_signal=True)
         elif self._received is not None and kind is GeneratorExit:
             # The program has left its loop, so Ctrl+C should have its usual effect. Python
             # would ignore an exception while it closes the generator, so send the signal again.

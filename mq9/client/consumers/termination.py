@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import _thread
 import asyncio
+import atexit
 import contextlib
 import logging
 import os
@@ -49,6 +50,7 @@ ABANDON_TIMEOUT_S: Final = 2.0  # for returning messages to the group
 TELL_AFTER_S: Final = 0.5  # then a message explains why the program continues after Ctrl+C
 CANCEL_S: Final = 1.0  # the cancellation of the main task reaches all others at once
 EXIT_S: Final = 5.0  # for a program that has left its loop to exit by itself
+ASYNC_DELAY_S: Final = GRACE_S - EXIT_S  # precedes EXIT_S after an asynchronous consumer
 CHECK_S: Final = 0.05  # between two checks whether a program can end
 
 
@@ -177,7 +179,8 @@ class _SignalHandlers:
     def on_left(self) -> None:
         """The program has left a loop after SIGTERM. The last consumer sees to its exit."""
         if not self._waiting:
-            pending_exit.begin()
+            # The program may be in a slow `finally` already, which a cancellation would cut.
+            pending_exit.begin(delay_s=ASYNC_DELAY_S)
 
     def end(self) -> None:
         """Let the signal end the program, after all consumers. Only the first call does this."""
@@ -228,16 +231,23 @@ class PendingExit:
         self,
         is_working: Callable[[], bool] = lambda: False,
         may_be_exiting: Callable[[], bool] = lambda: True,
+        *,
+        delay_s: float = 0,
+        reports_signal: bool = False,
     ) -> None:
-        """Watch the program from a thread. Only the main thread can call this."""
+        """Watch the program from a thread, after `delay_s`. Only the main thread can call this.
+
+        With `reports_signal`, a program that must be interrupted gets the exit status of SIGTERM.
+        """
         if self.has_begun or self.was_raised:
             return
         self._process = process_number()
         if is_default(signal.SIGTERM, signal.getsignal(signal.SIGTERM)):
-            signal.signal(signal.SIGTERM, _on_second_signal)
+            signal.signal(signal.SIGTERM, _end_as_killed if reports_signal else _on_second_signal)
         main_task = main_task_of(signal.getsignal(signal.SIGINT))
-        watch = partial(self._watch, main_task, is_working, may_be_exiting)
-        threading.Thread(target=watch, name="mq9-sigterm", daemon=True).start()
+        watcher = threading.Timer(delay_s, self._watch, [main_task, is_working, may_be_exiting])
+        watcher.name, watcher.daemon = "mq9-sigterm", True
+        watcher.start()
 
     def _watch(
         self,
@@ -270,12 +280,30 @@ def _on_second_signal(number: int, _frame: FrameType | None) -> None:
     end_program(number)
 
 
+def _end_as_killed(number: int, _frame: FrameType | None) -> None:
+    """End the program with its clean-up, but do not report its unfinished work as a success."""
+    atexit.register(_kill_after_exit_handlers)
+    end_program(number)
+
+
+def _kill_after_exit_handlers() -> None:
+    """Run the other exit handlers from this one, because Python calls the newest one first."""
+    atexit.unregister(_kill_after_exit_handlers)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    atexit._run_exitfuncs()  # noqa: SLF001  # No public function runs them.
+    for stream in filter(None, (sys.stdout, sys.stderr)):
+        with contextlib.suppress(OSError, ValueError):  # The stream may be closed.
+            stream.flush()
+    signal.raise_signal(signal.SIGTERM)
+    os._exit(128 + signal.SIGTERM)  # The first process of a container survives the signal.
+
+
 DEFAULT_HANDLERS: Final = {
     signal.SIGINT: signal.default_int_handler,
     signal.SIGTERM: signal.SIG_DFL,
 }
 # Handlers of the client itself, which a worker or a loop may replace while it runs.
-YIELDING_HANDLERS: Final[list[object]] = [_on_second_signal]
+YIELDING_HANDLERS: Final[list[object]] = [_on_second_signal, _end_as_killed]
 pending_exit: Final = PendingExit()
 _signal_handlers: Final = _SignalHandlers()
 
