@@ -66,6 +66,7 @@ from mq9.cli.task_values import (
 )
 from mq9.cli.task_watch import Save, Wait, wait_for_result
 from mq9.errors import NotFound, TaskChanged, error
+from mq9.limits import INPUT_BYTES_MAX
 from mq9.protocol.task_states import ASKING
 from mq9.text_files import decode_text, lines_of, read_stdin, read_text
 
@@ -227,7 +228,10 @@ def _read_lines(file: str, kind: str | None) -> list[Any]:
     if file == "-" and sys.stdin.isatty():
         output.note("reading one input from each line of the terminal; press Ctrl-D at the end")
     try:
-        lines = list(lines_of(decode_text(read_stdin()) if file == "-" else read_text(file)))
+        if file == "-":
+            lines = list(lines_of(decode_text(read_stdin(INPUT_BYTES_MAX))))
+        else:
+            lines = list(lines_of(read_text(file, INPUT_BYTES_MAX)))
     except ValueError as failure:
         raise error("INVALID_REQUEST", reason=f"cannot read {name}: {failure}") from None
     while lines and not lines[-1]:

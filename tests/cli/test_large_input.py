@@ -143,3 +143,10 @@ def test_token_that_the_server_finds_too_long_is_named(
     path.write_text("x" * 20_000)
     done = _run_with_input(server.url, f"mailbox ls --token-file {path}", path)
     assert f"the credentials in {path} may be too long" in done.stderr
+
+
+@pytest.mark.slow
+def test_inputs_of_a_group_can_exceed_a_text_file(offline: Cli, tmp_path: Path) -> None:
+    """The error about the content shows that the command has read the file."""
+    path = _sparse(tmp_path, TEXT_FILE_BYTES_MAX + 1)
+    assert "line 2 has a NUL" in offline("task", "submit-many", "box", str(path)).err
