@@ -15,6 +15,7 @@ from mq9.client.client import Client
 from mq9.client.consumers.consumer import GROUP_DEFAULT
 from mq9.client.consumers.leases import Lease, LeaseKeeper
 from mq9.client.data.message import MailboxInfo, Message
+from mq9.client.data.missing_keys import must_wait, waiting_ack
 from mq9.errors import Mq9Error
 from mq9.limits import (
     ACK_WAIT_MS_DEFAULT,
@@ -82,7 +83,11 @@ class Inbox:
         return messages
 
     async def _without_refused(self, messages: list[Message]) -> list[Message]:
-        """The messages that the model must not get become dead letters."""
+        """The messages that the model must not get become dead letters, or wait for a key."""
+        for message in filter(must_wait, messages):
+            options = waiting_ack(message, NO_SEALED) | {"fence": message.fence}
+            await self._client.ack(self.address, GROUP_DEFAULT, [message.msg_id], **options)
+        messages = [message for message in messages if not must_wait(message)]
         for reason in (NO_SEALED, NO_CLEANUP):
             if msg_ids := [message.msg_id for message in messages if _refusal(message) == reason]:
                 log.error(

@@ -122,7 +122,11 @@ impl Run {
         work: impl FnOnce(Arc<Execution>) -> F + Send + 'static,
     ) -> OpenCall {
         let spawn = |call: Arc<Execution>| {
-            tokio::spawn(async move { call.on_worked(work(call.clone()).await) }).abort_handle()
+            tokio::spawn(async move {
+                let result = work(call.clone()).await;
+                call.on_worked(call.unless_key_is_missing(result).await);
+            })
+            .abort_handle()
         };
         self.open(call, Start::Spawn(Box::new(spawn)), prepare)
     }
@@ -194,6 +198,9 @@ impl OpenCall {
         let is_executed = self
             .run
             .change(|state| state.on_received(self.id, result.as_ref().err()));
+        if result.is_err() && self.run.stop_if_key_is_missing() {
+            return Err(self.run.halt().await);
+        }
         Ok(Outcome {
             value: result?,
             call: Some(self.id),
@@ -228,6 +235,19 @@ impl Execution {
             Some(row) if row.time_ms != 0 => time_ms(&row.time_ms.into()),
             _ => SystemTime::now(),
         }
+    }
+
+    /// The result of the work. This does not return if a signal or a subtask lacks a key.
+    async fn unless_key_is_missing(&self, result: Result<(), Error>) -> Result<(), Error> {
+        if let Err(failure) = &result
+            && self.record.began.kind != STEP
+        {
+            self.run.note_missing_key(failure);
+            if self.run.stop_if_key_is_missing() {
+                return self.begin_new_work().await;
+            }
+        }
+        result
     }
 
     /// An error of the work is the outcome of the call.

@@ -514,7 +514,9 @@ impl Run {
                     }
                     Err(failure)
                 }
-                (None, Some(prepare)) => prepare(record, value).await,
+                (None, Some(prepare)) => prepare(record, value)
+                    .await
+                    .inspect_err(|failure| self.note_missing_key(failure)),
                 (None, None) => Ok(value),
             },
         )

@@ -7,6 +7,7 @@ use ring::signature::{ECDSA_P256_SHA256_FIXED, UnparsedPublicKey};
 
 use crate::errors::Error;
 use crate::keys::{Key, PUBLIC_BYTES};
+use crate::missing_keys::{NO_OWN_KEY, UNKNOWN_SENDER};
 use crate::suite::{decrypt, encrypt};
 
 const INFO: &[u8] = b"mq9-sealed-1";
@@ -61,13 +62,13 @@ pub(crate) fn unseal<'a>(
         .iter()
         .filter(|key| key.id == key_id)
         .find_map(|key| Some((key, key.secrets.as_ref()?)));
-    let (own, secrets) = own.ok_or("it is for a key that this program does not have")?;
+    let (own, secrets) = own.ok_or(NO_OWN_KEY)?;
     let content = decrypt(&secrets.encryption, INFO, envelope).ok_or("it is altered")?;
     let (signature, signed) = content
         .split_at_checked(SIGNATURE_BYTES)
         .unwrap_or_default();
     let sender = keys.iter().find(|key| signed.starts_with(&key.public));
-    let sender = sender.ok_or("the key of its sender is not in the list of agents")?;
+    let sender = sender.ok_or(UNKNOWN_SENDER)?;
     let verifier = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, sender.signing_point());
     verifier
         .verify(&signed_text(own, signed), signature)

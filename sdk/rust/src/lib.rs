@@ -61,6 +61,7 @@ mod leases;
 mod live_output;
 mod logs;
 mod message;
+mod missing_keys;
 mod names;
 mod objects;
 mod options;

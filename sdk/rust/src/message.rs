@@ -23,6 +23,7 @@ use crate::finite::check;
 use crate::inflight::Handled;
 use crate::leases::Lease;
 use crate::logs::report;
+use crate::missing_keys;
 use crate::options::{AckOptions, Nack, Reply};
 use crate::reference::too_large;
 use crate::sealing::{Head, without_content};
@@ -399,13 +400,32 @@ impl Message {
         .await
     }
 
-    /// Make the message a dead letter before the program sees it, because another delivery would not change it.
+    /// Release the task of this message for a worker that has its keys.
+    pub(crate) async fn wait_for_key(self, reason: String) {
+        let msg_id = self.msg_id;
+        report(&format!(
+            "message {msg_id} waits for a worker with its keys: {reason}"
+        ));
+        let options = AckOptions {
+            delay: Some(missing_keys::delay(&self)),
+            reason: Some(reason),
+            ..Default::default()
+        };
+        if let Err(failure) = self.give_back("release", options).await {
+            warn!("message {msg_id} is delivered again when its lease expires: {failure}");
+        }
+    }
+
+    /// Make the message a dead letter before the program sees it, or let its task wait for a key.
     pub(crate) async fn refuse(self, mail_address: &str, reason: &str) {
         let (msg_id, address, reason) = (
             self.msg_id,
             public_address(mail_address),
             format!("NOT_SEALED: {reason}"),
         );
+        if missing_keys::must_wait(&self) {
+            return self.wait_for_key(reason).await;
+        }
         report(&format!(
             "message {msg_id} of {address} becomes a dead letter: {reason}"
         ));

@@ -174,6 +174,10 @@ impl Run {
         let Some(mismatch) = self.state().paused.clone() else {
             return Ok(());
         };
+        if let Some(reason) = self.link.missing_key.get() {
+            // A worker of the same version can have the key.
+            return Err(Error::retry_later(PAUSE_DELAY, reason));
+        }
         let difference = mismatch.describe(&self.id, true);
         report(&format!(
             "the task of message {} pauses: {difference}",

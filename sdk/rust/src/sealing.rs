@@ -18,6 +18,7 @@ use crate::envelope::{Reason, seal, unseal};
 use crate::errors::Error;
 use crate::keys::{Key, hex_digest, known_keys, may_be_key};
 use crate::message::{Message, not_json};
+use crate::missing_keys::NO_KEYS;
 use crate::options::{Headers, SendOptions};
 use crate::reference::{FILES, OBJECT, Reference};
 use crate::routing::{CAPABILITY, is_capability};
@@ -28,7 +29,7 @@ use crate::wire::{header, random_hex, unix_ms};
 pub(crate) const SEALED: &str = "mq9-sealed"; // the header
 const VALUE: &str = "$sealed"; // the only key of a sealed value
 const VERSION: &str = "1";
-const WITHOUT_FEATURE: &str =
+pub(crate) const WITHOUT_FEATURE: &str =
     "encryption needs the feature `sealed` of the crate mq9: enable it in Cargo.toml";
 
 /// The headers that a sealed message must not have. With them, the broker would need to read the
@@ -221,10 +222,7 @@ impl Sealer {
         let (version, key_id) = label.split_once(' ').unwrap_or((label, ""));
         check(version == VERSION, "this client does not know its version")?;
         check(IS_AVAILABLE, WITHOUT_FEATURE)?;
-        check(
-            !self.keys.is_empty(),
-            "it is encrypted, and this program has no key: set `key` or MQ9_KEY",
-        )?;
+        check(!self.keys.is_empty(), NO_KEYS)?;
         let content = unseal(&self.keys, key_id, envelope)?;
         let fields = serde_json::from_slice(&content.head)
             .ok()

@@ -61,6 +61,8 @@ pub(crate) struct Link {
     pub is_for_check: bool, // it has no lease, and only reads
     pub output: Output,
     pub kept_parts: Mutex<Kept>,
+    /// Why the run stops, if the worker lacks a key.
+    pub missing_key: OnceLock<String>,
     pub is_replaced: OnceLock<bool>, // its worker, which then ends with this run
     trace: OnceLock<Context>,        // of the span of the run
     final_errors: Mutex<Vec<String>>, // the next attempt would get them too
@@ -122,6 +124,7 @@ impl Link {
             is_for_check: false,
             output: Output::default(),
             kept_parts: Mutex::default(),
+            missing_key: OnceLock::new(),
             is_replaced: OnceLock::new(),
             trace: OnceLock::new(),
             final_errors: Mutex::default(),

@@ -12,6 +12,7 @@ use tracing::warn;
 use crate::calls::{Execution, Outcome};
 use crate::dispatcher::Prepare;
 use crate::errors::Error;
+use crate::missing_keys;
 use crate::reference::damaged;
 use crate::replay::calls::Call;
 use crate::replay::journal::Journal;
@@ -87,7 +88,7 @@ impl RunningTask {
 }
 
 struct Signal {
-    value: Decoded,
+    value: Result<Decoded, Error>, // the error is a missing key
     time_ms: i64,
 }
 
@@ -163,10 +164,16 @@ impl Signals {
         name: &str,
         due_ms: i64,
         check: impl Fn(&Decoded) -> Result<(), Error>,
-    ) -> Option<(i64, i64)> {
-        let untaken = self.untaken.get(name)?;
+    ) -> Result<Option<(i64, i64)>, Error> {
+        let mut missing_key = None;
         let fits = |number: &i64| {
-            let checked = check(&self.by_number[number].value);
+            let checked = match &self.by_number[number].value {
+                Ok(value) => check(value),
+                Err(failure) => {
+                    missing_key = Some(failure); // it may be forged, so it holds up no later one
+                    return false;
+                }
+            };
             checked
                 .inspect_err(|failure| {
                     warn!(
@@ -176,12 +183,18 @@ impl Signals {
                 })
                 .is_ok()
         };
-        let number = untaken
-            .iter()
+        let number = self
+            .untaken
+            .get(name)
+            .into_iter()
+            .flatten()
             .copied()
             .take_while(|number| due_ms == 0 || self.by_number[number].time_ms <= due_ms)
-            .find(fits)?;
-        Some((number, self.by_number[&number].time_ms))
+            .find(fits);
+        match (number, missing_key) {
+            (None, Some(failure)) => Err(failure.clone()),
+            _ => Ok(number.map(|number| (number, self.by_number[&number].time_ms))),
+        }
     }
 
     fn add(&mut self, link: &Link, fields: &Value) {
@@ -190,20 +203,17 @@ impl Signals {
             return; // another branch has read it
         }
         self.last = number;
-        match self.open(link, &name, &fields["value"]) {
-            Err(failure) => warn!("signal {number} of a sealed task is ignored: {failure}"),
-            Ok(value) => {
-                self.by_number.insert(
-                    number,
-                    Signal {
-                        value: Decoded::Json(value),
-                        time_ms: integer(&fields["time_ms"]),
-                    },
-                );
-                if !self.taken.contains(&number) {
-                    self.untaken.entry(name).or_default().insert(number);
-                }
-            }
+        let value = self.open(link, &name, &fields["value"]).map(Decoded::Json);
+        if let Err(failure) = &value
+            && missing_keys::reason_of(failure).is_none()
+        {
+            warn!("signal {number} of a sealed task is ignored: {failure}");
+            return;
+        }
+        let time_ms = integer(&fields["time_ms"]);
+        self.by_number.insert(number, Signal { value, time_ms });
+        if !self.taken.contains(&number) {
+            self.untaken.entry(name).or_default().insert(number);
         }
     }
 
@@ -268,8 +278,8 @@ async fn value_of(run: Arc<Run>, number: i64) -> Result<Value, Error> {
         .signals
         .by_number
         .get(&number)
-        .map(|signal| result_value(signal.value.clone()));
-    value.ok_or_else(|| damaged("the task does not have a signal that an earlier run has got"))
+        .map(|signal| signal.value.clone().map(result_value));
+    value.ok_or_else(|| damaged("the task does not have a signal that an earlier run has got"))?
 }
 
 /// Wait for a new signal, or for the deadline.
@@ -289,7 +299,7 @@ async fn take_signal(
             (
                 signals.oldest(name, due_ms.unwrap_or_default(), |value| {
                     check(value, run.link.head().is_some())
-                }),
+                })?,
                 signals.last,
             )
         };

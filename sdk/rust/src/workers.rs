@@ -20,6 +20,7 @@ use crate::errors::{Error, Failure, Later, verdict};
 use crate::inflight::Handled;
 use crate::logs::report;
 use crate::message::{Message, Source, public_address};
+use crate::missing_keys;
 use crate::objects::WithFiles;
 use crate::options::{AckOptions, Consume, ConsumeOptions};
 use crate::panics::{caught, traceback, without_panic};
@@ -323,7 +324,9 @@ impl Consumer {
                     result
                 }
                 Err(failure) => {
-                    refusal = (failure.code() == "NOT_SEALED").then(|| failure.text().to_owned());
+                    let is_forged = failure.code() == "NOT_SEALED"
+                        && missing_keys::reason_of(&failure).is_none();
+                    refusal = is_forged.then(|| failure.text().to_owned());
                     Some(Err(failure.into()))
                 }
             }
@@ -364,6 +367,13 @@ impl Consumer {
     async fn report(&self, link: &Link, result: Result<Finished, Failure>) {
         let message = &link.current;
         link.flush_output().await;
+        if let Some(reason) = result
+            .as_ref()
+            .err()
+            .and_then(|failure| missing_key(link, failure))
+        {
+            return message.clone().wait_for_key(reason).await;
+        }
         let result = match result {
             // The function acknowledges its messages itself.
             Ok(_) if !self.auto_ack || link.lease().is_none() => Ok(false),
@@ -443,6 +453,15 @@ impl Consumer {
         );
         self.on_dropped(message).await;
     }
+}
+
+/// Why the task of a failed run must wait for a key, if it must.
+fn missing_key(link: &Link, failure: &Failure) -> Option<String> {
+    if link.task.is_empty() {
+        return None;
+    }
+    let of_call = link.missing_key.get().cloned();
+    of_call.or_else(|| failure.downcast_ref().and_then(missing_keys::reason_of))
 }
 
 /// Give the span of a run the type of its error. The type of a foreign error is not known.

@@ -1,0 +1,76 @@
+//! Tells a missing key from a forgery. A dead letter fails its task, which starts its compensation.
+//! So a task that has begun waits for a worker with the key, without a failed attempt.
+
+use std::time::Duration;
+
+use crate::cleanup::CLEANUP_OF;
+use crate::errors::Error;
+use crate::message::Message;
+use crate::replay::calls::Difference;
+use crate::run::Run;
+use crate::wire::header;
+
+// The reasons of NOT_SEALED that other keys can remove.
+pub(crate) const NO_KEYS: &str =
+    "it is encrypted, and this program has no key: set `key` or MQ9_KEY";
+pub(crate) const NO_OWN_KEY: &str = "it is for a key that this program does not have";
+pub(crate) const UNKNOWN_SENDER: &str = "the key of its sender is not in the list of agents";
+const REASONS: [&str; 4] = [
+    NO_KEYS,
+    NO_OWN_KEY,
+    UNKNOWN_SENDER,
+    crate::sealing::WITHOUT_FEATURE,
+];
+const DELAY_S_MAX: u64 = 30; // A repaired worker gets its tasks within this time.
+
+/// The reason for the broker, if a worker with other keys may not get this error.
+pub(crate) fn reason_of(failure: &Error) -> Option<String> {
+    match failure.code() {
+        "NOT_SEALED"
+            if REASONS
+                .iter()
+                .any(|reason| failure.text().ends_with(reason)) =>
+        {
+            Some(format!("NOT_SEALED: {}", failure.text()))
+        }
+        // The name of a recipient can come from a sealed input.
+        "NO_KEY" => Some("NO_KEY: the worker lacks its own key, or that of a recipient".into()),
+        _ => None,
+    }
+}
+
+/// Whether a key is missing for this message, and its task has begun.
+pub(crate) fn must_wait(message: &Message) -> bool {
+    let has_run = message.attempt > 1 && header(&message.headers, "mq9-restarted").is_none();
+    let has_begun = has_run || header(&message.headers, CLEANUP_OF).is_some();
+    !message.task.is_empty() && has_begun && REASONS.contains(&message.seal_error.as_str())
+}
+
+/// The time until a waiting task is delivered again.
+pub(crate) fn delay(message: &Message) -> Duration {
+    Duration::from_secs(message.attempt.unsigned_abs().min(DELAY_S_MAX))
+}
+
+impl Run {
+    /// Remember the error of a signal or a subtask, if it is a missing key.
+    pub fn note_missing_key(&self, failure: &Error) {
+        if let Some(reason) = reason_of(failure) {
+            self.link.missing_key.get_or_init(|| reason);
+        }
+    }
+
+    /// End the run as a pause does if it lacks a key, because the function could take that error
+    /// for the outcome of its call. Returns whether the run ends.
+    pub fn stop_if_key_is_missing(&self) -> bool {
+        let Some(reason) = self.link.missing_key.get() else {
+            return false;
+        };
+        self.waits.become_durable();
+        self.change(|state| {
+            state
+                .paused
+                .get_or_insert(Difference::Type.between(None, None).because(reason));
+        });
+        true
+    }
+}
