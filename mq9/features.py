@@ -108,10 +108,10 @@ Add the level to the list below, and compare the level of the cluster with it wh
    to their --members.
 10. SUCCESSORS: a routed task records how its agent matches, an exclusion can name a successor, and
     an expired agent leaves its card. Brokers of level 9 would give work to that card.
-   LEASE_HOLDERS: the rows of a lease name its connection, for which the next leader asks. Brokers
-   of level 9 would drop the name, and do not know the request.
+    LEASE_HOLDERS: the rows of a lease name its connection, for which the next leader asks. Brokers
+    of level 9 would drop the name, and do not know the request.
     FIXED_TAGS: a group can have a filter. Brokers of level 9 would drop it from the group's row.
-   SHARED_AUDIT: brokers report the sizes of their audit logs, and an audit event names its task.
+    SHARED_AUDIT: brokers report the sizes of their audit logs, and an audit event names its task.
 """
 
 from __future__ import annotations
