@@ -362,7 +362,7 @@ class Broker:
             owner=owner,
             access=self.access,
             histories=Histories(self.registry.background, self.hooks),
-            outputs=LiveOutputs(self.hooks, self.counters),
+            outputs=LiveOutputs(self.hooks, self.counters, self.disk.evictions),
             scout=RegistryScout(self),
         )
 

@@ -32,6 +32,7 @@ class Evicted(Enum):
         logging.WARNING,
         "to free space, evicted %d failed tasks or unread results; set task_keep to keep them",
     )
+    LIVE_OUTPUT = (logging.INFO, "to free memory, dropped the live output of %d running tasks")
     QUEUED_MESSAGES = (logging.WARNING, "the full queues of sessions have dropped %d messages")
 
 

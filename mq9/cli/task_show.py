@@ -48,6 +48,7 @@ _DETAILS: Final = (
     "trimmed",
     "routing",
     "unread_signals",
+    "more_unread_signals",
 )
 
 
@@ -163,7 +164,7 @@ def _summary(status: TaskStatus, details: dict[str, Any]) -> dict[str, object]:
         "actual call": details.get("actual"),
         "worker version": details.get("version"),
         "replay warnings": status.warnings,
-        "unread signals": ", ".join(each["name"] for each in details.get("unread_signals", ())),
+        "unread signals": _unread_signals(details),
         "input": details["input"] is not None and as_text(details["input"]),
         "agent": details.get("agent"),
         "routed": routing and str(routing),
@@ -219,3 +220,8 @@ def _tree_rows(tree: Sequence[TaskNode], node: TaskNode, depth: int) -> Iterator
 
 def _span(start_ms: int, end_ms: int | None) -> str:
     return span_text((end_ms or time.time() * 1000) - start_ms)
+
+
+def _unread_signals(details: dict[str, Any]) -> str:
+    names = ", ".join(each["name"] for each in details.get("unread_signals", ()))
+    return f"{names}, and more" if details.get("more_unread_signals") else names

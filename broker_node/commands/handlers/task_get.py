@@ -35,6 +35,7 @@ from broker_node.mailbox.tasks.task_store import (
     snapshot_key,
 )
 from broker_node.mailbox.tasks.task_watches import TaskWatch
+from broker_node.mailbox.tasks.tree import open_questions
 from broker_node.partitions.partition import Partition
 from broker_node.storage.layout import TaskRow
 from mq9.clock import Clock, shown_ms
@@ -171,9 +172,7 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
 
     wants_signals = body.details or (body.why and head.has_ended)
     if wants_signals and head.log is not None and head.log.signals:
-        unread = yield from unread_signals(store, mailbox, task, request.partition.clock)
-        if unread:
-            fields["unread_signals"] = unread
+        fields |= yield from unread_signals(store, mailbox, task, request.partition.clock)
 
     if body.fence:
         request.partition.tasks.check_fence(mailbox, task, parse_fence(body.fence))
@@ -211,6 +210,8 @@ def _state_fields(
     if body.questions_mark is not None:
         questions = oldest_questions(mailbox, task, head, request.partition.clock)
         fields |= {"questions": questions, "questions_mark": questions_mark(head)}
+        if len(questions) < len(open_questions(head)):
+            fields["more_questions"] = True
     return fields
 
 

@@ -21,8 +21,8 @@ _steps: Final = msgspec.json.Decoder(Step)
 
 def unread_signals(
     store: TaskStore, mailbox: Mailbox, task: bytes, clock: Clock
-) -> Generator[int, None, list[dict[str, object]]]:
-    """Scan whose result is the oldest unread signals of a task, as clients get them."""
+) -> Generator[int, None, dict[str, object]]:
+    """Scan whose result is the fields of a reply with the oldest unread signals of a task."""
 
     def log() -> StepLog:
         """Read the log again, because its rows can be freed or evicted between two turns."""
@@ -40,7 +40,7 @@ def unread_signals(
 
     unread: list[dict[str, object]] = []
     after_signal = 0
-    while len(unread) < _SHOWN_MAX:
+    while len(unread) <= _SHOWN_MAX:
         signals = read_signals(mailbox, log(), after_signal)
         if not signals:
             break
@@ -50,4 +50,6 @@ def unread_signals(
                 unread.append({"number": number, "name": signal.name, "time_ms": time_ms})
         after_signal = signals[-1][0]
         yield len(signals) + sum(len(signal.value) for _, signal in signals) // SCAN_ROW_BYTES
-    return unread[:_SHOWN_MAX]
+    if len(unread) > _SHOWN_MAX:
+        return {"unread_signals": unread[:_SHOWN_MAX], "more_unread_signals": True}
+    return {"unread_signals": unread} if unread else {}

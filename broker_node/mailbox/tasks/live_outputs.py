@@ -17,6 +17,7 @@ from typing import Final
 
 from broker_node.base.counters import Counters
 from broker_node.base.loop_hooks import Cancellable, LoopHooks
+from broker_node.mailbox.eviction_log import Evicted, EvictionLog
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.output import Hold, Output, Part
 from mq9.limits import OUTPUT_KEEP_S, OUTPUT_MEMORY_BYTES
@@ -43,10 +44,11 @@ class _Entry:
 class LiveOutputs:
     """Keeps the outputs in memory. All partitions of a broker share one instance."""
 
-    def __init__(self, hooks: LoopHooks, counters: Counters) -> None:
+    def __init__(self, hooks: LoopHooks, counters: Counters, evictions: EvictionLog) -> None:
         self.memory = Shares(OUTPUT_MEMORY_BYTES)
         self._hooks = hooks
         self._counters = counters
+        self._evictions = evictions
         self._entries: dict[_MailboxKey, dict[bytes, _Entry]] = {}  # By mailbox and task.
         # The entries of each account, the least recently changed first.
         self._order: dict[str, OrderedDict[_Entry, None]] = {}
@@ -113,6 +115,7 @@ class LiveOutputs:
             self._drop(entry)
             return
         self._counters.outputs_dropped += 1
+        self._evictions.add(Evicted.LIVE_OUTPUT)
         entry.output = Output(entry.output.attempt, entry.output.last, entry.output.first)
         self._count(entry)
 

@@ -225,7 +225,10 @@ function headView(address, found, steps, refresh) {
       ["Submitted", timeOf(found.created_ms)],
       ["Deadline", timeOf(found.deadline_ms)],
       ["Replay warnings", found.warnings && String(found.warnings)],
-      ["Unread signals", found.unread_signals?.map((each) => each.name).join(", ")],
+      [
+        found.more_unread_signals ? "Oldest unread signals" : "Unread signals",
+        found.unread_signals?.map((each) => each.name).join(", "),
+      ],
       [
         "Dead letter",
         letter && link(letter.mail_address, ["mailbox", [letter.mail_address, ...token].join("~")]),

@@ -32,3 +32,14 @@ def test_wait_ends_when_a_question_opens_or_closes(scene: BrokersWithUsers) -> N
         seen.append([each["question"] for each in reply["questions"]])
     assert (seen, mark) == ([["First?"], ["First?", "Second?"], ["Second?"], []], "")
     assert family.answers() == ["true", '"so"']
+
+
+def test_cut_list_of_questions_says_so(broker) -> None:
+    client = broker.client()
+    task, family = send(client)["task"], Family(client.command, "box")
+    for _ in range(100):
+        family.ask("Pay?")
+    assert "more_questions" not in get(client, task, questions_mark="")
+    family.ask("Pay?")
+    reply = get(client, task, questions_mark="")
+    assert (len(reply["questions"]), reply["more_questions"]) == (100, True)

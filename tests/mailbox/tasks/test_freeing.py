@@ -75,3 +75,13 @@ def test_signal_that_no_step_has_read_is_visible(desk):
     assert [each["name"] for each in desk.call("GET", run, why=True)["unread_signals"]] == [
         "refunded"
     ]
+
+
+def test_cut_list_of_unread_signals_says_so(desk):
+    run = begin(desk)
+    for _ in range(100):
+        good(desk.signal(run, "paid"))
+    assert "more_unread_signals" not in desk.call("GET", run, details=True)
+    good(desk.signal(run, "paid"))
+    reply = desk.call("GET", run, details=True)
+    assert (len(reply["unread_signals"]), reply["more_unread_signals"]) == (100, True)

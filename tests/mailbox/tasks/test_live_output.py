@@ -148,7 +148,8 @@ def test_output_of_a_task_is_bounded(count: int, text: str) -> None:
     assert (stored.value, stored.omitted) == (text * in_text, count - in_text)
 
 
-def test_full_memory_costs_only_the_largest_user(broker: InProcessBroker) -> None:
+def test_full_memory_costs_only_the_largest_user(broker: InProcessBroker, caplog) -> None:
+    caplog.set_level("INFO", "mq9.reclaim")
     memory = memory_of(broker)
     memory.limit = 1_000_000
     ann, eve = broker.client(), broker.client()
@@ -164,6 +165,8 @@ def test_full_memory_costs_only_the_largest_user(broker: InProcessBroker) -> Non
     assert [value for _, value, _ in shown(stream(ann, modest))] == ["hello", LARGE, LARGE]
     assert shown(stream(eve, greedy[0])) == [("summary", "", 1)]
     assert shown(stream(eve, greedy[-1])) == [("part", LARGE, 0)]
+    broker.broker.disk.evictions.flush()
+    assert "dropped the live output" in caplog.text
     assert not ann.command("MAILBOX.REMOVE.box")["error"]
     assert memory.used == 0
 
