@@ -47,7 +47,9 @@ class KeyedSteps:
         self.is_sealed = task.link.is_sealed
         self._task, self._link, self._run = task, task.link, task.open_run()
         self._repeats_output = repeats_output
-        self.owner = ""  # If a task runs several graphs, this keeps their checkpoints apart.
+        # These keep the graphs of one task apart. New checkpoints get the last owner, and the
+        # others belong to the failed calls that this one continues.
+        self.owners: tuple[str, ...] = ("",)
         self._answers = [
             each
             for each in self._run.replay.journal.records.values()
@@ -193,15 +195,15 @@ class KeyedSteps:
             stored_name(run.secret, CHECKPOINT),
             digest(run.secret, b""),
             ref=ref,
-            value={"result": value} | ({"owner": self.owner} if self.owner else {}),
+            value={"result": value} | ({"owner": self.owners[-1]} if self.owners[-1] else {}),
         )
         if wait:
             await run.record(row)
         else:
             run.writer.add(Write(row))
 
-    async def checkpoints(self, ref: int) -> list[Any]:
-        """Return the values that earlier runs have added.
+    async def checkpoints(self, ref: int, *, only_own: bool = False) -> list[Any]:
+        """Return the values that earlier runs have added, for all `owners` or only the last one.
 
         The caller continues behind them, so its progress is new.
         """
@@ -209,7 +211,8 @@ class KeyedSteps:
         run.has_new_work = True
         rows = [row for row in run.store.rows if (row.kind, row.ref) == (CHECKPOINT, ref)]
         values = [await run.value(row) for row in rows if run.floor < row.number <= run.last_loaded]
-        return [each["result"] for each in values if each.get("owner", "") == self.owner]
+        owners = self.owners[-1:] if only_own else self.owners
+        return [each["result"] for each in values if each.get("owner", "") in owners]
 
     async def checkpoints_of(self, earlier_task: str, ref: int) -> list[Any]:
         """Return the checkpoints of another task of this mailbox.

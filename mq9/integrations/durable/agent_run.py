@@ -17,7 +17,7 @@ from functools import partial
 from itertools import count
 from types import MethodType, SimpleNamespace
 from typing import Any, Final, Literal, NamedTuple, TypedDict, Unpack
-from weakref import WeakSet, WeakValueDictionary
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -56,8 +56,6 @@ _scope: Final[ContextVar[str]] = ContextVar("scope", default="")
 _billed: Final[ContextVar[list[Usage]]] = ContextVar("billed")
 # by the id of the RunningTask, which each keeps alive
 _meters: Final[WeakValueDictionary[int, Meter]] = WeakValueDictionary()
-# In these, a framework with checkpoints has begun.
-_with_checkpoints: Final[WeakSet[RunningTask]] = WeakSet()
 
 ItemsIn = Callable[[Any], list[Any]]  # what the conversation gets for the value of a step
 
@@ -225,13 +223,14 @@ async def open_run(
     options: AgentOptions,
     *,
     description: str = "",
+    origin: Any = None,
 ) -> AsyncIterator[AgentRun]:
     """Wrap one run of a framework, and yield its `AgentRun`.
 
     failures.py says what the framework's exceptions mean for the task.
 
     `description` tells an agent without a name from others in its task. It must be the same in each
-    process.
+    process. The first step stores the JSON value `origin`, and a replay finds it in `run.origin`.
     """
     task = current_task()
     if not isinstance(task, RunningTask):
@@ -240,6 +239,7 @@ async def open_run(
             reason="an agent must run on the event loop of its worker: use a function with `async`",
         )
     run = AgentRun(task, framework, options, outer=_current.get())
+    run.origin = origin
     with gen_ai_span("invoke_agent", agent_name, {"gen_ai.agent.name": agent_name}):
         scope = await run.begin(prompt, _digest(agent_name or description))
         with _setting(_current, run), _setting(_scope, scope):
@@ -294,7 +294,7 @@ class AgentRun:
         self._numbers: defaultdict[str, set[int]] = defaultdict(set)
         self._decisions: dict[str, bool] = {}  # by the name of the question
         self._context: ContextLog | None = None
-        self._is_further_graph = False  # Another one has the checkpoints without an owner.
+        self.origin: Any = None  # See `open_run`.
 
     @property
     def earlier(self) -> Earlier:
@@ -310,23 +310,19 @@ class AgentRun:
 
     async def begin(self, prompt: Any, agent: str = "") -> str:
         """The first step. Returns the scope, which distinguishes this agent from others in the same task."""
-        if self._framework.skips_steps and self.steps.can_store:
-            self._is_further_graph = self.task in _with_checkpoints
-            _with_checkpoints.add(self.task)
         stored = await self.task.step(
             self._name, _step_of(agent, self._first_step), prompt, type=Any
         )
         self.steps.on_agent_begun(self._name)
-        self.steps.owner = stored.get("owner", "")
+        self.origin = stored.get("origin")
         self.recorded_error.open(stored["scope"])
         self.conversation.has_failed = self.recorded_error.exists
         await self.conversation.open(stored, stored["scope"], agent)
         return str(stored["scope"])
 
     async def _first_step(self, agent: str) -> dict[str, Any]:
-        scope = secrets.token_hex(8)
-        owner = {"owner": scope} if self._is_further_graph else {}
-        return {"scope": scope, **owner, **await self.conversation.enter(agent)}
+        origin = {"origin": self.origin} if self.origin else {}
+        return {"scope": secrets.token_hex(8), **origin, **await self.conversation.enter(agent)}
 
     async def end(self, history: Callable[[], Any], state: Any = None) -> None:
         """Store the conversation when the agent has its result.

@@ -110,11 +110,15 @@ class TaskSaver(BaseCheckpointSaver[str]):
 
     @classmethod
     async def open(
-        cls, task: RunningTask, mirror: BaseCheckpointSaver[Any] | None = None, *, owner: str = ""
+        cls,
+        task: RunningTask,
+        mirror: BaseCheckpointSaver[Any] | None = None,
+        *,
+        owners: tuple[str, ...] = ("",),
     ) -> Self:
-        """Read the checkpoints of earlier runs. Each `owner` in a task has its own."""
+        """Read the checkpoints of earlier runs. `owners` keep the graphs of a task apart."""
         saver = cls(KeyedSteps(task), mirror)
-        saver._steps.owner = owner
+        saver._steps.owners = owners
         for change in await saver._steps.checkpoints(GRAPH):
             saver._apply(change)
         return saver

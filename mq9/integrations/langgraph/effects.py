@@ -150,7 +150,8 @@ async def open_effects(
         log.apply(row["context"])
     with log.recording() as take_changes:
         effects = Effects(run, output, take_changes, holds_text=holds_text)
-        effects.repeat(rows)
+        # A failed call that this one continues has repeated its own output.
+        effects.repeat(await run.steps.checkpoints(_EFFECTS, only_own=True))
         token = current_effects.set(effects)
         try:
             yield effects

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
+import msgspec
 from langchain_core.messages import AIMessage
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
@@ -40,6 +41,7 @@ from mq9.integrations.langgraph.conversation import (
     without_lone_prompt,
 )
 from mq9.integrations.langgraph.effects import Effects, open_effects
+from mq9.integrations.langgraph.graph_calls import GraphCall, Lineage, graph_call
 from mq9.integrations.langgraph.guardrails import can_refuse_text
 from mq9.integrations.langgraph.models import ModelSteps
 from mq9.integrations.langgraph.questions import Questions, is_caused_by_answer
@@ -96,16 +98,24 @@ def graph_worker(
     results = Results(graph, earlier_messages=earlier_messages)
 
     async def work(payload: Any, task: RunningTask) -> Any:
-        with given.copied() as context:
-            return await work_with(_converted(graph, context), payload, task)
+        with given.copied() as context, graph_call(task, graph, payload) as call:
+            return await work_with(_converted(graph, context), payload, task, call)
 
-    async def work_with(context: Any, payload: Any, task: RunningTask) -> Any:
+    async def work_with(context: Any, payload: Any, task: RunningTask, call: GraphCall) -> Any:
         output = AgentOutput(task, graph.get_name())
-        async with open_run(framework, graph.get_name(), None, own) as run:
+        origin = msgspec.to_builtins(call.lineage)
+        async with open_run(framework, graph.get_name(), None, own, origin=origin) as run:
+            call.lineage = msgspec.convert(run.origin or {}, Lineage)
+            run.steps.owners = call.lineage.owners
+            thread_id = _thread_id(task) + call.lineage.thread_suffix
             with Hold("text", "reasoning") if holds_text else nullcontext():
                 async with open_effects(run, output, context, holds_text=holds_text) as effects:
                     driver = _Driver(
-                        run, Thread(run, serde), effects, await Questions.open(run, graph)
+                        run,
+                        Thread(run, serde),
+                        effects,
+                        await Questions.open(run, graph),
+                        thread_id,
                     )
                     state = await driver.run_graph(graph, payload, others | {"context": context})
         match state.values:
@@ -164,6 +174,7 @@ class _Driver:
     thread: Thread
     effects: Effects
     questions: Questions
+    thread_id: str
     own_saver: BaseCheckpointSaver[Any] | None = None
 
     async def run_graph(self, graph: Graph, payload: Any, options: dict[str, Any]) -> StateSnapshot:
@@ -177,7 +188,7 @@ class _Driver:
             config = merge_configs(
                 options.get("config"),
                 {
-                    "configurable": {"thread_id": _thread_id(self.run.task)},
+                    "configurable": {"thread_id": self.thread_id},
                     "callbacks": [models, self.questions, self.effects],
                 },
             )
@@ -198,7 +209,7 @@ class _Driver:
         )
         if own is not None and type(own) is not InMemorySaver:
             return await asynchronous(own, config)
-        saver = await TaskSaver.open(self.run.task, mirror=own, owner=self.run.steps.owner)
+        saver = await TaskSaver.open(self.run.task, mirror=own, owners=self.run.steps.owners)
         saver.earlier, saver.has_text = self.thread.earlier, self.run.conversation.has_entries
         if own is not None:
             await take_over_newer(saver, own, config)
