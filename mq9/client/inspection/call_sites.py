@@ -101,14 +101,20 @@ class CallSite:
             return
         test = max(tests, key=_end_of)
         comparisons = [found for each in values for found in self._comparisons_of(each)]
-        for comparison in (each for each in comparisons if _end_of(each) > _end_of(test)):
-            words, parent = _words_in(comparison), self._parents[comparison]
-            is_beside_test = isinstance(parent, ast.BoolOp) and test in ast.walk(parent)
-            # Elsewhere, "ok" can mean that an approval has no comment.
-            if any(map(consent_in, words)) or ("ok" in words and is_beside_test):
-                yield ""
-            elif not (self._is_negated(test) or self._is_negated(comparison)):
-                yield from (word for word in words if consent_in(word) is False)
+        for comparison in comparisons:
+            if _end_of(comparison) > _end_of(test):
+                yield from self._refusals_in(comparison, test)
+
+    def _refusals_in(self, comparison: ast.AST, test: ast.AST) -> list[str]:
+        """Return the prefixes of the refusals that a comparison handles: "" if it needs a yes."""
+        words, parent = _words_in(comparison), self._parents[comparison]
+        # Away from the test, "ok" can mean that an approval has no comment.
+        is_beside_test = isinstance(parent, ast.BoolOp) and test in ast.walk(parent)
+        if any(map(consent_in, words)) or ("ok" in words and is_beside_test):
+            return [""]
+        if self._is_negated(test) or self._is_negated(comparison):
+            return []  # In `not answer or answer[0] == "n"`, a false refusal is right.
+        return [word for word in words if consent_in(word) is False]
 
     def _comparisons_of(self, node: ast.AST) -> Iterator[ast.expr | ast.pattern]:
         """Yield the expressions that compare the text of this value, or a part of that text."""
