@@ -2,6 +2,7 @@ package mq9;
 
 import java.util.HashMap;
 import java.util.Map;
+import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Future;
 import java.util.concurrent.Semaphore;
@@ -20,6 +21,8 @@ final class Branches {
     private static final long REACTION_NS =
             200_000_000; // a thread that runs for longer does something else, such as IO
     private static final long WAKE_NS = 1_000_000; // a thread that was woken still looks parked
+    private static final Set<String> OWN_LOCKS =
+            Set.of(Dispatcher.class.getName(), Waits.class.getName(), Monitor.class.getName());
 
     /** Whether a thread is in {@link Monitor#await}. */
     enum Join {
@@ -269,14 +272,29 @@ final class Branches {
     /**
      * Whether the thread computes, reads a socket, sleeps, or waits in the HTTP client of the JDK.
      */
-    private static boolean isBusy(Thread thread) {
+    static boolean isBusy(Thread thread) {
         Thread.State state = thread.getState();
         boolean isSleeping =
                 state == Thread.State.TIMED_WAITING && LockSupport.getBlocker(thread) == null;
         return state == Thread.State.RUNNABLE
                 || isSleeping
+                || waitsForClient(thread)
                 || Stream.of(thread.getStackTrace())
                         .anyMatch(frame -> "java.net.http".equals(frame.getModuleName()));
+    }
+
+    /**
+     * Whether the thread waits for a lock of the client itself, on its way to a call. Whoever looks
+     * for a stall holds such a lock, and must not take this thread for one that is stuck.
+     */
+    private static boolean waitsForClient(Thread thread) {
+        if (!isQueued(thread)) {
+            return false;
+        }
+        return Stream.of(thread.getStackTrace())
+                .filter(frame -> !"java.base".equals(frame.getModuleName()))
+                .limit(1)
+                .anyMatch(frame -> OWN_LOCKS.contains(frame.getClassName()));
     }
 
     /**

@@ -60,6 +60,20 @@ final class Habits {
         check(expected.equals(found), "expected " + expected + ", found " + found);
     }
 
+    /** A replay must wait for an item whose thread stands before a lock of the client. */
+    private static void lockOfTheClientIsNoStall() {
+        Monitor monitor = new Monitor(null);
+        Thread item = new Thread(() -> monitor.read(() -> true));
+        monitor.change(
+                () -> {
+                    item.start();
+                    while (item.getState() != Thread.State.WAITING) {
+                        Thread.yield();
+                    }
+                    check(Branches.isBusy(item), "the thread counts as stuck");
+                });
+    }
+
     public static void main(String[] arguments) throws IOException {
         try (Client client = Mq9.connect()) {
             if (arguments.length > 0) {
@@ -73,6 +87,7 @@ final class Habits {
                 return;
             }
             characters();
+            lockOfTheClientIsNoStall();
             numbers();
             headerBlock();
             Simulations.run();
