@@ -48,10 +48,7 @@ final class Envelope {
                 keys.stream()
                         .filter(key -> key.isOwn() && key.id.equals(keyId))
                         .findFirst()
-                        .orElseThrow(
-                                () ->
-                                        new Mq9Exception.NotSealed(
-                                                "it is for a key that this program does not have"));
+                        .orElseThrow(() -> new Mq9Exception.NotSealed(MissingKeys.NO_OWN_KEY));
         try {
             byte[] content = Hpke.open(own.encryption, INFO, NO_AAD, envelope);
             byte[] signed =
@@ -64,9 +61,7 @@ final class Envelope {
                             .filter(key -> Arrays.equals(key.publicBytes, publicBytes))
                             .findFirst()
                             .orElseThrow(
-                                    () ->
-                                            new Mq9Exception.NotSealed(
-                                                    "the key of its sender is not in the list of agents"));
+                                    () -> new Mq9Exception.NotSealed(MissingKeys.UNKNOWN_SENDER));
             if (!P256.verify(
                     sender.signing.getPublic(),
                     signedText(own, signed),

@@ -76,6 +76,15 @@ final class OpenCall {
     private <T> T inTurn(Function<OpenCall, T> body) {
         try {
             return body.apply(this);
+        } catch (Mq9Exception failure) {
+            String missingKey = MissingKeys.reasonOf(failure);
+            if (missingKey == null || call.kind.equals(Row.STEP) || call.hasError()) {
+                throw failure;
+            }
+            // The function could take this failure for the outcome of a signal or a subtask.
+            run.link.missingKey = missingKey;
+            run.becomeDurable();
+            return pauseForType(missingKey);
         } finally {
             if (dispatcher.hasOutcome(call)) {
                 awaitUntil(() -> isDelivered);

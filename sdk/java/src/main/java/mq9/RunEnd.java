@@ -150,7 +150,11 @@ final class RunEnd {
     }
 
     void pause(Mismatch mismatch) {
-
+        if (run.link.missingKey != null) { // a worker of the same version can have the key
+            release = MissingKeys.deferral(run.link.current, run.link.missingKey);
+            isPaused = true;
+            return;
+        }
         Connection.log(
                 "a task of " + run.link.address() + " is paused: " + mismatch.summary(), null);
         Map<String, String> fields = mismatch.pauseFields(run.link.isSealed());

@@ -105,9 +105,7 @@ final class Sealer {
     private Envelope.Content open(String label, byte[] envelope) {
         String[] parts = label.split(" ", 2);
         check(parts[0].equals(VERSION), "this client does not know its version");
-        check(
-                !keys.isEmpty(),
-                "it is encrypted, and this program has no key: set `key` or MQ9_KEY");
+        check(!keys.isEmpty(), MissingKeys.NO_KEYS);
         return Envelope.open(keys, parts.length == 2 ? parts[1] : "", envelope);
     }
 
@@ -203,12 +201,18 @@ final class Sealer {
                 : message.sealError;
     }
 
-    /** Makes a message a dead letter at once, because another delivery would not change it. */
+    /** Makes a message a dead letter at once, or lets its task wait for a missing key. */
     static void refuse(Message.Source source, Message message, String address, String reason) {
         String place = "message " + message.msgId() + " of " + Wire.publicAddress(address);
-        Connection.logFailure(place + " becomes a dead letter: NOT_SEALED: " + reason, null);
+        String text = "NOT_SEALED: " + reason;
+        AckOptions options = new AckOptions().outcome("dead");
+        if (MissingKeys.mustWait(message)) {
+            options = MissingKeys.deferral(message, text).release();
+        } else {
+            Connection.logFailure(place + " becomes a dead letter: " + text, null);
+        }
         try {
-            source.nack(message, new AckOptions().outcome("dead").reason("NOT_SEALED: " + reason));
+            source.nack(message, options.reason(text));
         } catch (Mq9Exception failure) {
             Connection.log(place + " is delivered again when its lease expires", failure);
         }

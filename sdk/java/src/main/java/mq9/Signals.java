@@ -20,7 +20,8 @@ import java.util.stream.Collectors;
 final class Signals {
     private static final long NO_SIGNAL = 0;
 
-    private record Signal(long number, Object value, long timeMs) {}
+    /** {@code missingKey} says why the worker cannot open the signal, or is null. */
+    private record Signal(long number, Object value, long timeMs, Mq9Exception missingKey) {}
 
     private final Run run;
     // The monitor protects the next fields.
@@ -91,6 +92,9 @@ final class Signals {
             readAll();
         }
         Signal signal = signal(opened.lastRow().ref);
+        if (signal.missingKey != null) {
+            throw signal.missingKey;
+        }
         try {
             return converted(signal, type);
         } catch (Mq9Exception.RequestError invalid) {
@@ -144,9 +148,14 @@ final class Signals {
     /** The number of the oldest signal that has arrived in time, and has the right type. */
     private synchronized long take(Wait wait, Type type) {
         NavigableMap<Long, Signal> signals = untaken(wait.signal);
+        Mq9Exception missingKey = null;
         for (Signal signal : signals.values()) {
             if (wait.untilMs != 0 && signal.timeMs > wait.untilMs) {
                 break;
+            }
+            if (signal.missingKey != null) { // it may be forged, so it holds up no later one
+                missingKey = signal.missingKey;
+                continue;
             }
             try {
                 converted(signal, type);
@@ -157,6 +166,9 @@ final class Signals {
                         "signal " + signal.number + " of a task is ignored: " + invalid.text(),
                         null);
             }
+        }
+        if (missingKey != null) {
+            throw missingKey;
         }
         return NO_SIGNAL;
     }
@@ -222,9 +234,8 @@ final class Signals {
             return;
         }
         last = number;
-        Fields content = run.link.isSealed() ? opened(item) : item;
-        if (content != null) {
-            Signal signal = new Signal(number, content.map().get("value"), item.number("time_ms"));
+        Signal signal = run.link.isSealed() ? opened(item) : signalOf(item, item, null);
+        if (signal != null) {
             byNumber.put(number, signal);
             if (!taken.contains(number)) {
                 untaken(item.text("name")).put(number, signal);
@@ -236,7 +247,7 @@ final class Signals {
      * Unseals a signal. Returns null if the caller has not sealed the signal under this name, or
      * the broker repeats it.
      */
-    private Fields opened(Fields item) {
+    private Signal opened(Fields item) {
         TaskLink link = run.link;
         Sealer.TaskSeal seal =
                 new Sealer.TaskSeal(link.current.head.to(), link.first.sealedId, link.first.sender);
@@ -245,8 +256,13 @@ final class Signals {
                     link.client.sealer.openValue(item.map().get("value"), "signal", seal);
             Fields content = Fields.of(opened.value());
             boolean hasName = content.text("name").equals(item.text("name"));
-            return hasName && envelopes.add(opened.head().id()) ? content : null;
+            return hasName && envelopes.add(opened.head().id())
+                    ? signalOf(item, content, null)
+                    : null;
         } catch (Mq9Exception refusal) {
+            if (MissingKeys.reasonOf(refusal) != null) {
+                return signalOf(item, item, refusal);
+            }
             Connection.log(
                     "signal "
                             + item.number("number")
@@ -255,6 +271,11 @@ final class Signals {
                     null);
             return null;
         }
+    }
+
+    private static Signal signalOf(Fields item, Fields content, Mq9Exception missingKey) {
+        Object value = content.map().get("value");
+        return new Signal(item.number("number"), value, item.number("time_ms"), missingKey);
     }
 
     private NavigableMap<Long, Signal> untaken(String name) {

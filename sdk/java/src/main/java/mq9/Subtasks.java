@@ -258,6 +258,9 @@ final class Subtasks {
             return new Found(result, start(run.waits.work(request), key, result, isNew), null);
         } catch (Mq9Exception.RequestError | Mq9Exception.CapacityError refusal) {
             link.throwIfStopped();
+            if (MissingKeys.reasonOf(refusal) != null) {
+                throw refusal;
+            }
             return new Found(result, null, refusal);
         }
     }

@@ -53,6 +53,9 @@ final class TaskLink {
     /** The input of the task. */
     volatile Message first;
 
+    /** Why the run has stopped, if the worker lacks a key. */
+    volatile String missingKey;
+
     /** The request that suspends the task is on its way, or has succeeded. */
     volatile boolean isHandingOver;
 

@@ -336,6 +336,13 @@ final class Workers {
                         reason)) { // another run would repeat the work, and get it again
             reason = new Mq9Exception.TaskFailed(reason.getMessage());
         }
+        String missingKey = MissingKeys.reasonOf(reason);
+        if (missingKey != null && task.link.hasTask()) {
+            consumer.nack(
+                    message,
+                    MissingKeys.deferral(message, missingKey).release().reason(missingKey));
+            return;
+        }
         if (reason instanceof Mq9Exception.NotSealed refusal && !task.isLoaded()) {
             consumer.refuse(message, refusal.reason);
             return;
