@@ -78,14 +78,12 @@ async def test_ack_names_the_lost_deliveries_after_a_move(
 ) -> None:
     for number in range(4):
         await client.send(BOX, str(number))
-    early = await client.fetch(BOX, group_name="g", num_msgs=2)
+    await client.fetch(BOX, group_name="g", num_msgs=1)
     await move(cluster)
-    late = await client.fetch(BOX, group_name="g", num_msgs=2)
-    assert [message.text for message in late] == ["0", "1"]  # the new leader delivers them again
-    await move(cluster)
+    # The new leader cannot exclude that message 2 had a lease too young to be stored.
     both = await client.fetch(BOX, group_name="g", num_msgs=1)
     with pytest.raises(mq9.DeliveryLost, match="message 2 "):
-        await client.ack(BOX, "g", [message.msg_id for message in early])
+        await client.ack(BOX, "g", [1, 2])
     assert [message.text for message in both] == ["0"]
     again = await client.fetch(BOX, group_name="g", num_msgs=4)
     assert [message.text for message in again] == ["1", "2", "3"]

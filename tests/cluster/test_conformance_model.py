@@ -181,6 +181,10 @@ class ClusterMachine(MailboxMachine):
 
     @rule()
     def restart(self) -> None:
+        # Whether a lease survives depends on its age, which the oracle does not know.
+        for name, group in self.oracle.groups.items():
+            if group.held:
+                self.ack(owner=0, group=name, msg_ids=list(group.held), mode="single")
         self.has_moved = True
         super().restart()
 

@@ -177,7 +177,7 @@ def test_lease_in_its_first_second(scene: Scene, kind: str, event: str, headers:
     assert not scene.has_returned(LEASE_S - 1)
 
 
-def test_ordinary_lease_keeps_its_order_and_ends_with_the_next_fetch(scene: Scene) -> None:
+def test_ordinary_lease_keeps_its_order_and_its_owner(scene: Scene) -> None:
     for priority in ("low", "normal", "urgent"):
         scene.rival.send("box", priority.encode(), priority=priority)
     worker = scene["c"].client()

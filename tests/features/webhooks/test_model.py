@@ -22,7 +22,7 @@ NOTICE_S = 1.5  # the broker notices within this time that work waits
 
 @dataclass
 class Model:
-    """One group. Workers have ordinary leases, which end with their connection, or with the leader."""
+    """One group. Workers have ordinary leases, which end with their connection."""
 
     waiting: int = 0
     leased: list[int] = field(default_factory=list)
@@ -84,7 +84,6 @@ class Run:
         elif action == "move":
             self.cluster.move(self.cluster.slot("box"), self.random.choice("abc"))
             reshape_at_random(self.cluster, self.random)
-            model.return_leased()
             model.called_s, model.pause_s, model.since_s = -inf, 0.0, inf
         elif action == "receiver":
             self.sender.outcome = self.random.choice((Outcome("", 204), FAILED))
