@@ -109,11 +109,11 @@ class Model:
 
     async def _await_ids(self, address: str, items: list[Item], first_id: int) -> None:
         """Learn the ids that the broker assigns later. Single messages cross no bound."""
-        await self.client.fetch(
-            address, deliver="from_id", from_id=first_id + len(items) - 1, max_wait_s=WAIT_S
-        )
         by_text = {item.text: item for item in items}
         for msg_id in range(first_id, first_id + len(items)):
+            await self.client.fetch(
+                address, deliver="from_id", from_id=msg_id, num_msgs=1, max_wait_s=WAIT_S
+            )
             fields = {"from_id": msg_id, "limit": 1, "encoding": "text"}
             reply = await self.client.command("MSG.QUERY", address, fields=fields)
             by_text.pop(reply["messages"][0]["payload"]).msg_id = msg_id

@@ -417,8 +417,8 @@ async def test_agent_lists(site: Site) -> None:
     for rows in (discovered, watched, site.printed("agent", "ls", "--limit=100")[0]["agents"]):
         assert sorted_field(rows, "name") == names
 
-    replies = [site.monitor.get(f"/agents?pageSize={PAGE}")]
+    replies = [site.monitor.get(f"/agents?tag=listed&pageSize={PAGE}")]
     while token := replies[-1].get("pageToken"):
-        replies.append(site.monitor.get(f"/agents?pageToken={token}"))
+        replies.append(site.monitor.get(f"/agents?tag=listed&pageToken={token}"))
     entries = [entry["metadata"] for reply in replies for entry in reply["items"]]
     assert sorted_field(entries, "mailbox") == names
