@@ -34,6 +34,11 @@ _JSON_NAMES: Final = frozenset(
         b"mqtt-user",
     )
 )
+# A sender has chosen these values, and readers compare them or use them in their own requests. An
+# encoded one would name another key, tag or subject.
+_IDENTIFIER_NAMES: Final = frozenset(
+    (b"mq9-fair-key", b"mq9-key", b"mq9-msg-id", b"mq9-reply", b"mq9-tags")
+)
 _NATS_NAMES: Final = frozenset(
     f"Nats-{name}".lower().encode() for name in (*OF_PLACES, SOURCE, "Scheduler")
 )
@@ -46,16 +51,19 @@ _NOT_ASCII: Final = re.compile(r"[^\x00-\x7f]+")
 def ascii_header(block: bytes, language: str) -> bytes:
     """Return the block for a NATS client with this `lang`.
 
-    An application header of another NATS client passes unchanged, as it does in nats-server,
-    unless the reader would fail on it.
+    Identifiers, and the application headers of other NATS clients, pass unchanged as they do in
+    nats-server, unless the reader would fail on them.
     """
-    encodes_all = language == _STRICT_LANGUAGE or _is_from_other_protocol(block) is not None
+    is_strict = language == _STRICT_LANGUAGE
+    is_converted = _is_from_other_protocol(block) is not None
     first, *others = block.split(b"\r\n")
     if not first.isascii() and (status := _STATUS.fullmatch(first)):
         first = status[1] + _encoded_word(status[2])
     encoded = [first]
     for line in others:
-        needs_encoding = not line.isascii() and (encodes_all or _is_of_broker(line))
+        needs_encoding = not line.isascii() and (
+            is_strict or _is_of_broker(line, is_converted=is_converted)
+        )
         encoded.append(_ascii_line(line) if needs_encoding else line)
     return b"\r\n".join(encoded)
 
@@ -65,11 +73,13 @@ def without_marks(block: bytes) -> bytes:
     return _MARKED.sub(rb"\1 ", block) if CONVERTED_SPACE in block else block
 
 
-def _is_of_broker(line: bytes) -> bool:
-    """Whether the broker defines this header, or has converted it from another form."""
+def _is_of_broker(line: bytes, *, is_converted: bool) -> bool:
+    """Whether the broker defines or has converted this header, and it is no identifier."""
     name, _, text = line.partition(b":")
     name = name.strip().lower()
-    return name.startswith(b"mq9-") or name in _NATS_NAMES or text.startswith(CONVERTED_SPACE)
+    if name in _IDENTIFIER_NAMES or name in _NATS_NAMES:
+        return False
+    return is_converted or name.startswith(b"mq9-") or text.startswith(CONVERTED_SPACE)
 
 
 def _ascii_line(line: bytes) -> bytes:

@@ -89,7 +89,7 @@ def test_each_client_gets_the_encoding_that_it_reads(listener: Listener, path: s
     sent = {"mq9-key": WORD, "mq9-tags": f"a,{WORD}", "note": TEXT}
     send(listener, "x", sent)
     assert header_dict(last_header(own_client(listener), path)).items() >= sent.items()
-    for language, unchanged in (("java", set()), ("go", {"note"})):
+    for language, unchanged in (("java", set()), ("go", set(sent))):
         read = header_dict(last_header(listener.connect(lang=language), path))
         assert {name for name, value in read.items() if not value.isascii()} == unchanged
         assert {name: decoded(read[name]) for name in sent} == sent
@@ -108,7 +108,7 @@ def test_core_message_changes_only_for_java(listener: Listener, times: int) -> N
 
 @pytest.mark.parametrize("times", [1, 20])
 def test_messages_of_a_stream_are_encoded(listener: Listener, times: int) -> None:
-    client = listener.connect()
+    client = listener.connect(lang="java")
     stream = {"name": WORD, "subjects": ["s.*"], "allow_direct": True}
     assert "error" not in client.request(f"$JS.API.STREAM.CREATE.{WORD}", stream)
     from_mqtt = header_block({"mqtt-qos": "1", "note": TEXT})
@@ -121,6 +121,13 @@ def test_messages_of_a_stream_are_encoded(listener: Listener, times: int) -> Non
     blocks = [each.header for each in client.take()]
     assert b"".join(blocks).isascii()
     assert [decoded(header_dict(each)["note"]) for each in blocks] == [TEXT] * 2 * times
+
+
+def test_converted_message_keeps_its_subject() -> None:
+    block = header_block({"mqtt-qos": "1", "note": TEXT, "Nats-Subject": WORD})
+    read = header_dict(ascii_header(block, "python3"))
+    assert read["Nats-Subject"] == WORD
+    assert read["note"].isascii()
 
 
 def test_status_keeps_its_code() -> None:

@@ -88,11 +88,12 @@ def test_client_reads_the_headers_of_the_broker(program: Program, start_server: 
     command += ["$mq9.AI.MAILBOX.MSG.box.*", "", str(len(PAYLOADS))]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 0, done.stderr
-    assert done.stdout.isascii()
 
     read: dict[tuple[str, str], list[str]] = defaultdict(list)
     for line in done.stdout.splitlines():
         payload, name, value = line.split("\t")
+        is_unchanged = name in (*OPTIONS, "Nats-Subject") and program.name != "jnats"
+        assert value.isascii() != is_unchanged, line
         read[payload, name].append(decoded(value))
     on_each_path = [TEXT] * 3
     contexts = map(json.loads, read["context", "mq9-context"])
