@@ -69,6 +69,7 @@ import msgspec
 
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.holdings import holds
+from broker_node.base.timers import RUN_MAX
 from broker_node.mailbox.model import ConnectionId, Mailbox
 from broker_node.mailbox.reading.attempts import (
     definition_for,
@@ -274,18 +275,21 @@ class Leases:
         """Whether the time limit of the latest attempt has passed."""
         return 0 < end_of_attempt_ms(group, msg_id) <= self.mailboxes.clock.wall_ms()
 
-    def _store_due(self) -> None:
-        """Store the leases that have existed for STORE_AFTER_S."""
+    def _store_due(self) -> int:
+        """Store leases that have existed for STORE_AFTER_S. Return the work, for the timers."""
+        rows = 0
         now_s = self.mailboxes.clock.monotonic_s()
         # Use the same sum as the timer does, so that rounding cannot make a due lease look early.
-        while self._unstored and self._unstored[0][0] + STORE_AFTER_S <= now_s:
+        while rows < RUN_MAX and self._unstored and self._unstored[0][0] + STORE_AFTER_S <= now_s:
             _, mailbox, group, lease = self._unstored[0]
+            rows += lease.held
             self._store_oldest()
             if lease.held and not lease.is_sent and self._holders is not None:
                 # Its commit is slow, so it gets its tenure in a later round.
                 self._unstored.append((now_s, mailbox, group, lease))
         if self._unstored:
             self.mailboxes.timers.at(self._unstored[0][0] + STORE_AFTER_S, self._store_due)
+        return rows
 
     def _store_oldest(self) -> None:
         """Store the oldest unstored lease, and give it the timer that `begin` has left out."""
