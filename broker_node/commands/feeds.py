@@ -48,6 +48,9 @@ class FeedFetch(msgspec.Struct, omit_defaults=True):
     # acknowledgement.
     room: int = 0
     mailbox_id: int = 0  # A later mailbox with the same address counts as missing.
+    # A random key, which stays the same when a failed request is repeated. The next leader then
+    # ends the lease whose reply was lost; see repeated_fetches.py. Earlier releases ignore it.
+    request: bytes = b""
 
 
 class FeedRequest(Request):
@@ -78,6 +81,7 @@ def fetch_for_feed(request: Request) -> None:
         wait_ms=int(body.waits),
         lease_ms=ACK_WAIT_MS_MAX,
         keep_leases=True,
+        request=body.request,
         tiers=body.tiers,
         on_leased=partial(log_lease, request),
         account=request.account.name,

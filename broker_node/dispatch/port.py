@@ -77,6 +77,7 @@ class _Status(msgspec.Struct, gc=False):
 
 _EMPTY_QUERY: Final = b'{"from_id":%d,"limit":1}' % (1 << 63)  # a QUERY that finds nothing
 _RELEASE_RETRY_S: Final = 1.0
+_REQUEST_KEY_BYTES: Final = 16  # as long as the keys of repeated_fetches.py
 _sent_decoder: Final = msgspec.json.Decoder(Sent)
 _status_decoder: Final = msgspec.json.Decoder(_Status)
 _messages_decoder: Final = msgspec.msgpack.Decoder(list[Fetched])
@@ -409,6 +410,7 @@ class MailboxReader:
     __slots__ = (
         "_address",
         "_broker",
+        "_failed_request",
         "_group",
         "_has_fetched",
         "_is_own",
@@ -428,15 +430,19 @@ class MailboxReader:
         self._owner_hash: bytes | None = None
         # Messages whose release has failed. Without a retry, they could stay leased for a day.
         self._unreleased: list[int] = []
+        # The key of a FETCH that has failed, and may have leased messages nevertheless.
+        self._failed_request = b""
 
     def fetch(self, params: FeedFetch, done: Result[list[Fetched]]) -> None:
         """Fetch the next messages, and pass them or an error to `done`."""
         if self._unreleased:
             self._release_again()
         params.group = self._group
+        params.request = self._failed_request or secrets.token_bytes(_REQUEST_KEY_BYTES)
+        self._failed_request = b""
         # A partition on this broker puts its messages here, which saves encoding them.
         found: list[Fetched] = []
-        reply_to = self._port.expect(partial(self._on_fetched, found, done))
+        reply_to = self._port.expect(partial(self._on_fetched, params.request, found, done))
         route = self._broker.route(FEED_FETCH + self._address)
         request = FeedRequest(
             self._broker, self._port, route, reply_to, b"", msgspec.json.encode(params)
@@ -450,9 +456,15 @@ class MailboxReader:
         self._broker.process(request)
 
     def _on_fetched(
-        self, found: list[Fetched], done: Result[list[Fetched]], header: bytes, payload: bytes
+        self,
+        request_key: bytes,
+        found: list[Fetched],
+        done: Result[list[Fetched]],
+        header: bytes,
+        payload: bytes,
     ) -> None:
         if header != FOUND:
+            self._failed_request = self._failed_request or request_key
             done(failure_in(payload) or error("INTERNAL"))
             return
         # Another broker sends the messages in the payload.

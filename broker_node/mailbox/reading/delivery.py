@@ -98,7 +98,7 @@ class StoredDelivery(msgspec.Struct, array_like=True):
         """Whether the row would be bare without its ordinary lease."""
         if self.tenure is None:
             return False
-        return msgspec.structs.replace(self, tenure=None, index=0).is_bare
+        return msgspec.structs.replace(self, tenure=None, index=0, request=b"").is_bare
 
 
 class WorkerVersion(NamedTuple):

@@ -141,7 +141,9 @@ class HandOver:
             # A group with `reader` needs no rows: its only reader gets the messages again, in
             # order, and recognizes them.
             lease.request = lease.request or request_key(lease.reply_to)
-            duration_s = LEASE_S_MAX if _is_of_feed(lease) else left_s
+            # An inherited lease may be that of a feed too. Its tenure keeps the later end.
+            may_be_of_feed = _is_of_feed(lease) or lease.is_inherited
+            duration_s = min(left_s, LEASE_S_MAX) if may_be_of_feed else left_s
             until_ms = now_ms + round(duration_s * 1000)
             if lease.lasting is None or lease.lasting.until_ms < until_ms - _SAME_END_MS:
                 lease.lasting = StoredLease(until_ms, held[0].msg_id)

@@ -231,7 +231,19 @@ class Feed:
     def on_refused(self, msg_id: int, outcome: Outcome, reason: str) -> None:
         """Report to the consumer group that the client does not take a message."""
         if self._end_delivery(msg_id):
-            self._reader.report([msg_id], outcome=outcome, reason=reason)
+            self._refuse(msg_id, outcome, reason, _RETRY_S)
+
+    def _refuse(self, msg_id: int, outcome: Outcome, reason: str, pause_s: float) -> None:
+        """Repeat the report until a leader has it, because the lease outlives a leader."""
+
+        def on_reported(failure: Mq9Error | None) -> None:
+            if failure is not None and failure.retryable:
+                repeat = partial(self._refuse, msg_id, outcome, reason, longer(pause_s))
+                self._broker.hooks.call_later(pause_s, repeat)
+
+        is_delivered_again = msg_id in self._unconfirmed
+        if self._caller.presence.is_connected and not is_delivered_again:
+            self._reader.report([msg_id], on_reported, outcome=outcome, reason=reason)
 
     def _end_delivery(self, msg_id: int) -> bool:
         """Forget an unconfirmed message, and return whether a consumer group must be told."""

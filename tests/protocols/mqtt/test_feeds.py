@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from broker_node.mailbox.reading.hand_over import LEASE_S_MAX
 from broker_node.protocols.mqtt.sessions.session_rows import address_of
 from broker_node.protocols.mqtt.wire.packets import Publish, Reason
 from mq9.access.policy import ANONYMOUS
@@ -467,3 +468,55 @@ def test_idle_devices_send_no_requests_and_leave_the_places(site: FeedCluster) -
     assert site.waiting(site.box) == WAITERS_PER_MAILBOX_MAX + count // 2
     site.agent.send(site.box, b"to all")
     assert all(device.drain() == [b"to all"] for device in devices)
+
+
+def shared_worker(site: FeedCluster, name: str = "device") -> SimulatedDevice:
+    return site.device(f"$share/g/$mq9/{site.box}", name=name, **CLEAN)
+
+
+@pytest.mark.parametrize("leaderless_s", [0, FORWARD_WAIT_S + 1])
+def test_message_whose_reply_is_lost_with_the_leader_arrives(
+    site: FeedCluster, leaderless_s: float
+) -> None:
+    worker = shared_worker(site)
+    site.agent.send(site.box, b"received")
+    assert len(worker.take()) == 1
+    site.network.hold("a", "b")
+    site.agent.send(site.box, b"lost")
+    site.advance(2)
+    site.remove_leader(site.slot(site.box))
+    site.network.connect("a", "b")
+    site.advance(leaderless_s)
+    site.elect(site.slot(site.box), "a")
+    site.advance(5)
+    assert [each.payload for each in worker.take()] == [b"lost"]
+    assert site["a"].broker.counters.fetched_messages == 1, "the first lease continues"
+
+
+def test_message_that_is_refused_without_a_leader_returns(site: FeedCluster) -> None:
+    worker = shared_worker(site)
+    site.agent.send(site.box, b"work")
+    [message] = worker.take()
+    site.remove_leader(site.slot(site.box))
+    worker.ack(message, reason=Reason.PACKET_TOO_LARGE)
+    site.advance(FORWARD_WAIT_S + 1)
+    site.elect(site.slot(site.box), "b")
+    site.advance(10)
+    assert worker.drain() == [b"work"]
+
+
+def test_work_of_a_dead_worker_returns_after_a_second_hand_over(site: FeedCluster) -> None:
+    worker, slot = shared_worker(site), site.slot(site.box)
+    site.agent.send(site.box, b"work")
+    assert len(worker.take()) == 1
+    site.move(slot, "a")
+    site.advance(2)
+    partition = site["a"].partition(slot)
+    assert partition is not None
+    partition.stage_hand_over()
+    site.remove_leader(slot)
+    worker.close()
+    site.elect(slot, "b")
+    successor = shared_worker(site, "successor")
+    site.advance(LEASE_S_MAX + 1)
+    assert successor.drain() == [b"work"]
