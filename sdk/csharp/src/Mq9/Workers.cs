@@ -304,8 +304,15 @@ internal sealed class Workers(Consumer consumer, WorkFunction function) : IWorkp
         );
         var isSealed = message.Head is not null;
         var traceback = isSealed || task.Id.Length == 0 ? null : Wire.Traceback(failure);
+        var missingKey = task.Link.MissingKey ?? Sealing.MissingKeys.ReasonOf(failure);
         switch (failure)
         {
+            case var _ when missingKey is not null && task.Link.HasTask:
+                var waiting = task.Link.Client.Sealer.WaitForKey(message, missingKey);
+                await source
+                    .GiveBackAsync(message, waiting, CancellationToken.None)
+                    .ConfigureAwait(false);
+                break;
             case Mq9Exception { Code: "NOT_SEALED" } refusal when !task.IsLoaded:
                 await consumer.RefuseAsync(message, refusal.Text).ConfigureAwait(false);
                 break;

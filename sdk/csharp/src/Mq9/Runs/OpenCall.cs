@@ -271,6 +271,14 @@ internal sealed class OpenCall(Run run, Call call, Task result, CancellationToke
             run.Ending.OnThrown(failure, [call]);
             throw;
         }
+        catch (Mq9Exception failure)
+            when (call.Kind != Kind.Step && Sealing.MissingKeys.ReasonOf(failure) is { } reason)
+        {
+            // The function could take this failure for the outcome of a signal or a subtask.
+            run.Link.MissingKey = reason;
+            run.BecomeDurable();
+            return await PauseForTypeAsync<T>(reason).ConfigureAwait(false);
+        }
         finally
         {
             await UntilAsync(() => IsDelivered || !HasOutcome).ConfigureAwait(false);

@@ -88,6 +88,11 @@ internal sealed class RunEnd(Run run)
     public async Task PauseAsync(MismatchException mismatch)
     {
         var link = run.Link;
+        if (link.MissingKey is not null) // a worker of the same version can have the key
+        {
+            (Release, IsPaused) = (new(), true);
+            return;
+        }
         link.Client.Log.Error($"a task of {link.Address} is paused: {mismatch.Message}");
         var fields = new JsonObject
         {

@@ -319,6 +319,10 @@ internal sealed class Subtasks(Run run)
         catch (Mq9Exception refusal)
             when (refusal is RequestException or CapacityException && !run.Waits.IsOver)
         {
+            if (MissingKeys.ReasonOf(refusal) is not null)
+            {
+                throw;
+            }
             return new(result, Task: null, refusal);
         }
     }

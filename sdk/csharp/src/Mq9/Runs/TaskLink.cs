@@ -105,6 +105,9 @@ internal sealed class TaskLink(IWorkplace place, Message message)
     /// <summary>The function has ended.</summary>
     public bool HasEnded { get; set; }
 
+    /// <summary>Why the run has stopped, if the worker lacks a key.</summary>
+    public string? MissingKey { get; set; }
+
     public CancellationToken Stopping => _stop.Token;
 
     public bool HasTask => Current.TaskId.Length > 0;

@@ -16,6 +16,7 @@ internal sealed class TaskSignals(Run run)
     private readonly Dictionary<string, SortedSet<long>> _untaken = []; // their numbers, by name
     private readonly HashSet<long> _taken = [.. ReadRows(run).Select(row => row.Ref)];
     private readonly HashSet<string> _envelopes = [];
+    private readonly Dictionary<long, Mq9Exception> _missingKeys = []; // of unopened signals
     private long _last; // the number of the newest signal
 
     private long Last => Volatile.Read(ref _last);
@@ -86,7 +87,9 @@ internal sealed class TaskSignals(Run run)
     {
         lock (_gate)
         {
-            return _byNumber[number];
+            return _missingKeys.TryGetValue(number, out var missingKey)
+                ? throw missingKey
+                : _byNumber[number];
         }
     }
 
@@ -173,7 +176,11 @@ internal sealed class TaskSignals(Run run)
         {
             var inTime = Untaken(name)
                 .TakeWhile(each => dueMs == 0 || _byNumber[each].TimeMs <= dueMs);
-            var number = inTime.FirstOrDefault(each => Fits<T>(_byNumber[each]), NoSignal);
+            // A signal without its key may be forged, so it comes last. Find throws for it.
+            var number = inTime
+                .Where(each => !_missingKeys.ContainsKey(each) && Fits<T>(_byNumber[each]))
+                .Concat(inTime.Where(_missingKeys.ContainsKey))
+                .FirstOrDefault(NoSignal);
             Untaken(name).Remove(number);
             _taken.Add(number);
             return number;
@@ -302,6 +309,11 @@ internal sealed class TaskSignals(Run run)
                     Value = content?.Value,
                 }
                 : null;
+        }
+        catch (Mq9Exception refusal) when (Sealing.MissingKeys.ReasonOf(refusal) is not null)
+        {
+            _missingKeys[signal.Number] = refusal;
+            return signal;
         }
         catch (Mq9Exception refusal)
         {

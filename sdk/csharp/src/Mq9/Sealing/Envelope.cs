@@ -116,7 +116,7 @@ internal static class Envelope
     {
         var own =
             keys.Own.FirstOrDefault(each => each.Id == keyId)
-            ?? throw Errors.NotSealed("it is for a key that this program does not have");
+            ?? throw Errors.NotSealed(MissingKeys.NoOwnKey);
         if (
             Hpke.Open(own.Decrypting!, own.Point, Info, [], envelope)
             is not { Length: >= HeadStart } content
@@ -127,7 +127,7 @@ internal static class Envelope
         var sender =
             keys.Known.FirstOrDefault(each =>
                 content.AsSpan(SignatureBytes).StartsWith(each.Public)
-            ) ?? throw Errors.NotSealed("the key of its sender is not in the list of agents");
+            ) ?? throw Errors.NotSealed(MissingKeys.UnknownSender);
         if (
             !sender.HasSigned(
                 SignedText(own, content.AsSpan(SignatureBytes)),

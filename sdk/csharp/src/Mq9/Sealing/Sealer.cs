@@ -61,9 +61,25 @@ internal sealed class Sealer(ConnectOptions options, Log log)
         Wire.Optional(message.SealError)
         ?? (sealedOnly && message.Head is null ? "this reader accepts only sealed messages" : null);
 
-    /// <summary>Logs that a message becomes a dead letter, and returns the options of its ACK.</summary>
+    /// <summary>Logs that a task waits for a key, and returns the ACK that releases it.</summary>
+    public AckOptions WaitForKey(Message message, string reason)
+    {
+        log.Error($"message {message.MsgId} waits for a worker with its keys: {reason}");
+        return new()
+        {
+            Outcome = Outcome.Release,
+            Delay = MissingKeys.Delay(message),
+            Reason = reason,
+        };
+    }
+
+    /// <summary>Logs that a message is refused, and returns the options of its ACK.</summary>
     public AckOptions Refuse(Message message, string address, string reason)
     {
+        if (MissingKeys.MustWait(message))
+        {
+            return WaitForKey(message, $"NOT_SEALED: {reason}");
+        }
         log.Error(
             $"message {message.MsgId} of {address} becomes a dead letter: NOT_SEALED: {reason}"
         );
@@ -228,7 +244,7 @@ internal sealed class Sealer(ConnectOptions options, Log log)
         );
         Check(
             _keys.Own.Length > 0,
-            "it is encrypted, and this program has no key: set ConnectOptions.Key or MQ9_KEY"
+            MissingKeys.NoKeys
         );
         return Envelope.Open(_keys, label[Version.Length..], envelope);
     }
