@@ -376,3 +376,15 @@ func TestLateTimerMakesNoErrorFinal(t *testing.T) {
 		t.Fatal("the task gets no further attempt:", outcome, err)
 	}
 }
+
+// The card must not be charged again only because its error reads like the end of a later one.
+func TestRetryLaterNamesNoPartOfALaterError(t *testing.T) {
+	card := &durableCall{err: errors.New("timeout")}
+	stock := &durableCall{err: errors.New("stock: timeout")}
+	failed := []*durableCall{card, stock}
+	causes := causesOf(errors.Join(stock.err, &RetryLater{}), failed)
+	named := namedCauses(callSet(causes), failed)
+	if len(named) != 1 || named[0] != &stock.runCall {
+		t.Fatal("expected only the error of the stock, got", len(named))
+	}
+}

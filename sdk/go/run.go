@@ -362,15 +362,19 @@ func (r *taskRun) onFailed(err error) error {
 	return err
 }
 
-// namedCauses returns the causes that a RetryLater names. Of errors with the same text, it names
-// only the latest, because an earlier one can have a fallback that has succeeded.
+// namedCauses returns the causes that a RetryLater names. It does not name an error whose text is
+// part of a later cause's, because the earlier one can have a fallback that has succeeded.
 func namedCauses(isCause map[*runCall]bool, failed []*durableCall) (named []*runCall) {
-	isTaken := map[string]bool{}
+	var laterTexts []string
 	for _, call := range slices.Backward(failed) {
 		text := errorText(orDefault(call.causedBy, call.err))
-		if isCause[&call.runCall] && !isTaken[text] {
-			named = append(named, &call.runCall)
-			isTaken[text] = !call.isDecision // a fan-out passes on the error of its item
+		hasText := func(later string) bool { return strings.Contains(later, text) }
+		if !isCause[&call.runCall] || slices.ContainsFunc(laterTexts, hasText) {
+			continue
+		}
+		named = append(named, &call.runCall)
+		if !call.isDecision { // a fan-out passes on the error of its item
+			laterTexts = append(laterTexts, text)
 		}
 	}
 	return named
