@@ -163,6 +163,21 @@ async def test_delay_without_progress_reports_the_kept_error(outages, attempts, 
     assert ["does not repeat step 'card'" in each for each in notices] == [True] * count
 
 
+async def test_delay_for_a_final_error_gets_a_notice():
+    shop, delays_s = Shop(card=1), [1, 1]
+
+    async def function(_, task):
+        try:
+            await shop.step(task, "card", attempts=1)
+        except mq9.TaskFailed as failure:
+            await shop.step(task, "mail")
+            if delays_s:
+                raise mq9.RetryLater(delays_s.pop()) from failure
+
+    (notice,) = (await simulate_crashes(function)).notices
+    assert "does not repeat step 'card', because its TaskFailed is final" in notice
+
+
 @pytest.mark.slow
 async def test_clean_up_of_a_canceled_item_gets_a_notice():
     shop = Shop(lock=1)

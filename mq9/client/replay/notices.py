@@ -66,10 +66,24 @@ def kept_error_notice(
         if _has_repeatable_error(call) and call not in again:
             text = (
                 f"RetryLater does not repeat {call.kind} {call.name!r}, because a later call has "
-                "succeeded: to repeat it, write `raise RetryLater(...) from error`"
+                "succeeded: unless that was its fallback, write `raise RetryLater(...) from error` "
+                "with the error of this call"
             )
             return Notice(call.name, KEPT_ERROR, text)
-    return None
+    return _final_error_notice([each for each in own_calls if each in again and has_error(each)])
+
+
+def _final_error_notice(failed: Sequence[Call]) -> Notice | None:
+    """Report the last step that `RetryLater` asks for in vain, if all these errors are final."""
+    steps = [each for each in failed if each.kind == STEP and not each.is_decision]
+    if not steps or any(map(_has_repeatable_error, failed)):
+        return None
+    name = steps[-1].name
+    text = (
+        f"RetryLater does not repeat step {name!r}, because its TaskFailed is final: to repeat "
+        "it, raise RetryLater inside the step, or give it more `attempts`"
+    )
+    return Notice(name, KEPT_ERROR, text)
 
 
 def refusal_notice(name: str, *, is_false: bool, remedy: str) -> Notice:
