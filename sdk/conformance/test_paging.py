@@ -88,11 +88,12 @@ class SparseMailbox:
 
     def __init__(self, *, has_cursors: bool) -> None:
         self._has_cursors = has_cursors
+        self.info_id = 3  # The messages after this id arrive after the reply to an INFO.
 
     def answer(self, request: dict[str, Any]) -> dict[str, Any]:
         body = request["body"]
-        if "MAILBOX.INFO" in request["subject"]:  # All later messages arrive after this reply.
-            return {"error": "", "mail_address": "box", "last_msg_id": 3}
+        if "MAILBOX.INFO" in request["subject"]:
+            return {"error": "", "mail_address": "box", "last_msg_id": self.info_id}
         assert body["tags"] == ["rare"]
         has_time = body.get("since") or body.get("from_time")
         first_id = max(body.get("from_id", 1), 2 if has_time else 1)
@@ -127,7 +128,8 @@ async def test_equal_times_and_empty_pages(
     sdk: Driver, nats_server: NatsServer, broker: ScriptedBroker, has_cursors: bool
 ) -> None:
     """K12, K23: each start position gives all later messages, also with a broker of 0.8."""
-    broker.answer = SparseMailbox(has_cursors=has_cursors).answer
+    mailbox = SparseMailbox(has_cursors=has_cursors)
+    broker.answer = mailbox.answer
     client = await sdk.connect(nats_server.url)
     ids = list(SparseMailbox.IDS)
     starts: list[tuple[dict[str, Any], list[int]]] = [
@@ -142,10 +144,23 @@ async def test_equal_times_and_empty_pages(
         await loop.leave()
         assert ids_of(seen) == expected, start
         assert {message.task for message in seen} == {"box/t1"}
+    mailbox.info_id = ids[-1]
     assert await rest_of(await client.query_all("box", tags=["rare"])) == ids
     assert await rest_of(await client.query_all("box", tags=["rare"], since=TIME_MS)) == ids[1:]
     if has_cursors:
         assert ids_of(await client.query("box", tags=["rare"])) == ids
+
+
+async def test_python_loop_ends_on_a_busy_older_broker(
+    nats_server: NatsServer, broker: ScriptedBroker
+) -> None:
+    """K23: the CLI reads with this loop, so new messages must not keep it running."""
+    mailbox = SparseMailbox(has_cursors=False)
+    mailbox.info_id = 7
+    broker.answer = mailbox.answer
+    async with mq9.connect(nats_server.url) as client:
+        messages = [each async for each in client.query_all("box", tags=["rare"])]
+    assert ids_of(messages) == list(range(1, 8))
 
 
 async def test_watch_keeps_a_message_that_is_deleted_meanwhile(

@@ -46,3 +46,9 @@ async def test_urgent_first_with_tags(client: mq9.Client, box: mq9.Mailbox) -> N
         await client.send(box, b"", priority=priority, tags=["a"])
     messages = client.watch(box, urgent_first=True, tags=iter(["a"]))
     assert [(await anext(messages)).msg_id for _ in range(2)] == [3, 2]
+
+
+async def test_watch_from_an_id_with_an_empty_deliver(client: mq9.Client, box: mq9.Mailbox) -> None:
+    for _ in range(2):
+        await client.send(box, b"")
+    assert (await anext(client.watch(box, deliver="", from_id=2))).msg_id == 2

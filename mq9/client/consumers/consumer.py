@@ -51,7 +51,7 @@ from mq9.client.data.message import Message
 from mq9.client.data.missing_keys import refusing_ack
 from mq9.client.data.sealing import refusal
 from mq9.client.data.times import Moment
-from mq9.client.data.wire import FetchOptions, check_options, tags_field
+from mq9.client.data.wire import FetchOptions, check_options, listed_tags, tags_field
 from mq9.client.requests.channel import Batch
 from mq9.client.requests.commands import CommandClient
 from mq9.client.runtime.background import Signal, call_on, run_on
@@ -257,7 +257,7 @@ class Consumer:
             self._concurrency,
             self._on_pushed,
         )
-        tags = self._fetch_options["tags"] = list(self._options.get("tags") or ())
+        tags = self._fetch_options["tags"] = listed_tags(self._options.get("tags"))
         self._window.tags = tags_field(tags, are_fixed=self._options.get("fixed_tags", False))
         self._program = asyncio.get_running_loop()
         self.is_running = True
@@ -619,8 +619,8 @@ class Consumer:
 
     async def _has_unread(self) -> bool:
         """Return whether a limit of the mailbox holds back messages for this group."""
-        if self._options.get("tags"):
-            return False  # The broker does not count unread messages by tags.
+        if self._options.get("tags") and not self._options.get("fixed_tags"):
+            return False  # The lag of the group also counts the messages with other tags.
         try:
             info = await self._client.mailbox_info(self.mail_address)
         except Forbidden:

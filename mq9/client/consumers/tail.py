@@ -16,7 +16,7 @@ from operator import attrgetter
 from typing import Final
 
 from mq9.client.data.message import Message, Priority
-from mq9.client.data.wire import StartOptions
+from mq9.client.data.wire import StartOptions, listed_tags
 from mq9.client.requests.commands import CommandClient
 from mq9.client.requests.queries import Query, QueryPages
 from mq9.client.transport.retry import Closed, backoff_s
@@ -53,17 +53,26 @@ async def watch(
             yield message
 
 
+def _deliver_of(start: StartOptions) -> str:
+    """Return the kind of the start. If it is empty, it follows from the others, as in a FETCH."""
+    if deliver := start.get("deliver", "earliest"):
+        return deliver
+    if start.get("from_id") is not None:
+        return "from_id"
+    return "latest" if start.get("from_time") is None else "from_time"
+
+
 class Tail:
     """A position in a mailbox. `start` selects the first position."""
 
     def __init__(self, client: CommandClient, mail_address: str, start: StartOptions) -> None:
         self._client = client
         self._address = mail_address
-        self._start = StartOptions(**{"deliver": "earliest", **start})
-        self._tags = self._start["tags"] = list(start.get("tags") or ()) or None
+        self._start = StartOptions(**{**start, "deliver": _deliver_of(start)})
+        self._tags = self._start["tags"] = listed_tags(start.get("tags")) or None
         self._pages = self._pages_from_start()
         self._is_behind = False  # The last page has ended before the end of the mailbox.
-        self.has_position = start.get("deliver") != "latest"
+        self.has_position = self._start["deliver"] != "latest"
         self._next_check_s = 0.0  # see `_report_removed`
 
     async def read(self, max_wait_s: float) -> list[Message]:

@@ -379,7 +379,7 @@ def send_headers(options: SendOptions, msg_id: str = "") -> dict[str, str]:
         if duration:
             headers[name] = _seconds(name, duration)
     if tags := options.get("tags"):
-        headers["mq9-tags"] = ",".join([tags] if isinstance(tags, str) else tags)
+        headers["mq9-tags"] = ",".join(listed_tags(tags))
     if session := options.get("session"):
         headers["mq9-session"] = session
     if context_bytes := options.get("context"):
@@ -508,9 +508,16 @@ def _seconds(name: str, value: object) -> str:
 TagsField = list[str] | dict[str, list[str]] | None
 
 
+def listed_tags(tags: Iterable[str] | None) -> list[str]:
+    """Return tags as a list. A string has one tag, or several with commas between them."""
+    if not tags:
+        return []
+    return tags.split(",") if isinstance(tags, str) else list(tags)
+
+
 def tags_field(tags: Iterable[str] | None, *, are_fixed: bool) -> TagsField:
     """Return `tags` of a FETCH."""
-    listed = list(tags or ())
+    listed = listed_tags(tags)
     return {"fixed": listed} if are_fixed else listed or None
 
 

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypedDict
 import msgspec
 
 from mq9.client.data.message import Message
-from mq9.client.data.wire import check_options, json_body, json_messages
+from mq9.client.data.wire import check_options, json_body, json_messages, listed_tags
 from mq9.client.requests.agent_addresses import finds_agent
-from mq9.errors import error
+from mq9.errors import RequestError, error
 from mq9.limits import QUERY_MESSAGES_DEFAULT, QUERY_MESSAGES_MAX
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ class Query(NamedTuple):
             key=options.get("key"),
             limit=options.get("limit"),
             since=options.get("since"),
-            tags=list(options.get("tags") or ()) or None,
+            tags=listed_tags(options.get("tags")) or None,
             from_id=options.get("from_id"),
         )
 
@@ -100,6 +100,8 @@ async def all_messages(
                 return
             pages.skip_empty_page()
         messages = await pages.read()
+        if messages and end_id is None:  # A busy mailbox might never give an empty page.
+            end_id = await pages.newest_id()
 
 
 class QueryPages:
@@ -135,6 +137,14 @@ class QueryPages:
             self.from_id = messages[-1].msg_id + 1
         self.is_stalled = self.from_id == first_id
         return messages
+
+    async def newest_id(self) -> int | None:
+        """Ask an older broker for the id that its pages lack. Returns None if it refuses."""
+        try:
+            info = await self._client.mailbox_info(self._address, timeout_s=self._timeout_s)
+        except RequestError:
+            return None
+        return info.last_msg_id
 
     async def has_later_message(self) -> bool:
         """Whether a message with the tags follows. Unlike QUERY, FETCH searches to the end."""
