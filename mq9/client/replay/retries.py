@@ -34,40 +34,63 @@ def unhandled_failures(
     `failures` has each such call with the number of `calls` before its failure. `causes` are those
     whose errors are in the chain of the exception that has ended the attempt.
     """
+    successes = _successes(failures, calls, delivered)
+    handled, last_join = _handled_calls(calls, successes, causes)
+    last_success = max(successes, default=-1)
+    last_orphan = max((each for each in successes if _is_orphan(calls[each])), default=-1)
+
+    def is_handled(call: Call, calls_before: int) -> bool:
+        if call not in causes and not has_error(call):
+            return calls_before < len(calls)  # The function has continued after a cancellation.
+        if call in handled:
+            return True
+        if causes and call not in causes:
+            return calls_before <= last_success
+        # A thread can hide which call it follows, and still be a fallback of the function.
+        has_hidden_fallback = call.main and not causes and calls_before <= last_orphan
+        return calls_before <= last_join or has_hidden_fallback
+
+    return [call for call, count in failures.items() if not is_handled(call, count)]
+
+
+def _successes(
+    failures: Iterable[Call], calls: Sequence[Call], delivered: Collection[Call]
+) -> set[int]:
+    """Return the indexes of the calls whose results the function has received."""
     # A fallback that submits a subtask has failed if the subtask has.
     failed_subtasks = {each.name for each in failures if each.kind == RESULT and has_error(each)}
-    # The indexes in `calls` of the last success, and of the last reaction to other branches that
-    # has led to a success; -1 if there is none.
-    last_success = last_join = -1
-    last_orphan = -1  # The last success of a branch that is not known to follow any call.
-    # The calls that a success follows, directly or through other calls. So the loop runs backwards.
+
+    def has_succeeded(call: Call) -> bool:
+        is_in_vain = call.kind == SUBTASK and call.name in failed_subtasks
+        return call in delivered and not (has_error(call) or is_in_vain)
+
+    return {number for number, call in enumerate(calls) if has_succeeded(call)}
+
+
+def _handled_calls(
+    calls: Sequence[Call], successes: Collection[int], causes: Collection[Call]
+) -> tuple[set[Call], int]:
+    """Return the calls that a success follows, directly or through other calls.
+
+    The number is the index of the last reaction to other branches that has led to a success, or -1.
+    """
     handled: set[Call] = set()
+    last_join = -1
     for number in reversed(range(len(calls))):
         call = calls[number]
-        is_in_vain = call.kind == SUBTASK and call.name in failed_subtasks
-        has_succeeded = call in delivered and not (has_error(call) or is_in_vain)
-        if has_succeeded:
-            last_success = max(last_success, number)
-            if not (call.follows or call.main or call.is_decision):
-                last_orphan = max(last_orphan, number)
-        if has_succeeded or call in handled:
+        if number in successes or call in handled:
             handled.update(preceding(call))
             if call.joins:
                 last_join = max(last_join, number)
         elif _has_acted(call):
             # Another branch has ended the attempt before this fallback got its outcome.
             handled.update(each for each in preceding(call) if each not in causes)
+    return handled, last_join
 
-    def is_handled(call: Call, calls_before: int) -> bool:
-        if call not in causes and not has_error(call):
-            return calls_before < len(calls)  # The function has continued after a cancellation.
-        if causes and call not in causes:
-            return call in handled or calls_before <= last_success
-        # A thread can hide which call it follows, and still be a fallback of the function.
-        has_hidden_fallback = call.main and not causes and calls_before <= last_orphan
-        return call in handled or calls_before <= last_join or has_hidden_fallback
 
-    return [call for call, count in failures.items() if not is_handled(call, count)]
+def _is_orphan(call: Call) -> bool:
+    """Whether a branch of the program makes this call, and is not known to follow another one."""
+    return not (call.follows or call.main or call.is_decision)
 
 
 def preceding(call: Call) -> Collection[Call]:
