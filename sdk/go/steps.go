@@ -300,6 +300,9 @@ func (s *runningStep) try(ctx context.Context, number int) error {
 		if isRetryLater(err) || ctx.Err() != nil {
 			return err
 		}
+		if missingKeyIn(err) != nil {
+			return s.run.stopIfKeyIsMissing(err)
+		}
 		return s.onFailure(err, number, extras)
 	}
 	value.Parts, extras.sends = s.task.output.partsOf(&scope.source), scope.sends
@@ -343,6 +346,9 @@ func (s *runningStep) tryWithoutRows(ctx context.Context, outer *stepScope) (row
 		value, err := s.callFunction(ctx, scope, number)
 		if err == nil || isRetryLater(err) || s.Attempts == 0 || ctx.Err() != nil {
 			return value, err
+		}
+		if outer != nil && missingKeyIn(err) != nil {
+			return value, err // the outer step stops the run
 		}
 		if final := s.finalFailure(err, number); final != nil {
 			return value, final

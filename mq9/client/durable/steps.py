@@ -4,6 +4,7 @@
     returns a value             step       the value, as JSON and its declared type make it
     raises TaskFailed           failure    the exception, also in later runs
     raises RetryLater           -          the exception
+    lacks a sealing key         -          nothing: the task waits for a worker with the key
     raises another exception    failure    see below
 
 With `attempts`, another exception leads to a pause and the next try, and after the last try to
@@ -30,6 +31,7 @@ from typing import Any, Final
 
 import msgspec
 
+from mq9.client.data.missing_keys import is_missing_key
 from mq9.client.data.spans import trace_step
 from mq9.client.data.times import Duration, seconds, seconds_list
 from mq9.client.durable.draining import must_hand_over
@@ -395,7 +397,8 @@ class Step:
                 self._output().withdraw(source)
             if run.link.stopped_by is not None:
                 raise
-            if not isinstance(failure, Exception) or isinstance(failure, RetryLater):
+            is_deferred = isinstance(failure, RetryLater) or is_missing_key(failure)
+            if not isinstance(failure, Exception) or is_deferred:
                 if scope.model_calls:
                     run.write(Write(Row(CALLS, CALLS), more=scope.usage_fields()))
                 raise
@@ -480,7 +483,8 @@ class Step:
                 with self._span(number):
                     return await self._call_with_own_key()
             except Exception as failure:  # The next try may succeed.
-                if isinstance(failure, RetryLater) or self._plan.attempts is None:
+                stops_run = self._outer is not None and is_missing_key(failure)
+                if stops_run or isinstance(failure, RetryLater) or self._plan.attempts is None:
                     raise
                 if (final := self._final_failure(failure, number)) is not None:
                     raise final from final.__cause__

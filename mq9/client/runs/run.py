@@ -48,6 +48,7 @@ from mq9.client.replay.journal import (
     SEND,
     SIGNAL,
     SLEEP,
+    STEP,
     SUBTASK,
     WARNING,
     Began,
@@ -684,7 +685,9 @@ class OpenCall:
         self, _kind: object, failure: BaseException | None, _traceback: object
     ) -> None:
         run, call = self._run, self.call
-        if call.kind in (SIGNAL, SUBTASK, RESULT) and is_missing_key(failure):
+        # Earlier releases have recorded a missing key as the error of a step, which a replay gets.
+        is_open_step = call.kind == STEP and record_of(call).ended is None
+        if is_missing_key(failure) and (is_open_step or call.kind in (SIGNAL, SUBTASK, RESULT)):
             await run.stop_for_key(failure)
         is_cancelled = isinstance(failure, asyncio.CancelledError) and _is_cancelling()
         if record_of(call).ended is None and (self._is_repeatable or not is_cancelled):
