@@ -359,27 +359,16 @@ class GroupStore:
         the one before. So the number of keys read does not grow with the number of groups.
         """
         unread = dict.fromkeys(mailbox.groups, 0)
-        rows_left = 2 * GROUP_LAG_COUNT_MAX
-        if any(group.tags or group.filters for group in mailbox.groups.values()):
-            rows_left *= 1 + _SEEK_ROWS  # With tags, each waiting message can need its own lookup.
-        for tier in range(TIERS):
+        for tier, counted in _count_gaps(mailbox).items():
             count, until_id = 0, mailbox.visible_id
-            if not mailbox.counts[tier]:
-                continue
-            positions = []
-            for name, group in mailbox.groups.items():
-                position, between, rows = _count_between(mailbox, group, tier, rows_left)
-                positions.append((position, name))
-                unread[name] += between
-                rows_left -= rows
-            for position, name in sorted(positions, reverse=True):
+            for position, name, between in sorted(counted, reverse=True):
                 if position < until_id and count < GROUP_LAG_COUNT_MAX:
                     start, stop = tier_range(mailbox.id, tier, position, until_id)
                     count += len(
                         mailbox.store.keys(Table.MESSAGE, start, stop, GROUP_LAG_COUNT_MAX - count)
                     )
                     until_id = position
-                unread[name] = min(unread[name] + count, GROUP_LAG_COUNT_MAX)
+                unread[name] = min(unread[name] + between + count, GROUP_LAG_COUNT_MAX)
         return unread
 
 
@@ -394,12 +383,39 @@ def _check_room_for_group(mailbox: Mailbox, account: str) -> None:
     raise error("LIMIT_EXCEEDED", reason=f"{reason}; remove unused groups (GROUP.REMOVE)")
 
 
+def _count_gaps(mailbox: Mailbox) -> dict[int, list[tuple[int, str, int]]]:
+    """Apply `_count_between` to all groups. Return (counted id, group name, count) by tier.
+
+    The groups share a limit of work. Those with few ranges come first, so that the long backlog of
+    one group does not make the short one of another inexact.
+    """
+    groups = mailbox.groups.values()
+    rows_left = 2 * GROUP_LAG_COUNT_MAX
+    if any(group.tags or group.filters for group in groups):
+        rows_left *= 1 + _SEEK_ROWS  # With tags, each waiting message can need its own lookup.
+    counted: dict[int, list[tuple[int, str, int]]] = {
+        tier: [] for tier in range(TIERS) if mailbox.counts[tier]
+    }
+    for group in sorted(groups, key=_count_unread_ranges):
+        for tier, results in counted.items():
+            position, count, rows = _count_between(mailbox, group, tier, rows_left)
+            results.append((position, group.name, count))
+            rows_left -= rows
+    return counted
+
+
+def _count_unread_ranges(group: Group) -> int:
+    return sum(len(cursor.unread_ranges) for cursor in group.tiers)
+
+
 def _count_between(
     mailbox: Mailbox, group: Group, tier: int, rows_max: int
 ) -> tuple[int, int, int]:
     """Count the waiting messages between those that a group has reached ahead.
 
-    Return the id up to which they are counted, their number, and the work in rows.
+    Return the id up to which they are counted, their number, and the work in rows. After
+    `rows_max`, a group with fixed tags counts the ids in its gaps, which can be too many. It cannot
+    stop as other groups do, because the caller would count all its dismissed messages.
     """
     cursor = group.tiers[tier]
     position, count, rows = cursor.last_delivered_id, 0, 0
@@ -408,12 +424,24 @@ def _count_between(
         if count >= GROUP_LAG_COUNT_MAX:
             break
         if position < low:
-            keys = mailbox.store.keys(
-                Table.MESSAGE, *tier_range(mailbox.id, tier, position, low), rows_max - rows
-            )
-            if len(keys) >= rows_max - rows:
+            keys = _all_keys(mailbox, tier, position, low, rows_max - rows)
+            if keys is not None:
+                count += sum(not group.has_reached(tier, int.from_bytes(key[-8:])) for key in keys)
+                rows += _SEEK_ROWS + len(keys)
+            elif group.tags:
+                count += low - position
+            else:
                 break
-            count += sum(not group.has_reached(tier, int.from_bytes(key[-8:])) for key in keys)
-            rows += _SEEK_ROWS + len(keys)
         position = max(position, high)
     return position, count, rows
+
+
+def _all_keys(
+    mailbox: Mailbox, tier: int, low: int, high: int, rows_max: int
+) -> list[bytes] | None:
+    """Return the keys of the messages in (low, high], or None if they are too many to read."""
+    limit = min(rows_max, 2 * GROUP_LAG_COUNT_MAX)
+    if limit <= 0:
+        return None
+    keys = mailbox.store.keys(Table.MESSAGE, *tier_range(mailbox.id, tier, low, high), limit)
+    return keys if len(keys) < limit else None

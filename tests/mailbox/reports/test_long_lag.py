@@ -1,6 +1,7 @@
 """A lag above the usual count is marked, and a check counts it up to its threshold."""
 
 import asyncio
+from contextlib import closing
 
 import pytest
 
@@ -8,6 +9,7 @@ import mq9
 from mq9.limits import GROUP_LAG_COUNT_MAX
 from mq9.testing.server import MemoryServer
 from tests.cli.conftest import Cli
+from tests.mailbox.reading.tagged import TaggedBox
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 
@@ -43,6 +45,21 @@ async def test_check_counts_a_lag_up_to_its_threshold():
         for group, lag in LAGS.items():
             check = ("check", "mailbox", "box", "--group", group, "--crit-lag")
             assert [cli(*check, str(each)).code for each in (lag - 1, lag)] == [2, 0]
+
+
+def test_backlogs_of_other_groups_do_not_raise_a_lag():
+    """Together, the slow groups need more lookups than one INFO may make."""
+    box, backlog = TaggedBox(), max(GROUP_LAG_COUNT_MAX // 20, 2)
+    slow = [f"slow{number}" for number in range(42)]
+    with closing(box.broker):
+        for name in slow:
+            box.fetch({"fixed": ["eu"]}, group=name)
+        box.fetch({"fixed": ["rare"]}, group="quick")
+        box.send(*["eu", "us"] * backlog)
+        box.send("rare", "us", priority="low")
+        box.broker.advance(1)
+        lags = {each["name"]: each["lag"] for each in box.command("MAILBOX.INFO.box")["groups"]}
+    assert lags == dict.fromkeys(slow, backlog) | {"quick": 1}
 
 
 def test_info_ignores_a_body_without_its_field(broker):
