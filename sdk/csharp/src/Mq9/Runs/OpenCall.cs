@@ -272,9 +272,9 @@ internal sealed class OpenCall(Run run, Call call, Task result, CancellationToke
             throw;
         }
         catch (Mq9Exception failure)
-            when (call.Kind != Kind.Step && Sealing.MissingKeys.ReasonOf(failure) is { } reason)
+            when (Sealing.MissingKeys.ReasonOf(failure) is { } reason)
         {
-            // The function could take this failure for the outcome of a signal or a subtask.
+            // The function could take this failure for the outcome of the call.
             run.Link.MissingKey = reason;
             run.BecomeDurable();
             return await PauseForTypeAsync<T>(reason).ConfigureAwait(false);

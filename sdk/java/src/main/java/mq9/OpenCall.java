@@ -78,10 +78,10 @@ final class OpenCall {
             return body.apply(this);
         } catch (Mq9Exception failure) {
             String missingKey = MissingKeys.reasonOf(failure);
-            if (missingKey == null || call.kind.equals(Row.STEP) || call.hasError()) {
+            if (missingKey == null || call.hasError()) {
                 throw failure;
             }
-            // The function could take this failure for the outcome of a signal or a subtask.
+            // The function could take this failure for the outcome of the call.
             run.link.missingKey = missingKey;
             run.becomeDurable();
             return pauseForType(missingKey);

@@ -267,6 +267,9 @@ final class Step {
      */
     private boolean isFailedTry(Throwable failure) {
         Throwable reason = Failures.unwrapped(failure);
+        if (MissingKeys.reasonOf(failure) != null) {
+            return false;
+        }
         boolean isError = reason instanceof Exception && !(reason instanceof RetryLater);
         return isError && !Failures.isInterrupt(failure) && !run.link.isStopped();
     }
