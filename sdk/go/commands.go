@@ -606,6 +606,8 @@ type FetchOptions struct {
 	MaxWait time.Duration
 	// ForceDeliver: the group starts again.
 	ForceDeliver bool
+	// FixedTags: Tags apply to the whole group. Other messages count neither for lag nor retention.
+	FixedTags bool
 	// AckWait: another member of the group gets the messages after this time: 30 s.
 	AckWait time.Duration
 	// Hold omits messages that are already leased to this connection.
@@ -687,6 +689,10 @@ func (c *commands) fetchOnce(
 		}
 		return fetched{messages, length}, err
 	})
+	// An older broker rejects the form of fixed tags.
+	if err != nil && strings.Contains(err.Error(), "got `object` - at `$.tags`") {
+		err = invalidRequest("the broker knows no fixed tags, and must be upgraded")
+	}
 	c.received(result.messages, mailAddress, options.GroupName != "")
 	return result, err
 }
@@ -706,6 +712,10 @@ func fetchBody(options FetchOptions, config map[string]any) ([]byte, error) {
 	if options.Fence {
 		config["fence"] = true
 	}
+	var tags any = optionalList(options.Tags)
+	if options.FixedTags {
+		tags = map[string]any{"fixed": append([]string{}, options.Tags...)}
+	}
 	return fields{
 		"group_name": optional(
 			options.GroupName,
@@ -716,7 +726,7 @@ func fetchBody(options FetchOptions, config map[string]any) ([]byte, error) {
 			options.FromID,
 		),
 		"from_time": unixMs(options.FromTime),
-		"tags":      optionalList(options.Tags),
+		"tags":      tags,
 		"encoding":  "base64",
 		"config":    config,
 	}.body()

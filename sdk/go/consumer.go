@@ -29,6 +29,8 @@ type ConsumeOptions struct {
 	GroupName string
 	// ForceDeliver: the group starts again.
 	ForceDeliver bool
+	// FixedTags: Tags apply to the whole group. Other messages count neither for lag nor retention.
+	FixedTags bool
 	// AckWait: another member gets the messages of a program that does not respond for this time: that of the mailbox, or 30 s.
 	AckWait time.Duration
 	// ManualAck: the program calls Message.Ack itself. By default, the consumer acknowledges a message when the loop
@@ -365,6 +367,7 @@ func (c *Consumer) fetch(count int, isFirst bool) (time.Duration, error) {
 	result, err := c.client.fetchLeased(c.fetching, c.mailAddress, FetchOptions{
 		StartOptions: c.options.StartOptions,
 		GroupName:    c.options.GroupName,
+		FixedTags:    c.options.FixedTags,
 		NumMsgs:      count,
 		MaxWait:      c.options.MaxWait,
 		ForceDeliver: c.options.ForceDeliver &&

@@ -58,6 +58,7 @@ func newWindow(c *Consumer, length time.Duration) *window {
 		options: FetchOptions{
 			StartOptions: c.options.StartOptions,
 			GroupName:    c.options.GroupName,
+			FixedTags:    c.options.FixedTags,
 			MaxWait:      c.options.MaxWait,
 			AckWait:      length,
 			Hold:         true,

@@ -59,6 +59,7 @@ import {
   checkMailbox,
   type Encoded,
   encodeMessage,
+  explainFetchError,
   type Fields,
   fetchBody,
   IdSource,
@@ -85,6 +86,8 @@ export interface FetchOptions extends StartOptions, CallOptions {
   maxWaitMs?: number;
   /** The group starts again. */
   forceDeliver?: boolean;
+  /** The tags apply to the whole group: other messages count neither for lag nor retention. */
+  fixedTags?: boolean;
   /** Another member of the group gets the messages after this time: 30 000. */
   ackWaitMs?: number;
   /** Omit messages that are already leased to this connection. */
@@ -713,10 +716,9 @@ export class CommandClient {
         maxWaitMs: attempts.restOfWaitMs(maxWaitMs),
         hold: holds(),
       });
-    const { messages, leaseMs } = await attempts.run(
-      () => this.connection.request(attempts, target, body()),
-      leasedMessages,
-    );
+    const { messages, leaseMs } = await attempts
+      .run(() => this.connection.request(attempts, target, body()), leasedMessages)
+      .catch(explainFetchError);
     await this.received(messages, address, Boolean(options.groupName));
     return { messages, leaseMs: options.ackWaitMs ?? leaseMs };
   }

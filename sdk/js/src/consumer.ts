@@ -37,6 +37,8 @@ export interface ConsumeOptions extends StartOptions {
   groupName?: string;
   /** The group starts again. */
   forceDeliver?: boolean;
+  /** The tags apply to the whole group: other messages count neither for lag nor retention. */
+  fixedTags?: boolean;
   /** Another member gets the messages of a program that does not respond for this time: that of the mailbox, or 30 000. */
   ackWaitMs?: number;
   /** Acknowledge when the loop requests the next message, or when the function returns: true. */

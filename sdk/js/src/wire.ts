@@ -5,6 +5,7 @@ import { FETCH_NUM_MSGS } from "./defaults.js";
 import {
   errorFromReply,
   invalidRequest,
+  isError,
   type Mq9Error,
   RateLimited,
   RequestError,
@@ -130,19 +131,27 @@ export function jsonBody(value: object): Uint8Array {
   return encoder.encode(encodeJson(value, ""));
 }
 
+/** Throw the error of a FETCH, or a clearer one if an older broker rejects fixed tags. */
+export function explainFetchError(failure: unknown): never {
+  if (isError(failure, "INVALID_REQUEST") && failure.message.includes("got `object` - at `$.tags`"))
+    throw invalidRequest("the broker knows no fixed tags, and must be upgraded", failure);
+  throw failure;
+}
+
 /** The body of a FETCH. With `window`, it opens a window of this size, changes its size, or ends it with 0. */
 export function fetchBody(
   options: FetchOptions,
   window?: number,
   hasMailboxLease?: boolean,
 ): Uint8Array {
+  const tags = options.tags && [...options.tags];
   return jsonBody({
     group_name: options.groupName || undefined,
     deliver: options.deliver ?? "earliest",
     force_deliver: options.forceDeliver ?? false,
     from_id: options.fromId,
     from_time: options.fromTime,
-    tags: options.tags && [...options.tags],
+    tags: options.fixedTags ? { fixed: tags ?? [] } : tags,
     encoding: "base64",
     config: {
       num_msgs: options.numMsgs ?? FETCH_NUM_MSGS,

@@ -613,6 +613,10 @@ impl Client {
                 Err(failure) if self.opens_with_key(&failure, &address).await => {
                     self.fetch_once(&address, options).await
                 }
+                // An older broker rejects the form of fixed tags.
+                Err(failure) if failure.text().ends_with("got `object` - at `$.tags`") => Err(
+                    Error::invalid_request("the broker knows no fixed tags, and must be upgraded"),
+                ),
                 result => result,
             }
         };
@@ -951,10 +955,15 @@ pub(crate) fn fetch_fields(options: &FetchOptions, earlier: Earlier) -> Value {
     if options.hold == Some(true) {
         config["hold"] = (options.fence == Some(true) || !earlier.is_lost).into();
     }
+    let tags = not_empty(options.tags.clone());
+    let tags = match options.fixed_tags {
+        Some(true) => json!({ "fixed": tags.unwrap_or_default() }),
+        _ => json!(tags),
+    };
     json!({
         "group_name": options.group_name, "deliver": options.deliver.as_deref().unwrap_or("earliest"),
         "force_deliver": options.force_deliver.unwrap_or_default(), "from_id": options.from_id,
-        "from_time": since(options.from_time), "tags": not_empty(options.tags.clone()), "encoding": "base64", "config": config,
+        "from_time": since(options.from_time), "tags": tags, "encoding": "base64", "config": config,
     })
 }
 

@@ -460,6 +460,7 @@ impl Consumer {
             from_time: self.options.from_time,
             force_deliver: None,
             tags: self.options.tags.clone(),
+            fixed_tags: self.options.fixed_tags,
             ack_wait: Some(self.ack_wait),
             hold: Some(true),
             fence: Some(true),

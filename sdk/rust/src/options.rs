@@ -362,6 +362,8 @@ calls! {
         from_time: SystemTime,
         /// The group starts again.
         force_deliver: bool,
+        /// The tags apply to the whole group: other messages count neither for lag nor retention.
+        fixed_tags: bool,
         /// Only messages that have all these tags.
         tags: Strings,
         /// Another member of the group gets the messages after this time: 30 s.
@@ -477,6 +479,8 @@ calls! {
         tags: Strings,
         /// The group starts again.
         force_deliver: bool,
+        /// The tags apply to the whole group: other messages count neither for lag nor retention.
+        fixed_tags: bool,
         /// Another member gets the messages of a program that does not respond for this time: 30 s.
         ack_wait: Duration,
         /// Acknowledge a message when the loop requests the next one, or when the function returns: true. Otherwise, the

@@ -515,6 +515,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
             GroupName = Options.GroupName,
             MaxWait = Options.MaxWait,
             ForceDeliver = Options.ForceDeliver,
+            FixedTags = Options.FixedTags,
             AckWait = Options.AckWait,
             Hold = true,
             Fence = true,

@@ -542,7 +542,7 @@ public sealed partial class Mq9Client
             ["force_deliver"] = options.ForceDeliver,
             ["from_id"] = options.FromId,
             ["from_time"] = options.FromTime?.ToUnixTimeMilliseconds(),
-            ["tags"] = Wire.List(options.Tags),
+            ["tags"] = Wire.Tags(options.Tags, options.FixedTags),
             ["encoding"] = "base64",
             ["config"] = config.WithoutNulls(),
         };
@@ -561,8 +561,18 @@ public sealed partial class Mq9Client
                 }
             },
         };
-        var reply = await CallAsync(command, WireJson.Default.MessagesReply, cancellation)
-            .ConfigureAwait(false);
+        MessagesReply reply;
+        try
+        {
+            reply = await CallAsync(command, WireJson.Default.MessagesReply, cancellation)
+                .ConfigureAwait(false);
+        }
+        catch (RequestException refusal)
+            when (refusal.Message.Contains("got `object` - at `$.tags`", StringComparison.Ordinal))
+        {
+            // An older broker rejects the form of fixed tags.
+            throw Errors.InvalidRequest("the broker knows no fixed tags, and must be upgraded");
+        }
         var messages = FetchedMessages(
             reply,
             KnownAddress(mailAddress),

@@ -326,6 +326,11 @@ public sealed record FetchOptions : StartOptions
     /// <summary>The group starts again.</summary>
     public bool ForceDeliver { get; init; }
 
+    /// <summary>
+    /// The tags apply to the whole group: other messages count neither for lag nor retention.
+    /// </summary>
+    public bool FixedTags { get; init; }
+
     /// <summary>Another member of the group gets the messages after this time: that of the mailbox, or 30 s.</summary>
     public TimeSpan? AckWait { get; init; }
 
@@ -356,6 +361,11 @@ public sealed record ConsumeOptions : StartOptions
 
     /// <summary>The group starts again.</summary>
     public bool ForceDeliver { get; init; }
+
+    /// <summary>
+    /// The tags apply to the whole group: other messages count neither for lag nor retention.
+    /// </summary>
+    public bool FixedTags { get; init; }
 
     /// <summary>
     /// Another member gets the messages of a program that is silent for this time: that of the mailbox, or 30 s.

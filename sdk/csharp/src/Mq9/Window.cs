@@ -201,7 +201,7 @@ internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeS
         {
             ["group_name"] = consumer.Options.GroupName,
             ["deliver"] = "earliest",
-            ["tags"] = Wire.List(consumer.Options.Tags),
+            ["tags"] = Wire.Tags(consumer.Options.Tags, consumer.Options.FixedTags),
             ["encoding"] = "base64",
             ["config"] = config.WithoutNulls(),
         };

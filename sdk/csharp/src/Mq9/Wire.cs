@@ -262,6 +262,10 @@ internal static class Wire
     public static JsonArray? List(IEnumerable<string>? texts) =>
         List(texts?.Select(JsonNode? (text) => text));
 
+    /// <summary>The tags of a FETCH, as an object if they are fixed.</summary>
+    public static JsonNode? Tags(IEnumerable<string>? tags, bool areFixed) =>
+        areFixed ? new JsonObject { ["fixed"] = List(tags) ?? [] } : List(tags);
+
     public static string? Optional(string? text) => string.IsNullOrEmpty(text) ? null : text;
 
     public static long? Optional(long number) => number == 0 ? null : number;

@@ -462,7 +462,16 @@ public class Commands {
     /** {@code hasWork} tells whether the caller still works on messages of an earlier FETCH. */
     final Wire.Batch fetchLeased(
             String mailAddress, FetchOptions options, BooleanSupplier hasWork) {
-        return atMailbox(mailAddress, address -> fetchOnce(address, options, hasWork));
+        try {
+            return atMailbox(mailAddress, address -> fetchOnce(address, options, hasWork));
+        } catch (Mq9Exception refusal) {
+            // An older broker rejects the form of fixed tags.
+            if (refusal.text().endsWith("got `object` - at `$.tags`")) {
+                throw Mq9Exception.invalidRequest(
+                        "the broker knows no fixed tags, and must be upgraded");
+            }
+            throw refusal;
+        }
     }
 
     private Wire.Batch fetchOnce(
@@ -480,6 +489,7 @@ public class Commands {
                                 false));
         options.fields.forEach(
                 (name, value) -> (FETCH_CONFIG.contains(name) ? config : body).put(name, value));
+        options.putTags(body);
         body.put("encoding", "base64");
 
         String subject = Wire.subject("MSG.FETCH", ownAgents.complete(mailAddress));

@@ -462,7 +462,11 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         }
     }
 
-    List<String> tags() {
+    void putTags(Map<String, Object> body) {
+        options.putTags(body);
+    }
+
+    private List<String> tags() {
         return options.get("tags", List.of());
     }
 

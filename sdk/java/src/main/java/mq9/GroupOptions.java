@@ -1,6 +1,8 @@
 package mq9;
 
 import java.time.Duration;
+import java.util.List;
+import java.util.Map;
 
 /** How to read as a member of a consumer group. */
 abstract class GroupOptions<T extends GroupOptions<T>> extends StartOptions<T> {
@@ -19,6 +21,11 @@ abstract class GroupOptions<T extends GroupOptions<T>> extends StartOptions<T> {
         return set("max_wait_ms", Wire.millis(time));
     }
 
+    /** The tags apply to the whole group: other messages count neither for lag nor retention. */
+    public T fixedTags(boolean value) {
+        return set("fixed_tags", value);
+    }
+
     /** The group starts again; false by default. */
     public T forceDeliver(boolean value) {
         return set("force_deliver", value);
@@ -30,5 +37,16 @@ abstract class GroupOptions<T extends GroupOptions<T>> extends StartOptions<T> {
      */
     public T ackWait(Duration time) {
         return set("ack_wait_ms", Wire.millis(time));
+    }
+
+    /** Puts the tags into the body of a FETCH, as an object if they are fixed. */
+    final void putTags(Map<String, Object> body) {
+        List<String> tags = get("tags", List.of());
+        body.remove("fixed_tags");
+        if (get("fixed_tags", false)) {
+            body.put("tags", Map.of("fixed", tags));
+        } else if (!tags.isEmpty()) {
+            body.put("tags", tags);
+        }
     }
 }

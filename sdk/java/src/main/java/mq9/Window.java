@@ -190,9 +190,7 @@ final class Window implements Connection.Listener {
                                 "base64",
                                 "config",
                                 config));
-        if (!consumer.tags().isEmpty()) {
-            body.put("tags", consumer.tags());
-        }
+        consumer.putTags(body);
         return Wire.body(body);
     }
 

@@ -1,0 +1,44 @@
+"""A group with fixed tags ignores all other messages."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from sdk.conformance.broker import ScriptedBroker
+from sdk.conformance.driver import Driver, DriverError
+from sdk.conformance.scripted_calls import broker
+from tests.support.nats_server import NatsServer
+
+__all__ = ["broker"]  # a fixture
+
+pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
+
+ALERTS = {"group_name": "g", "tags": ["alerts"], "fixed_tags": True, "max_wait_s": 0.05}
+
+
+async def test_other_messages_are_no_lag(client: Any, box: str) -> None:
+    """K23: a consumer fixes the tags of its group, which then refuses other ones."""
+    loop = await client.consume(box, **ALERTS)
+    for expected_id in (2, 5):
+        for tag in ("logs", "alerts", "logs"):
+            await client.send(box, "x", tags=[tag])
+        message = await loop.next()
+        assert message.msg_id == expected_id
+        assert await message.ack()
+    await loop.leave()
+    assert (await client.mailbox_info(box)).groups[0].lag == 0
+    with pytest.raises(DriverError, match="has the fixed tags 'alerts'"):
+        await client.fetch(box, **ALERTS | {"tags": ["logs"]})
+
+
+async def test_older_broker_is_named_as_the_cause(
+    sdk: Driver, nats_server: NatsServer, broker: ScriptedBroker
+) -> None:
+    """K23: the reply is that of release 0.8."""
+    text = "invalid request: Expected `str | array | null`, got `object` - at `$.tags`"
+    broker.replies.append({"error": text, "code": "INVALID_REQUEST"})
+    client = await sdk.connect(nats_server.url)
+    with pytest.raises(DriverError, match="knows no fixed tags, and must be upgraded"):
+        await client.fetch("box~k3y", **ALERTS)
