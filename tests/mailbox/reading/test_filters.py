@@ -71,7 +71,7 @@ def test_filter_finds_many_messages_that_return_behind_it(box: TaggedBox) -> Non
         box.ack(msg_ids[::-1], nack=True)
 
 
-def test_restart_does_not_load_the_backlog_before_a_returned_message(box: TaggedBox) -> None:
+def test_restart_does_not_load_the_backlog_of_other_tags(box: TaggedBox) -> None:
     msg_id = box.send(*OTHERS, "mine")
     box.ack(box.fetch("mine"), outcome="retry", delay=5)
     box.restart()
@@ -89,7 +89,7 @@ def test_members_with_different_tags_raise_the_floor_together(box: TaggedBox) ->
 
 
 @pytest.mark.slow
-def test_searches_end_although_their_filters_displace_each_other(box: TaggedBox) -> None:
+def test_search_keeps_its_position_among_many_filters(box: TaggedBox) -> None:
     msg_id = box.send(*["other"] * 2 * SCAN_ROWS, "mine")
     assert box.fetch("other", 1) == [1]
     box.take_reads()
@@ -102,7 +102,7 @@ def test_searches_end_although_their_filters_displace_each_other(box: TaggedBox)
 
 
 @pytest.mark.long
-def test_reader_continues_past_the_limits_for_deliveries_and_ranges(box: TaggedBox) -> None:
+def test_reader_continues_past_the_limits_of_a_group(box: TaggedBox) -> None:
     for _ in range(max(UNACKED_PER_GROUP_MAX, FAIR_GAPS_MAX) // 500 + 2):
         box.send(*["other", "mine"] * 500)
         assert len(box.drain("mine")) == 500

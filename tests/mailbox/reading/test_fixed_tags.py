@@ -26,7 +26,7 @@ MINE = {"fixed": ["mine"]}
 OTHERS = ["other"] * 200
 
 
-def test_groups_that_acknowledge_all_they_get_do_not_fill_their_mailbox() -> None:
+def test_two_tagged_groups_do_not_fill_their_mailbox() -> None:
     box = TaggedBox(max_mailbox_messages=32)
     with closing(box.broker):
         for name in ("logs", "alerts"):
@@ -40,7 +40,7 @@ def test_groups_that_acknowledge_all_they_get_do_not_fill_their_mailbox() -> Non
         assert box.drain(group="alerts") == [alert_id]
 
 
-def test_messages_that_no_group_wants_give_way_and_wanted_ones_do_not() -> None:
+def test_only_messages_that_no_group_wants_give_way() -> None:
     box = TaggedBox(max_mailbox_messages=16)
     with closing(box.broker):
         box.fetch(MINE)
@@ -79,7 +79,7 @@ def test_all_groups_share_one_read(box: TaggedBox) -> None:
     assert box.take_reads() == len(OTHERS)
 
 
-def test_reported_lag_omits_other_messages_although_no_client_loads_the_group(
+def test_reported_lag_of_an_unloaded_group_omits_others(
     box: TaggedBox,
 ) -> None:
     box.fetch(MINE)
@@ -93,7 +93,7 @@ def test_reported_lag_omits_other_messages_although_no_client_loads_the_group(
     assert [each.lag for each in reporter.worst()] == [2]
 
 
-def test_one_open_message_does_not_cause_a_row_for_each_later_one(box: TaggedBox) -> None:
+def test_ranges_merge_behind_an_open_message(box: TaggedBox) -> None:
     box.send("mine")
     assert box.fetch(MINE) == [1]
     for _ in range(20):
@@ -104,7 +104,7 @@ def test_one_open_message_does_not_cause_a_row_for_each_later_one(box: TaggedBox
 
 
 @pytest.mark.parametrize("headers", [{}, {"task": "new"}], ids=["messages", "tasks"])
-def test_window_without_tags_gets_only_the_messages_of_its_group(
+def test_window_without_tags_has_those_of_its_group(
     box: TaggedBox, headers: dict[str, str]
 ) -> None:
     box.fetch(MINE)
@@ -174,7 +174,7 @@ def test_tags_inside_a_tenant(scene: BrokersWithUsers) -> None:
 
 
 @pytest.mark.long
-def test_long_backlog_has_few_ranges_and_holds_back_no_other_message() -> None:
+def test_long_backlog_holds_back_no_other_message() -> None:
     wanted = 2 * GROUP_LAG_COUNT_MAX
     box = TaggedBox(max_mailbox_messages=wanted + 4000)
     with closing(box.broker):
