@@ -23,6 +23,7 @@ import re
 import secrets
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from datetime import timedelta
 from functools import lru_cache
 from typing import Any, Final, TypedDict
@@ -521,9 +522,14 @@ def tags_field(tags: Iterable[str] | None, *, are_fixed: bool) -> TagsField:
     return {"fixed": listed} if are_fixed else listed or None
 
 
-def check_fixed_tags_known(refusal: Mq9Error) -> None:
-    """Raise a clearer error if an older broker has rejected the form of fixed tags."""
-    if refusal.text.endswith("got `object` - at `$.tags`"):
+@contextmanager
+def explaining_fixed_tags() -> Iterator[None]:
+    """Raise a clearer error if an older broker rejects the form of fixed tags."""
+    try:
+        yield
+    except Mq9Error as refusal:
+        if not refusal.text.endswith("got `object` - at `$.tags`"):
+            raise
         reason = "the broker knows no fixed tags, and must be upgraded"
         raise error("INVALID_REQUEST", reason=reason) from refusal
 

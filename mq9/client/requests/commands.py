@@ -43,9 +43,9 @@ from mq9.client.data.wire import (
     SendOptions,
     ack_selections,
     as_receipt,
-    check_fixed_tags_known,
     check_options,
     encode_message,
+    explaining_fixed_tags,
     fetched_messages,
     json_body,
     lease_length_s,
@@ -529,11 +529,8 @@ class CommandClient:
             fetched = fetched_messages(last, parts)
             return Leased(fetched, lease_length_s(last, config["ack_wait_ms"]))
 
-        try:
+        with explaining_fixed_tags():
             messages = await attempts.run(attempt)
-        except RequestError as refusal:
-            check_fixed_tags_known(refusal)
-            raise
         self._reply_form.update(mail_address, messages)
         if group_name and not hold:
             # Without `hold`, another task of the program can get the same messages: see repeats.py.
