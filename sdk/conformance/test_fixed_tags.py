@@ -19,7 +19,7 @@ ALERTS = {"group_name": "g", "tags": ["alerts"], "fixed_tags": True, "max_wait_s
 
 
 async def test_other_messages_are_no_lag(client: Any, box: str) -> None:
-    """K23: a consumer fixes the tags of its group, which then refuses other ones."""
+    """K24: a consumer fixes the tags of its group, which then refuses other ones."""
     loop = await client.consume(box, **ALERTS)
     for expected_id in (2, 5):
         for tag in ("logs", "alerts", "logs"):
@@ -33,10 +33,21 @@ async def test_other_messages_are_no_lag(client: Any, box: str) -> None:
         await client.fetch(box, **ALERTS | {"tags": ["logs"]})
 
 
+async def test_until_empty_waits_for_a_rate_limit(client: Any, box: str) -> None:
+    """K18, K24: the lag of the group shows that a message is held back."""
+    await client.mailbox_update(box, rate_limit=2)
+    for tag in ("alerts", "alerts", "logs"):
+        await client.send(box, tag, tags=[tag])
+    worker = await client.work(box, until_empty=True, **ALERTS)
+    for _ in range(2):
+        await (await worker.event("run")).finish(None)
+    await worker.wait()
+
+
 async def test_older_broker_is_named_as_the_cause(
     sdk: Driver, nats_server: NatsServer, broker: ScriptedBroker
 ) -> None:
-    """K23: the reply is that of release 0.8."""
+    """K24: the reply is that of release 0.8."""
     text = "invalid request: Expected `str | array | null`, got `object` - at `$.tags`"
     broker.replies.append({"error": text, "code": "INVALID_REQUEST"})
     client = await sdk.connect(nats_server.url)

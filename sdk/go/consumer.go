@@ -429,7 +429,8 @@ func (c *Consumer) takesUnasked() bool {
 
 // stopIfEmpty ends the consumer, unless messages wait although a FETCH has got none, for example because of a rate limit.
 func (c *Consumer) stopIfEmpty() error {
-	if len(c.options.Tags) == 0 { // the broker also counts messages with other tags
+	// Unless the tags are fixed, the broker also counts messages with other tags.
+	if len(c.options.Tags) == 0 || c.options.FixedTags {
 		info, err := c.client.MailboxInfo(c.fetching, c.mailAddress)
 		hasBacklog := func(group GroupInfo) bool { return group.Name == c.options.GroupName && group.Lag > group.Unacked }
 		if !errors.Is(err, ErrForbidden) &&

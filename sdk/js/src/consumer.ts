@@ -345,7 +345,8 @@ export class Consumer implements AsyncIterable<Message> {
 
   /** Whether messages wait although a FETCH has got none, for example because of a rate limit. */
   async #hasBacklog(): Promise<boolean> {
-    if (this.#options.tags) return false; // the broker also counts messages with other tags
+    // Unless the tags are fixed, the broker also counts messages with other tags.
+    if (this.#options.tags && !this.#options.fixedTags) return false;
     try {
       const { groups } = await this.client.mailboxInfo(this.mailAddress, {
         signal: this.#fetching.signal,

@@ -144,7 +144,8 @@ export function fetchBody(
   window?: number,
   hasMailboxLease?: boolean,
 ): Uint8Array {
-  const tags = options.tags && [...options.tags];
+  const given = options.tags; // A string is iterable too, but its letters are no tags.
+  const tags = typeof given === "string" ? [given] : given && [...given];
   return jsonBody({
     group_name: options.groupName || undefined,
     deliver: options.deliver ?? "earliest",

@@ -424,6 +424,7 @@ impl Consumer {
             .tags
             .as_ref()
             .is_some_and(|tags| !tags.is_empty())
+            && self.options.fixed_tags != Some(true)
         {
             return true; // the numbers of the group include other messages
         }

@@ -595,7 +595,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
 
     /// <summary>A FETCH also finds nothing while a limit of the mailbox holds messages back.</summary>
     private async Task<bool> IsEmptyAsync() =>
-        Options.Tags is [_, ..]
+        Options is { Tags: [_, ..], FixedTags: false }
         || await Client
             .FindMailboxAsync(Client.KnownAddress(MailAddress), _closing.Token)
             .ConfigureAwait(false)

@@ -404,7 +404,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     /** A FETCH also finds nothing while a limit of the mailbox holds messages back. */
     private boolean isEmpty() {
         try {
-            return !tags().isEmpty()
+            return (!tags().isEmpty() && !options.get("fixed_tags", false))
                     || client.mailboxInfo(mailAddress).groups().stream()
                             .noneMatch(
                                     group ->
