@@ -85,8 +85,10 @@ class Inbox:
     async def _without_refused(self, messages: list[Message]) -> list[Message]:
         """The messages that the model must not get become dead letters, or wait for a key."""
         for message in filter(must_wait, messages):
-            options = waiting_ack(message, NO_SEALED) | {"fence": message.fence}
-            await self._client.ack(self.address, GROUP_DEFAULT, [message.msg_id], **options)
+            options = waiting_ack(message, NO_SEALED)
+            await self._client.ack(
+                self.address, GROUP_DEFAULT, [message.msg_id], fence=message.fence, **options
+            )
         messages = [message for message in messages if not must_wait(message)]
         for reason in (NO_SEALED, NO_CLEANUP):
             if msg_ids := [message.msg_id for message in messages if _refusal(message) == reason]:

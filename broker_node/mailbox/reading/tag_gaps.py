@@ -51,7 +51,7 @@ class TagGaps:
 
     def of(self, mailbox_id: int, tier: int, tags: tuple[bytes, ...]) -> Gaps:
         key = mailbox_id, tier, filter_key(tags)
-        gaps = self._gaps[key] = self._gaps.pop(key, None) or Gaps()
+        gaps = self._gaps[key] = self._gaps.pop(key, Gaps())
         if len(self._gaps) > _LISTS_KEPT:
             self._gaps.popitem(last=False)
         return gaps

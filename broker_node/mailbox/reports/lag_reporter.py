@@ -596,8 +596,8 @@ class LagReporter:
             if mailbox is None:
                 return
             if not mailbox.groups_loaded:
-                partition.groups.load(mailbox)
-            partition.groups.fixed_tags.plan(mailbox)
+                partition.fetcher.groups.load(mailbox)
+            partition.fetcher.groups.fixed_tags.plan(mailbox)
 
     def _first_due(self, keys: list[bytes], group_id: int) -> Generator[int, None, bytes]:
         """Return the first of these keys whose message no worker has postponed, or b"".

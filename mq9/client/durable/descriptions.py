@@ -149,7 +149,8 @@ def _can_be_equal(value: Any, copy: Any) -> bool:
 
     An array, or an object without `__eq__`, cannot tell. Then its serializer is trusted.
     """
-    if type(value).__eq__ is object.__eq__ and not isinstance(value, Enum):
+    comparison: object = type(value).__eq__
+    if comparison is object.__eq__ and not isinstance(value, Enum):
         return not is_secret(type(value))
     try:
         return (value == copy) is not False

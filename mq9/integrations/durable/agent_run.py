@@ -240,6 +240,7 @@ async def open_run(
         )
     run = AgentRun(task, framework, options, outer=_current.get())
     run.origin = origin
+    stopped: Exception | None = None
     with gen_ai_span("invoke_agent", agent_name, {"gen_ai.agent.name": agent_name}):
         scope = await run.begin(prompt, _digest(agent_name or description))
         with _setting(_current, run), _setting(_scope, scope):
@@ -251,7 +252,7 @@ async def open_run(
                     await run.on_failed(failure)
                     raise
                 stopped = failure
-        if run.recorded_error.exists:
+        if stopped is not None:
             # Inside `except`, the stored error would get `stopped` as its context.
             await run.recorded_error.replay(stopped)
         run.failures.check()
