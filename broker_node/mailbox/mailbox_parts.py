@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from broker_node.mailbox.reading.delivery import Delivery
     from broker_node.mailbox.reading.fetch_batch import LongPoll
     from broker_node.mailbox.reading.group import Group
+    from broker_node.mailbox.reading.parking import Parking
     from broker_node.mailbox.tasks.task_store import Task
     from broker_node.mailbox.tasks.task_watches import TaskWatch
     from broker_node.mailbox.writing.staged_rows import Rows
@@ -119,6 +120,7 @@ class Waiters:
     # The FETCH requests that wait for messages, as an ordered set with the oldest first.
     long_polls: dict[LongPoll, None] = field(default_factory=dict)
     windows: int = 0  # how many of them stay open after a message
+    parking: Parking | None = None  # only once one of them has been parked
     # The requests that wait for a change of a task, by task id.
     task_watches: dict[bytes, dict[TaskWatch, None]] = field(default_factory=dict)
     has_subscribers: bool = False  # v1 clients subscribe to the mailbox

@@ -17,7 +17,8 @@ reading it from the store.
 Waiting requests take turns: a window that has received messages goes to the back of the line. If a
 worker misses the end of a lease or a time limit, it is *silent*, and its requests get nothing until
 its client shows a sign of life (`Presence.probe`). Otherwise a frozen process could use up all
-attempts of a message. See docs/design/mailboxes.md#attempts.
+attempts of a message. See docs/design/mailboxes.md#attempts. parking.py takes requests out of the
+line while they cannot get a message.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from broker_node.mailbox.reading.fixed_tags import check_tags
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import ALL_TIERS, FetchParams, GroupStore
 from broker_node.mailbox.reading.leases import Leases
+from broker_node.mailbox.reading.parking import Parking, parking_for
 from broker_node.mailbox.reading.postponed_windows import PostponedWindows
 from broker_node.mailbox.reading.repeated_fetches import RepeatedFetches, client_key, is_same_client
 from broker_node.mailbox.reading.taker import FetchEvents, Taker
@@ -109,11 +111,8 @@ class Fetcher:
             self._search(poll)
             return
         group = self.groups.find(mailbox, params.group)
-        if (
-            group is not None
-            and params.tags
-            and not (params.restart_group and params.has_fixed_tags)
-        ):
+        replaces_tags = params.restart_group and params.has_fixed_tags
+        if params.tags and group is not None and not replaces_tags:
             check_tags(group, params)
         if group is None:
             group = self.groups.create_group(mailbox, None, params)
@@ -202,7 +201,7 @@ class Fetcher:
         if group is None and poll.window is not None:
             # The group was removed. The next FETCH creates it again.
             raise error("GROUP_NOT_FOUND", name=params.group)
-        if group is None or params.tags:
+        if group is None or params.tags or group.tags:
             self._search(poll)
             return True
         if not group.is_start_durable:
@@ -300,7 +299,8 @@ class Fetcher:
         tried_in_vain: set[str] = set()
         # In these groups an ordinary FETCH has the next turn, which no window may take from it.
         left_to_fetch: set[str] = set()
-        for poll in list(mailbox.waiters.long_polls):
+        parking = mailbox.waiters.parking
+        for poll in parking.line() if parking else list(mailbox.waiters.long_polls):
             params = poll.params
             name = params.group
             if name in served or name in left_to_fetch:
@@ -311,7 +311,8 @@ class Fetcher:
                 tried_in_vain.add(name)
             if poll.window is None and not (params.tags or params.presence.is_silent):
                 left_to_fetch.add(name)
-        if mailbox.waiters.has_subscribers or not tried_in_vain <= served:
+        has_unread = parking is not None and parking.has_unread
+        if has_unread or mailbox.waiters.has_subscribers or not tried_in_vain <= served:
             self.wake(mailbox)
 
     def _deliver_stored(self, poll: LongPoll, msg_id: int, message: StoredMessage) -> bool:
@@ -328,6 +329,7 @@ class Fetcher:
         if group is None or not group.is_start_durable or not group.has_read(msg_id - 1):
             return False
         if self._room(group, poll) <= 0 or group.unacked_count >= UNACKED_PER_GROUP_MAX:
+            _park_if_full(poll, group)
             return False
         if mailbox.definition.rate_limit or group.tags:
             return False
@@ -432,6 +434,8 @@ class Fetcher:
             if not messages:
                 poll.after_id = visible_id
         self._reply_or_wait(poll, messages)
+        if params.tags and (parking := parking_for(poll)):
+            parking.park_tagged(poll, None, params.tags)
 
     def _search_group(self, poll: LongPoll) -> Scan:
         """Search for a group that filters by tags, or must skip many rows or load an archive."""
@@ -452,6 +456,8 @@ class Fetcher:
                 self._on_found(group, poll, batch)
                 if group.returned != returned_before:
                     self.wake(mailbox)  # A delivery has returned behind the search.
+                elif not batch.messages and batch.room:
+                    _park_if_tagged(poll, group)
                 yield batch.rows_skipped + len(batch.messages)
                 return
             yield batch.rows_skipped
@@ -464,6 +470,7 @@ class Fetcher:
         if poll.window is not None:
             room = self._room(group, poll)
             if room <= 0:
+                _park_if_full(poll, group)
                 return FetchBatch(params._replace(limit=0), Lease(params.owner), 0)
             # Each attempt has its own token, so that an ACK cannot count for a later delivery.
             params = params._replace(
@@ -529,6 +536,8 @@ class Fetcher:
             poll.timer = self.mailboxes.timers.at(deadline_s, self._finish, poll, None, [])
         poll.is_waiting = True
         mailbox.waiters.long_polls[poll] = None
+        if mailbox.waiters.parking is not None:
+            mailbox.waiters.parking.append(poll)
         self.repeated_polls.add(params.request, poll)
         self.long_polls_of.setdefault(params.owner, set()).add(poll)
         self.long_poll_count += 1
@@ -566,7 +575,12 @@ class Fetcher:
             poll.mailbox.waiters.windows -= 1
         owner = poll.params.owner
         self.long_poll_count -= 1
-        del poll.mailbox.waiters.long_polls[poll]
+        waiters = poll.mailbox.waiters
+        del waiters.long_polls[poll]
+        if waiters.parking is not None:
+            waiters.parking.remove(poll)
+            if not waiters.long_polls:
+                waiters.parking = None
         polls = self.long_polls_of[owner]
         polls.remove(poll)
         if not polls:
@@ -602,19 +616,31 @@ class Fetcher:
 
     def _retry_long_polls(self, mailbox: Mailbox) -> None:
         """Retry the waiting requests of a mailbox, in the order of their turns."""
-        # A group that had nothing for one request is not tried again, unless a request has tags.
-        empty_groups: set[str] = set()
-        for poll in list(mailbox.waiters.long_polls):
+        parking = mailbox.waiters.parking
+        if parking is None:
+            self._retry(list(mailbox.waiters.long_polls), None)
+            return
+        if parking.has_unread:
+            parking.read_new(self.reader)
+        self._retry(parking.line(), parking)
+        if parking.has_unread or parking.has_unparked:
+            self.wake(mailbox)
+
+    def _retry(self, polls: list[LongPoll], parking: Parking | None) -> None:
+        # A group that had nothing for one request is not tried again with the same tags.
+        tried_in_vain: set[tuple[str, tuple[bytes, ...]]] = set()
+        for poll in polls:
             params = poll.params
-            if poll.done is None or poll.is_searching:
-                continue
-            if params.group in empty_groups and not params.tags:
+            wanted = params.group, params.tags
+            if wanted in tried_in_vain or poll.done is None or poll.is_searching:
                 continue
             try:
-                if not self._attempt(poll):
-                    empty_groups.add(params.group)
+                has_more = self._attempt(poll)
             except Mq9Error as failure:
                 self._finish(poll, failure, [])
+                continue
+            if not has_more or (parking and params.group and parking.waits_for_tags(poll)):
+                tried_in_vain.add(wanted)
 
     # --- Endings ----------------------------------------------------------------------------------
 
@@ -678,8 +704,29 @@ def _count_sharing(poll: LongPoll) -> int:
 def _end_turn(poll: LongPoll) -> None:
     """Move a window that has received messages behind the other waiting requests."""
     if poll.is_waiting:
-        long_polls = poll.mailbox.waiters.long_polls
-        long_polls[poll] = long_polls.pop(poll)
+        waiters = poll.mailbox.waiters
+        waiters.long_polls[poll] = waiters.long_polls.pop(poll)
+        if waiters.parking is not None:
+            waiters.parking.append(poll)
+
+
+def _park_if_full(poll: LongPoll, group: Group) -> None:
+    """Park a window that has no room because of its leases, and not of its socket or credit."""
+    window, parking = poll.window, parking_for(poll)
+    if window and parking and group.held_by(poll.params.owner, window.name) >= window.size:
+        parking.park_full(poll, group)
+
+
+def _park_if_tagged(poll: LongPoll, group: Group) -> None:
+    """Park a request that has found nothing, if its tags are the only possible reason."""
+    definition, tags = poll.mailbox.definition, group.tags or poll.params.tags
+    if not tags or poll.params.tiers != ALL_TIERS:
+        return
+    has_limit = definition.rate_limit or definition.key_limit
+    if has_limit or group.reserved or group.unacked_count >= UNACKED_PER_GROUP_MAX:
+        return
+    if parking := parking_for(poll):
+        parking.park_tagged(poll, group, tags)
 
 
 def _stopping_error() -> Mq9Error:

@@ -114,6 +114,7 @@ from mq9.protocol.message import Fetched
 if TYPE_CHECKING:
     from broker_node.mailbox.reading.fair_taker import Fairness
     from broker_node.mailbox.reading.pace import Pace
+    from broker_node.mailbox.reading.parking import ParkedMembers
 
 _msg_id: Final = attrgetter("msg_id")
 _floor: Final = attrgetter("floor")
@@ -237,9 +238,9 @@ class Group:
 
     __slots__ = (
         "_by_id", "_joined", "_joined_more", "account", "claimed", "fair", "filters", "group_id",
-        "is_loaded", "is_start_durable", "leases", "name", "pace", "paced_ms", "pauses", "read_id",
-        "read_returned", "reader", "reserved", "returned", "saved_ms", "stored", "tags", "tiers",
-        "used_ms", "wake_readers",
+        "is_loaded", "is_start_durable", "leases", "name", "pace", "paced_ms", "parked", "pauses",
+        "read_id", "read_returned", "reader", "reserved", "returned", "saved_ms", "stored", "tags",
+        "tiers", "used_ms", "wake_readers",
     )  # fmt: skip
 
     def __init__(
@@ -256,6 +257,7 @@ class Group:
         self.is_loaded = False  # It comes from the store, so an earlier leader may have used it.
         self.fair: Fairness | None = None  # Only with fair keys or limits.
         self.filters: Filters | None = None  # Only after a request with tags.
+        self.parked: ParkedMembers | None = None  # Only while a request is parked.
         self.pace: Pace | None = None  # Only with `rate_limit`.
         self.reserved: ReservedDeliveries | None = (
             None  # Only with tasks that not every worker may get.
@@ -393,6 +395,8 @@ class Group:
         heapq.heappush(cursor.ready, (delivery.msg_id, delivery))
         if self.filters is not None:
             self.filters.on_ready(delivery)
+        if self.parked is not None:
+            self.parked.on_available()
         # Deliveries that a filter finds stay in the heap when they are leased, so compact it.
         if len(cursor.ready) > _OBSOLETE_SLACK + 2 * len(self._by_id):
             still_ready = {each.msg_id: each for _, each in cursor.ready if each.state == READY}
@@ -486,6 +490,8 @@ class Group:
         for delivery in self.separate_by_id().values():
             delivery.lease = None
         self.fair = None
+        if self.parked is not None:
+            self.parked.on_group_ended()
 
     def _drop_lease(self, lease: Lease) -> None:
         """Forget an empty lease. Its deliveries still refer to it, for a cumulative ACK."""
@@ -495,6 +501,8 @@ class Group:
         self._unregister_lease(lease)
 
     def _unregister_lease(self, lease: Lease) -> None:
+        if self.parked is not None:
+            self.parked.on_lease_shrunk(lease)
         leases = self.leases.get(lease.owner)
         if leases is not None:
             leases.pop(lease, None)
@@ -523,6 +531,8 @@ class Group:
         """Let a DELAYED delivery wait for a worker that meets the terms."""
         self.reserved = self.reserved or ReservedDeliveries()
         self.reserved.add(delivery, terms)
+        if self.parked is not None:
+            self.parked.on_available()
 
     def is_reserved(self, msg_id: int) -> bool:
         return self.reserved is not None and msg_id in self.reserved
@@ -546,6 +556,8 @@ class Group:
             lease.held -= 1
             if not lease.held:
                 self._drop_lease(lease)
+            elif self.parked is not None:
+                self.parked.on_lease_shrunk(lease)
 
     # --- Claims of the push dispatcher ------------------------------------------------------------
 
@@ -667,6 +679,9 @@ class Group:
         changes = AckChanges(is_group_changed=bool(deliveries))
         highest: dict[int, int] = {}  # The highest acknowledged id of each tier.
         by_id, stored = self._by_id, self.stored
+        if (parked := self.parked) is not None:
+            for delivery in deliveries:
+                parked.on_lease_shrunk(delivery.lease)
         for delivery in deliveries:
             lease = delivery.lease
             if delivery.msg_ids and lease is not None:

@@ -64,13 +64,19 @@ class Worker:
     """A client with an open window, which knows the subject for the outcome of each message."""
 
     def __init__(
-        self, broker: InProcessBroker, size: int = 4, group: str = "g", **config: Any
+        self,
+        broker: InProcessBroker,
+        size: int = 4,
+        group: str = "g",
+        tags: object = None,
+        **config: Any,
     ) -> None:
         self.broker, self.client = broker, broker.client()
         self.subjects: dict[int, bytes] = {}
         self.group = group
         self.reply = self.client.publish(
-            "MSG.FETCH.box", {"group_name": group, "config": {"window": size, **config}}
+            "MSG.FETCH.box",
+            {"group_name": group, "tags": tags, "config": {"window": size, **config}},
         )
         broker.loop.run()
 
