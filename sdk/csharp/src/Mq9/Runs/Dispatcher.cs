@@ -28,6 +28,9 @@ internal sealed class Dispatcher(Run run, Replay replay)
     private TimeSpan _news = Clock.Now;
     private bool _hasTimer;
 
+    // The time since the news, without that by which an overloaded machine has delayed the timer.
+    private TimeSpan _silence;
+
     /// <summary>Why the task pauses. Then no call proceeds.</summary>
     public MismatchException? Mismatch { get; private set; }
 
@@ -52,6 +55,7 @@ internal sealed class Dispatcher(Run run, Replay replay)
         lock (_gate)
         {
             _news = Clock.Now;
+            _silence = TimeSpan.Zero;
             StopAtMismatch(() => change(replay));
             Advance();
         }
@@ -262,6 +266,7 @@ internal sealed class Dispatcher(Run run, Replay replay)
         lock (_gate)
         {
             _hasTimer = false;
+            _silence += Waits.Settle;
             var blocking = _new.Where(each =>
                 Awaiters.BlocksThread(each.Result, run.Owner.Function)
             );
@@ -396,7 +401,7 @@ internal sealed class Dispatcher(Run run, Replay replay)
         var isBlocked = replay.Open.All(call => call.Main && call.Record?.Dropped is null);
         var isDue =
             (isBlocked && replay.Missing() is { Began.Main: true })
-            || Run.AgeMs(_news) >= patienceMs;
+            || (Run.AgeMs(_news) >= patienceMs && _silence.TotalMilliseconds >= patienceMs);
         if (isDue && (!run.Waits.HasWork || Clock.Now - _news > Waits.BusyMax))
         {
             _branches.Stalled = Clock.Now;
