@@ -179,10 +179,10 @@ async def test_recorded_values(clocked: MemoryServer, client: Any) -> None:
 
 
 async def test_retry_later_repeats_only_the_named_error(client: Any) -> None:
-    """S32: both errors have one text and a fallback. The one that runs again gets a notice."""
+    """S32: both errors have a fallback, and one text contains the other. The retry gets a notice."""
     _, task, worker = await begin(client, "checkout", "card", "ship")
-    for name in ("card", "ship"):
-        await (await tries(worker, 1))[name].fail("overloaded")
+    for name, text in (("card", "overloaded"), ("ship", "ship: overloaded")):
+        await (await tries(worker, 1))[name].fail(text)
         await (await tries(worker, 1))["fallback"].finish(None)
     repeated = await worker.event("try")
     assert repeated.name == "ship"

@@ -158,7 +158,7 @@ func (s *scenario) apply(o operation) (seen []string) {
 		if o.Defers {
 			named = causes
 		}
-		seen = s.labeled("again", m.fail(causes, named))
+		seen = s.labeled("again", m.fail(causes, named, o.Defers))
 		s.write(&row{Kind: kindCalls})
 	default:
 		panic("unknown operation " + o.Do)

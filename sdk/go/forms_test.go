@@ -356,22 +356,22 @@ func TestSequentialValuesAreNoTwins(t *testing.T) {
 	}
 }
 
-// The timer fires between the error of a step and the end of its block.
+// The block ends as if its timer had fired directly after the error of a step.
 func TestLateTimerMakesNoErrorFinal(t *testing.T) {
 	busy := errors.New("busy")
 	charge := func(context.Context, *RunningTask) (any, error) { return nil, busy }
-	var failure error
-	function := func(ctx context.Context, _ *RunningTask) (any, error) {
-		return Timeout(ctx, "limit", 300*time.Millisecond, func(ctx context.Context) (any, error) {
-			_, failure = Step(ctx, "charge", charge)
-			<-ctx.Done()
-			return nil, failure
+	function := func(ctx context.Context, task *RunningTask) (any, error) {
+		return Timeout(ctx, "limit", day, func(ctx context.Context) (any, error) {
+			_, failure := Step(ctx, "charge", charge)
+			own, err := task.newForm(ctx, "Timeout", "limit")
+			if err != nil {
+				return nil, err
+			}
+			fired := &timeout{form: own, gate: &gate{}}
+			return nil, orDefault(fired.expiry(ctx, failure), failure)
 		})
 	}
 	outcome, err := Simulate(context.Background(), function, nil, Script{})
-	if !errors.Is(failure, busy) {
-		t.Skip("the machine was too slow: the timer has interrupted the step")
-	}
 	if !errors.Is(err, busy) {
 		t.Fatal("the task gets no further attempt:", outcome, err)
 	}

@@ -757,13 +757,13 @@ func isLostReaction(record *callRecord) bool {
 
 // fail voids the errors that have ended this attempt, and returns the calls that run again.
 //
-// The error of the function comes from those of causes. If the function itself has returned a
-// RetryLater, named has the causes that it repeats. void_errors.go has the rules.
-func (m *machine) fail(causes, named []*runCall) (again []*runCall) {
+// The error of the function comes from those of causes. With defers, the function itself has
+// returned a RetryLater, and named has the causes that it repeats. void_errors.go has the rules.
+func (m *machine) fail(causes, named []*runCall, defers bool) (again []*runCall) {
 	if m.missing() != nil { // the function has failed before it had replayed the whole journal
 		return nil
 	}
-	void := unhandledFailures(m.errors, m.calls, callSet(causes))
+	void := unhandledFailures(m.errors, m.calls, callSet(causes), defers)
 	void = append(void, deferredFailures(m.errors, callSet(named))...)
 	void = append(void, canceledSiblings(m.errors, void)...)
 	unreceived := filter(m.open, func(call *runCall) bool { return call.record.hasError() })

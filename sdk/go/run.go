@@ -337,7 +337,7 @@ func (r *taskRun) onFailed(err error) error {
 		if defers {
 			named = namedCauses(callSet(causes), failed)
 		}
-		again = r.machine.fail(causes, named)
+		again = r.machine.fail(causes, named, defers)
 		needsRow = slices.ContainsFunc(
 			again,
 			func(call *runCall) bool { return call.record.lastRow().Number != 0 || call.isUnstored },

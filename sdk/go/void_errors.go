@@ -20,6 +20,7 @@ func unhandledFailures(
 	failures []seenError,
 	calls []*runCall,
 	isCause map[*runCall]bool,
+	defers bool,
 ) (void []*runCall) {
 	// A fallback that submits a subtask has failed if the subtask has.
 	failedSubtasks := map[string]bool{}
@@ -32,7 +33,9 @@ func unhandledFailures(
 	lastOrphan := -1 // the last success of a branch that is not known to follow any call
 	for number, call := range slices.Backward(calls) {
 		isInVain := call.Kind == kindSubtask && failedSubtasks[call.Name]
-		hasSucceeded := call.isDelivered && !call.record.hasError() && !isInVain
+		// A sleep before RetryLater is a backoff, and no fallback.
+		isBackoff := defers && call.Kind == kindSleep
+		hasSucceeded := call.isDelivered && !call.record.hasError() && !isInVain && !isBackoff
 		if hasSucceeded {
 			lastSuccess = max(lastSuccess, number)
 			if call.follows == nil && !call.Main && !call.isDecision {

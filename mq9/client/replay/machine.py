@@ -50,6 +50,7 @@ from mq9.client.replay.calls import (
 )
 from mq9.client.replay.index import Key
 from mq9.client.replay.journal import (
+    SLEEP,
     STEP,
     Began,
     Dropped,
@@ -702,7 +703,9 @@ class Replay:
             return []  # The function has failed before it had replayed the whole journal.
 
         causes = set(causes)
-        void = unhandled_failures(self._failures, self._calls, self._delivered, causes)
+        # A sleep before RetryLater is a backoff, and no fallback.
+        received = {each for each in self._delivered if not (defers and each.kind == SLEEP)}
+        void = unhandled_failures(self._failures, self._calls, received, causes)
         if defers:
             named = causes.difference(unnamed)
             void += [each for each in self._failures if each in named]

@@ -448,6 +448,20 @@ describe("replay", { concurrency: true }, () => {
     assert.deepEqual([/CardDeclined is gone/.test(waiting), effects], [true, ["remind"]]);
   });
 
+  test("a fallback after a sleep keeps the error of an item", async () => {
+    const tries = [];
+    const decline = () => Promise.reject(new Error(`declined in try ${tries.push("card")}`));
+    const { task } = await start((task, run) =>
+      task.map("orders", [1], async () => {
+        await task.step("card", decline).catch(() => task.sleep("pause", 1));
+        await task.step("wallet", () => tries.push("wallet"));
+        if (run === 1) throw new RetryLater(0);
+      }),
+    );
+    await task.result(DEADLINE);
+    assert.deepEqual(tries, ["card", "wallet"]);
+  });
+
   test("a key with another input gets a notice, and pauses no strict worker", async () => {
     const notices = async (...amounts) => {
       const bill = async (task) => {

@@ -55,6 +55,8 @@ export class Dispatcher {
   readonly #pending = new Map<Call, Pending>();
   #failures: Failure[] = [];
   readonly #failedCalls = new Map<Origin, Call[]>(); // to which the code with this origin reacts
+  // The sleep or submission after an error, through which the code with this origin reacts to it.
+  readonly #reactions = new Map<Origin, Call[]>();
   readonly #parked: Call[] = [];
   #isScheduled = false;
   #holds = 0;
@@ -79,7 +81,7 @@ export class Dispatcher {
     const joins = !replay.open.size && branches.followsLatest;
     const call = new Call({
       cause,
-      reactsTo,
+      reactsTo: this.#reactions.get(origin)?.concat(reactsTo) ?? reactsTo,
       joins,
       lateMs: branches.measureLateMs(origin),
       ...fields,
@@ -138,6 +140,7 @@ export class Dispatcher {
   forgetErrors(): void {
     this.#failures = [];
     this.#failedCalls.clear();
+    this.#reactions.clear();
   }
 
   /** Nothing begins or is delivered during this work. */
@@ -250,6 +253,8 @@ export class Dispatcher {
     const { operation, origin, promise, resolve, reject } = this.#take(call) as Pending;
     const [outcome] = await Promise.allSettled([operation.outcome(call)]);
     const next = this.branches.onOutcome(promise, recordOf(call).began.id, origin, call.inSequence);
+    if (call.reactsTo.length && ["sleep", "subtask"].includes(call.kind))
+      this.#reactions.set(next, [call]);
     if (outcome.status === "fulfilled") return resolve(outcome.value);
     if (recordOf(call).ended?.error) {
       this.#failures.push({ error: outcome.reason, calls: [call] });

@@ -355,12 +355,12 @@ impl Run {
                 .clone()
                 .any(|(_, error)| matches!(error, Error::RetryLater(_)));
             let defers = is_later && !is_of_call;
-            let named = named_causes(machine, causes.clone().filter(|_| defers));
+            let named = named_causes(machine, causes.clone());
             let causes = Vec::from_iter(causes.map(|(call, _)| *call));
             if !causes.is_empty() {
                 separate_jobs(machine);
             }
-            let again = machine.fail(&causes, &named);
+            let again = machine.fail(&causes, defers.then_some(named.as_slice()));
             let notice = machine.retry_notice(&again, defers);
             let is_of_step = causes
                 .iter()
@@ -512,15 +512,15 @@ impl Run {
     }
 }
 
-/// The causes that a `RetryLater` names. Of errors with the same text, it names only the latest,
-/// because an earlier one can have a fallback that has succeeded.
+/// The causes that a `RetryLater` names. It names no error whose text is part of a later one,
+/// because the earlier one can have a fallback that has succeeded.
 fn named_causes<'a>(
     machine: &Machine,
     causes: impl DoubleEndedIterator<Item = &'a (CallId, Error)>,
 ) -> Vec<CallId> {
-    let (mut named, mut taken) = (Vec::new(), HashSet::new());
+    let (mut named, mut taken) = (Vec::new(), HashSet::<&str>::new());
     for (id, error) in causes.rev() {
-        if !taken.contains(error.text()) {
+        if !taken.iter().any(|later| later.contains(error.text())) {
             named.push(*id);
         }
         // A fan-out passes on the error of its item.

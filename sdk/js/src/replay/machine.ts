@@ -672,7 +672,7 @@ export class Replay {
     const received = this.#received;
     const voided = [
       ...agents, // see failed-agents.ts
-      ...unhandledFailures(received, new Set(causes)),
+      ...unhandledFailures(received, new Set(causes), defers),
       ...(defers ? deferredFailures(received, new Set(causes)) : []),
     ];
     const unreceived = [...this.open].filter(hasError);

@@ -26,7 +26,7 @@ export function hasError({ record }: Call): boolean {
  *
  * `causes` are those whose errors are in the chain of the error that has ended the attempt.
  */
-export function unhandledFailures(outcomes: Outcomes, causes: Set<Call>): Call[] {
+export function unhandledFailures(outcomes: Outcomes, causes: Set<Call>, defers: boolean): Call[] {
   const { calls, delivered, failures } = outcomes;
   const failed = [...failures.keys()];
   // A fallback that submits a subtask has failed if the subtask has.
@@ -38,7 +38,9 @@ export function unhandledFailures(outcomes: Outcomes, causes: Set<Call>): Call[]
   let lastJoin = -1;
   for (const [number, call] of [...calls.entries()].reverse()) {
     const isInVain = call.kind === "subtask" && failedSubtasks.has(call.name);
-    const hasSucceeded = delivered.has(call) && !(hasError(call) || isInVain);
+    // A sleep before RetryLater is a backoff, and no fallback.
+    const isBackoff = defers && call.kind === "sleep";
+    const hasSucceeded = delivered.has(call) && !(hasError(call) || isInVain || isBackoff);
     if (hasSucceeded) lastSuccess = Math.max(lastSuccess, number);
     if (hasSucceeded || handled.has(call)) {
       for (const earlier of call.reactsTo) handled.add(earlier);

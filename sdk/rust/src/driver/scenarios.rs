@@ -205,7 +205,7 @@ impl Scenario {
                 let defers = operation["defers"] == true;
                 let again = self
                     .machine
-                    .fail(&causes, if defers { &causes } else { &[] });
+                    .fail(&causes, defers.then_some(causes.as_slice()));
                 self.write(value);
                 return Ok(self.labeled("again", &again));
             }

@@ -10,7 +10,7 @@ use std::collections::HashSet;
 use super::calls::CallId;
 use super::journal::{Ended, Event};
 use super::machine::Machine;
-use crate::rows::{RESULT, STEP, SUBTASK};
+use crate::rows::{RESULT, SLEEP, STEP, SUBTASK};
 
 /// A call has failed, or the function has canceled it.
 pub(super) struct Failure {
@@ -25,12 +25,13 @@ impl Machine {
     /// `causes` are the calls whose errors are in the error of the function. If the function
     /// itself has returned `RetryLater`, it repeats the `named` ones, whatever has followed them.
     /// Repeating the others could pay by card after a fallback has paid by wallet.
-    pub fn fail(&mut self, causes: &[CallId], named: &[CallId]) -> Vec<CallId> {
+    pub fn fail(&mut self, causes: &[CallId], named: Option<&[CallId]>) -> Vec<CallId> {
         if self.missing().is_some() {
             return Vec::new(); // the function has failed before it had replayed the whole journal
         }
         let causes = HashSet::from_iter(causes.iter().copied());
-        let mut again = self.unhandled_failures(&causes);
+        let mut again = self.unhandled_failures(&causes, named.is_some());
+        let named = named.unwrap_or_default();
         let failed = self.failures.iter().map(|each| each.call);
         again.extend(failed.filter(|call| named.contains(call)));
         again.extend(self.canceled_siblings(&again));
@@ -59,7 +60,7 @@ impl Machine {
     }
 
     /// The failed and canceled calls after which nothing has succeeded.
-    fn unhandled_failures(&self, causes: &HashSet<CallId>) -> Vec<CallId> {
+    fn unhandled_failures(&self, causes: &HashSet<CallId>, defers: bool) -> Vec<CallId> {
         let has_error = |call| self.error_of(call).is_some();
         // A fallback that submits a subtask has failed if the subtask has.
         let failed = self.failures.iter().filter(|each| has_error(each.call));
@@ -73,7 +74,9 @@ impl Machine {
         for (&id, call) in self.calls.iter().rev() {
             let is_in_vain =
                 call.began.kind == SUBTASK && failed_subtasks.contains(&call.began.name);
-            let has_succeeded = call.is_delivered && !(has_error(id) || is_in_vain);
+            // A sleep before RetryLater is a backoff, and no fallback.
+            let is_backoff = defers && call.began.kind == SLEEP;
+            let has_succeeded = call.is_delivered && !(has_error(id) || is_in_vain || is_backoff);
             last_success = last_success.max(has_succeeded.then_some(id));
             if has_succeeded && call.follows.is_none() && !call.began.main && !call.is_decision {
                 last_orphan = last_orphan.max(Some(id));

@@ -38,7 +38,7 @@ internal sealed class Retries
     /// <param name="defers">The function itself has thrown a RetryLaterException.</param>
     public IEnumerable<Call> VoidCalls(HashSet<Call> causes, bool defers)
     {
-        var again = Unhandled(causes);
+        var again = Unhandled(causes, defers);
         if (defers)
         {
             // Repeating an error that the exception does not name could pay by card after a
@@ -57,7 +57,7 @@ internal sealed class Retries
             or { Kind: Kind.Result, HasError: false };
 
     /// <summary>The failed and canceled calls after which nothing has succeeded.</summary>
-    private List<Call> Unhandled(HashSet<Call> causes)
+    private List<Call> Unhandled(HashSet<Call> causes, bool defers)
     {
         // A fallback that submits a subtask has failed if the subtask has.
         var failedSubtasks = _failures
@@ -70,7 +70,9 @@ internal sealed class Retries
         foreach (var (number, call) in _calls.Index().Reverse())
         {
             var isInVain = call.Kind == Kind.Subtask && failedSubtasks.Contains(call.Name);
-            var hasSucceeded = _delivered.Contains(call) && !call.HasError && !isInVain;
+            var isBackoff = defers && call.Kind == Kind.Sleep; // and so no fallback
+            var hasSucceeded =
+                _delivered.Contains(call) && !call.HasError && !isInVain && !isBackoff;
             lastSuccess = Math.Max(lastSuccess, hasSucceeded ? number : -1);
             if (hasSucceeded && call is { Follows: null, Main: false, IsDecision: false })
             {

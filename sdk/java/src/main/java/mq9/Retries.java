@@ -45,7 +45,7 @@ final class Retries {
 
     /** Returns the calls whose errors become void. For the parameters, see {@link Replay#fail}. */
     Set<Call> voided(Set<Call> causes, boolean defers) {
-        Set<Call> voided = unhandled(causes);
+        Set<Call> voided = unhandled(causes, defers);
         if (defers) {
             // Repeating an error that the exception does not name could pay by card after a
             // fallback has paid by wallet.
@@ -65,7 +65,7 @@ final class Retries {
     }
 
     /** The failed and canceled calls after which nothing has succeeded. */
-    private Set<Call> unhandled(Set<Call> causes) {
+    private Set<Call> unhandled(Set<Call> causes, boolean defers) {
         // A fallback that submits a subtask has failed if the subtask has.
         Set<String> failedSubtasks =
                 failures.keySet().stream()
@@ -79,7 +79,10 @@ final class Retries {
         for (int number = calls.size() - 1; number >= 0; number--) {
             Call call = calls.get(number);
             boolean isInVain = call.kind.equals(Row.SUBTASK) && failedSubtasks.contains(call.name);
-            boolean hasSucceeded = delivered.contains(call) && !call.hasError() && !isInVain;
+            // A sleep before RetryLater is a backoff, and no fallback.
+            boolean isBackoff = defers && call.kind.equals(Row.SLEEP);
+            boolean hasSucceeded =
+                    delivered.contains(call) && !call.hasError() && !isInVain && !isBackoff;
             if (hasSucceeded) {
                 lastSuccess = Math.max(lastSuccess, number);
                 if (call.follows == null && !call.isMain && !call.isDecision) {
