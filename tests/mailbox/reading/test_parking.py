@@ -69,7 +69,7 @@ def test_readers_of_other_tags_cost_a_message_nothing(kind: str) -> None:
     assert calls_with_tagged_readers(MANY, kind) < 1.2 * calls_with_tagged_readers(FEW, kind)
 
 
-def test_parked_readers_do_not_read_what_has_arrived_for_others(box: TaggedBox) -> None:
+def test_parked_readers_skip_the_messages_of_others(box: TaggedBox) -> None:
     workers = [Worker(box.broker, 1, tags=f"t{number}") for number in range(8)]
     reader = box.broker.client()
     reply = reader.publish("MSG.FETCH.box", {"tags": "t7"})
@@ -92,7 +92,7 @@ def test_parked_windows_learn_that_their_group_is_removed(box: TaggedBox) -> Non
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 30))]
 )
-def test_each_message_goes_to_the_first_window_that_can_take_it(box: TaggedBox, seed: int) -> None:
+def test_message_goes_to_the_first_window_that_can_take_it(box: TaggedBox, seed: int) -> None:
     chance, size = random.Random(seed), 1 + (seed + 1) % 2
     filters = ("a", "", "b", "a", "", "c", "b")
     wanted = {Worker(box.broker, size, tags=tag): tag for tag in filters}
