@@ -14,9 +14,9 @@ import pytest
 
 import mq9
 from mq9.testing.server import MemoryServer
-from sdk.conformance.driver import Driver
+from sdk.conformance.driver import Driver, DriverError
 from sdk.conformance.sealed import AGENTS, PLANNER, TRANSLATOR, VECTORS
-from sdk.conformance.stepping import clocked, run_step, until
+from sdk.conformance.stepping import begin_step, clocked, run_step, until
 
 __all__ = ["clocked"]
 
@@ -45,12 +45,12 @@ class Shop:
 
     async def until_released(self, task: mq9.Task, call: Awaitable[Any] | None = None) -> None:
         """Wait until a worker has released the task for a key. `call` is that of its function."""
-        pending = asyncio.ensure_future(call or asyncio.sleep(0))
+        pending = asyncio.ensure_future(call) if call else None
         async for event in task.events():
             assert event.state != "failed", event.reason
             if event.reason.startswith(("NOT_SEALED", "NO_KEY")):
                 break
-        assert await pending is None, "the function must get no outcome"
+        assert pending is None or await pending is None, "the function must get no outcome"
         assert not (await task.status()).failed_attempts
 
 
@@ -177,3 +177,18 @@ async def test_new_task_of_a_stranger_fails_again_after_a_retry(shop: Shop) -> N
         [listed] = (await shop.operator.task_list(shop.box)).tasks
         await shop.operator.task(listed.id).retry()
         await until(task, state="failed", attempt=2)
+
+
+async def test_key_inside_a_step(shop: Shop) -> None:
+    """X12: the step records no failed try, which would be its last one."""
+    task = await shop.operator.submit(shop.box, "lamp")
+    async with shop.worker(KNOWS_NOBODY) as worker:
+        call, attempt = await begin_step(await paid(worker, is_replay=False), "notify", attempts=1)
+        with pytest.raises(DriverError, match="NO_KEY"):
+            await attempt.submit(shop.box, "x", seal_for="translator", msg_id="m")
+        await attempt.rethrow()
+        await shop.until_released(task, call)
+    async with shop.worker(PLANNER) as worker:
+        run = await paid(worker)
+        await run.finish(await run_step(run, "notify", "sent"))
+        assert await task.result() == "sent"

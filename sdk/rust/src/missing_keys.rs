@@ -52,7 +52,7 @@ pub(crate) fn delay(message: &Message) -> Duration {
 }
 
 impl Run {
-    /// Remember the error of a signal or a subtask, if it is a missing key.
+    /// Remember the error of a call, if it is a missing key.
     pub fn note_missing_key(&self, failure: &Error) {
         if let Some(reason) = reason_of(failure) {
             self.link.missing_key.get_or_init(|| reason);
