@@ -651,13 +651,9 @@ class Registry:
         if hold is not None and self._current(hold.name) is None:
             self._release_as_owner(hold, body, client, done)
             return
-        stopped = None if "instance" in body.fields else self._stopped(name)
-        # An expired agent is not registered, so only an explicit release finds its card. Without a
-        # hold its name is free, so that needs no owner token.
-        if stopped is not None and (is_final or not stopped.has_expired):
-            if not (stopped.has_expired or client.has_grant(stopped.mailbox)):
-                self._check_owner(body, stopped, client)
-            self._remove(stopped, self._commit_for(stopped.key), done)
+        stopped = self._stopped_to_remove(name, body, is_final=is_final)
+        if stopped is not None:
+            self._remove_stopped(stopped, body, client, done)
             return
         agent, pending = self._find(name, by_mailbox=by_mailbox)
         previous = agent if pending is None else pending.registration
@@ -685,6 +681,22 @@ class Registry:
             self._stage_stop(change, current, state, done)
         else:
             self._remove(agent, commit, done, card=self._card_left_by(agent, now_ms))
+
+    def _stopped_to_remove(self, name: str, body: AgentBody, *, is_final: bool) -> Agent | None:
+        """Return the stopped agent that an UNREGISTER removes, if there is one."""
+        stopped = None if "instance" in body.fields else self._stopped(name)
+        # An expired agent is not registered, so only an explicit release finds its card.
+        if stopped is None or (stopped.has_expired and not is_final):
+            return None
+        return stopped
+
+    def _remove_stopped(
+        self, stopped: Agent, body: AgentBody, client: Registrant, done: Done
+    ) -> None:
+        """Remove the card of a stopped agent. An expired one has a free name, and no owner."""
+        if not (stopped.has_expired or client.has_grant(stopped.mailbox)):
+            self._check_owner(body, stopped, client)
+        self._remove(stopped, self._commit_for(stopped.key), done)
 
     def _stage_stop(
         self, change: AgentChange, current: Registration, state: str, done: Done

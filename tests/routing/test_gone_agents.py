@@ -176,7 +176,7 @@ def test_a_conversation_moves_as_a_whole(fleet: Fleet) -> None:
     assert sorted(fleet.counts("one", "two")) == [0, 3]
 
 
-def test_a_successor_inherits_no_other_capability_of_a_conversation(fleet: Fleet) -> None:
+def test_successor_inherits_one_capability_of_a_conversation(fleet: Fleet) -> None:
     fleet.add("old")
     fleet.create("talk")
     fleet.submit(capability="refund", session="talk")
