@@ -230,6 +230,7 @@ PLACES: Final = {
     "broker_node/mailbox/writing/transfers.py": "the source has decided",
     "broker_node/mailbox/archive/uploader.py": "moves messages within the mailbox",
     "broker_node/features/webhooks/webhooks.py": "reads no message; `Stops.permits` before each call",
+    "broker_node/mailbox/reports/lag_reporter.py": "lets groups apply their own fixed tags",
     "broker_node/monitor/pages.py": "shows counters",
     "broker_node/partitions/partition.py": "the list of public mailboxes",
     "broker_node/commands/handlers/mailbox_msg.py": "`authorize_message`",
