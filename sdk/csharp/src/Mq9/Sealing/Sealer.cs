@@ -242,10 +242,7 @@ internal sealed class Sealer(ConnectOptions options, Log log)
             label.StartsWith(Version, StringComparison.Ordinal),
             "this client does not know its version"
         );
-        Check(
-            _keys.Own.Length > 0,
-            MissingKeys.NoKeys
-        );
+        Check(_keys.Own.Length > 0, MissingKeys.NoKeys);
         return Envelope.Open(_keys, label[Version.Length..], envelope);
     }
 }
