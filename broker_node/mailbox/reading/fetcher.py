@@ -30,6 +30,7 @@ from broker_node.base.holdings import holds
 from broker_node.base.scans import Scan
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import ConnectionId, Mailbox
+from broker_node.mailbox.reading.attempts import is_crowded
 from broker_node.mailbox.reading.delivery import NO_CONNECTION, Lease
 from broker_node.mailbox.reading.fetch_batch import Credit, FetchBatch, FetchDone, LongPoll, Window
 from broker_node.mailbox.reading.fixed_tags import check_tags
@@ -723,7 +724,8 @@ def _park_if_tagged(poll: LongPoll, group: Group) -> None:
     if not tags or poll.params.tiers != ALL_TIERS:
         return
     has_limit = definition.rate_limit or definition.key_limit
-    if has_limit or group.reserved or group.unacked_count >= UNACKED_PER_GROUP_MAX:
+    # A crowded group may have been full during a part of the search.
+    if has_limit or group.reserved or is_crowded(group):
         return
     if parking := parking_for(poll):
         parking.park_tagged(poll, group, tags)

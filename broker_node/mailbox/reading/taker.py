@@ -147,6 +147,7 @@ class Taker:
     def _take_tiers(self, mailbox: Mailbox, group: Group, batch: FetchBatch) -> bool:
         """Fill the batch from the requested tiers. Return whether all were read to the end."""
         tier_bits = batch.params.tiers
+        was_full = False
         for tier in range(TIERS):
             may_have_messages = mailbox.counts[tier] or group.tiers[tier].ready
             if not may_have_messages or not (tier_bits >> tier) & 1:
@@ -165,7 +166,9 @@ class Taker:
                 return False
             if batch.is_full:
                 return False
-        return True
+            # A full group reads no new messages, even if a later tier makes room again.
+            was_full |= group.unacked_count >= UNACKED_PER_GROUP_MAX
+        return not was_full
 
     def _take_tier(self, mailbox: Mailbox, group: Group, tier: int, batch: FetchBatch) -> None:
         """Fill the batch from one tier: first READY deliveries, then new messages."""

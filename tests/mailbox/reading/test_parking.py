@@ -9,6 +9,7 @@ from contextlib import closing
 
 import pytest
 
+from broker_node.mailbox.reading import attempts, fetcher, tag_taker, taker
 from tests.mailbox.reading.tagged import TaggedBox, box
 from tests.mailbox.reading.workers import Worker
 
@@ -18,12 +19,15 @@ FEW, MANY = 5, 40
 
 
 def count_calls(action: Callable[[], None]) -> int:
-    """Return how many functions the third run of an action calls."""
+    """Return the fewest calls in a run of an action. Other threads and finalizers can add some."""
     action()
     action()
-    with cProfile.Profile() as profile:
-        action()
-    return sum(entry.callcount for entry in profile.getstats())
+    counts = []
+    for _ in range(3):
+        with cProfile.Profile() as profile:
+            action()
+        counts.append(sum(entry.callcount for entry in profile.getstats()))
+    return min(counts)
 
 
 def calls_with_busy_workers(count: int) -> int:
@@ -87,6 +91,25 @@ def test_parked_windows_learn_that_their_group_is_removed(box: TaggedBox) -> Non
     box.command("GROUP.REMOVE.box", group_name="g")
     box.send("for nobody")
     assert {each.client.decode(each.reply)["code"] for each in workers} == {"GROUP_NOT_FOUND"}
+
+
+@pytest.mark.parametrize("tags", ["a", ""])
+def test_search_that_frees_a_full_group_skips_nothing(
+    box: TaggedBox, monkeypatch: pytest.MonkeyPatch, tags: str
+) -> None:
+    """The urgent tier has its turn before the search finds the expired message."""
+    unacked_max = 8
+    for module in (attempts, fetcher, tag_taker, taker):
+        monkeypatch.setattr(module, "UNACKED_PER_GROUP_MAX", unacked_max)
+    expiring_id = box.send("x", ttl=1)
+    box.send(*"x" * (unacked_max - 1))
+    assert len(box.fetch()) == unacked_max
+    box.ack([expiring_id], outcome="release")
+    urgent_id = box.send("a", priority="urgent")
+    for _ in range(FEW):
+        box.client.publish("MSG.FETCH.box", {"tags": "none", "config": {"max_wait_ms": 10_000}})
+    box.broker.clock.advance(2)
+    assert Worker(box.broker, 1, tags=tags).ids() == [urgent_id]
 
 
 @pytest.mark.parametrize(
