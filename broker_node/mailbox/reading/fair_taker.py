@@ -104,6 +104,7 @@ class FairTaker:
         pace = self._pace_of(mailbox, group) if rate else None
         if pace is not None:
             batch.limit = min(wanted, pace.allowed(rate, self._clock.monotonic_s()))
+        unacked_before = group.unacked_count  # A later tier can make room in a full group.
         try:
             self._take_tiers(mailbox, group, fair, batch)
         except (StorageError, NotLoaded) as failure:
@@ -114,7 +115,7 @@ class FairTaker:
         else:
             is_unfiltered = not batch.params.tags and batch.params.tiers == ALL_TIERS
             has_read_all = is_unfiltered and not batch.is_full and not fair.turns
-            if has_read_all and group.unacked_count < UNACKED_PER_GROUP_MAX:
+            if has_read_all and max(unacked_before, group.unacked_count) < UNACKED_PER_GROUP_MAX:
                 group.on_read(mailbox.visible_id)
         self._mailboxes.counters.key_limit_waits += batch.is_key_limited
         self._mailboxes.counters.rate_limit_waits += not batch.limit

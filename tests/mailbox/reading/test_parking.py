@@ -9,7 +9,7 @@ from contextlib import closing
 
 import pytest
 
-from broker_node.mailbox.reading import attempts, fetcher, tag_taker, taker
+from broker_node.mailbox.reading import attempts, fair_taker, fetcher, tag_taker, taker
 from tests.mailbox.reading.tagged import TaggedBox, box
 from tests.mailbox.reading.workers import Worker
 
@@ -93,14 +93,15 @@ def test_parked_windows_learn_that_their_group_is_removed(box: TaggedBox) -> Non
     assert {each.client.decode(each.reply)["code"] for each in workers} == {"GROUP_NOT_FOUND"}
 
 
-@pytest.mark.parametrize("tags", ["a", ""])
+@pytest.mark.parametrize(("tags", "overtake_limit"), [("a", 0), ("", 0), ("", 5)])
 def test_search_that_frees_a_full_group_skips_nothing(
-    box: TaggedBox, monkeypatch: pytest.MonkeyPatch, tags: str
+    box: TaggedBox, monkeypatch: pytest.MonkeyPatch, tags: str, overtake_limit: int
 ) -> None:
     """The urgent tier has its turn before the search finds the expired message."""
     unacked_max = 8
-    for module in (attempts, fetcher, tag_taker, taker):
+    for module in (attempts, fair_taker, fetcher, tag_taker, taker):
         monkeypatch.setattr(module, "UNACKED_PER_GROUP_MAX", unacked_max)
+    box.command("MAILBOX.UPDATE.box", overtake_limit=overtake_limit)
     expiring_id = box.send("x", ttl=1)
     box.send(*"x" * (unacked_max - 1))
     assert len(box.fetch()) == unacked_max
