@@ -6,7 +6,7 @@
                                        becomes READY or reserved
 
 Both also return when their group ends. A request keeps its turn while it is parked, so parking
-never changes which request gets a message. Nothing here serves a request: `Fetcher.wake` does.
+never changes the order of the requests. Nothing here serves a request: `Fetcher.wake` does.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from contextlib import closing
 
 import pytest
 
-from broker_node.mailbox.reading import attempts, fair_taker, fetcher, tag_taker, taker
+from mq9.limits import FETCH_MESSAGES_MAX, UNACKED_PER_GROUP_MAX
 from tests.mailbox.reading.tagged import TaggedBox, box
 from tests.mailbox.reading.workers import Worker
 
@@ -93,24 +93,24 @@ def test_parked_windows_learn_that_their_group_is_removed(box: TaggedBox) -> Non
     assert {each.client.decode(each.reply)["code"] for each in workers} == {"GROUP_NOT_FOUND"}
 
 
-@pytest.mark.parametrize(("tags", "overtake_limit"), [("a", 0), ("", 0), ("", 5)])
-def test_search_that_frees_a_full_group_skips_nothing(
-    box: TaggedBox, monkeypatch: pytest.MonkeyPatch, tags: str, overtake_limit: int
-) -> None:
+@pytest.mark.slow
+def test_search_that_frees_a_full_group_skips_nothing(box: TaggedBox) -> None:
     """The urgent tier has its turn before the search finds the expired message."""
-    unacked_max = 8
-    for module in (attempts, fair_taker, fetcher, tag_taker, taker):
-        monkeypatch.setattr(module, "UNACKED_PER_GROUP_MAX", unacked_max)
-    box.command("MAILBOX.UPDATE.box", overtake_limit=overtake_limit)
-    expiring_id = box.send("x", ttl=1)
-    box.send(*"x" * (unacked_max - 1))
-    assert len(box.fetch()) == unacked_max
-    box.ack([expiring_id], outcome="release")
-    urgent_id = box.send("a", priority="urgent")
+    expiring_ids = [box.send("x", ttl=ttl_s) for ttl_s in (1, 3, 5)]
+    assert box.fetch() == expiring_ids
+    while room := min(UNACKED_PER_GROUP_MAX - box.group.unacked_count, FETCH_MESSAGES_MAX):
+        box.client.send_run("box", [(b"", b"x")] * room)
+        box.fetch(count=room)
     for _ in range(FEW):
         box.client.publish("MSG.FETCH.box", {"tags": "none", "config": {"max_wait_ms": 10_000}})
-    box.broker.clock.advance(2)
-    assert Worker(box.broker, 1, tags=tags).ids() == [urgent_id]
+
+    for tags, overtake_limit in (("a", 0), ("", 0), ("", 5)):
+        box.command("MAILBOX.UPDATE.box", overtake_limit=overtake_limit)
+        box.ack([expiring_ids.pop(0)], outcome="release")
+        urgent_id = box.send("a", priority="urgent")
+        assert box.group.unacked_count == UNACKED_PER_GROUP_MAX
+        box.broker.clock.advance(2)
+        assert Worker(box.broker, 1, tags=tags).ids() == [urgent_id]
 
 
 @pytest.mark.parametrize(
