@@ -7,7 +7,7 @@ import json
 import random
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any, Final, NamedTuple
 
 import mq9
@@ -15,6 +15,7 @@ from sdk.conformance.replay.contract_programs import generate_in_contract
 from sdk.conformance.replay.interpreter import jitter, latency
 from sdk.conformance.replay.oracle import Runs, faults, read_runs
 from sdk.conformance.replay.programs import Node, generate, may_pause, nodes
+from sdk.conformance.replay.starvation import Starvation
 
 LANES: Final = 32  # programs at the same time, because each one mostly waits
 DEADLINE_S: Final = 60  # of one run, and of the wait for the next one
@@ -38,6 +39,7 @@ class Verdict(NamedTuple):
     detail: str
     runs: Runs
     rows: list[Any]
+    was_starved: bool = False  # The machine has delayed the interpreter enough for a stall.
 
     @property
     def is_fault(self) -> bool:
@@ -72,12 +74,14 @@ async def run_trials(
             ]
             async with client.work(echo, _echo, concurrency=LANES):
                 remaining = iter(programs)
-                await asyncio.gather(*(_feed(client, box, remaining, ends) for box in boxes))
+                with closing(Starvation(process.pid)) as starvation:
+                    await asyncio.gather(*(_feed(client, box, remaining, ends) for box in boxes))
         finally:
             process.stdin.close()
             await process.wait()
     runs = read_runs((await output).splitlines())
-    return [_judge(each, runs[each["seed"]], ends[each["seed"]]) for each in programs]
+    verdicts = [_judge(each, runs[each["seed"]], ends[each["seed"]]) for each in programs]
+    return [each._replace(was_starved=starvation.explains_stall) for each in verdicts]
 
 
 def _judge(program: Node, runs: Runs, ending: Ending) -> Verdict:
@@ -86,14 +90,14 @@ def _judge(program: Node, runs: Runs, ending: Ending) -> Verdict:
     warnings = [row["error"] for row in ending.rows if row["kind"] == "warning"]
     if fault:
         name = "wrong"
+    elif not ending.state.startswith(("completed", "paused")):
+        name = "stuck"
     elif warnings and program["in_contract"]:
         name, fault = "warned", warnings[0]
     elif ending.state == "completed":
         name = "right"
-    elif ending.state.startswith("paused"):
-        name = "paused" if may_pause(program) else "needless pause"
     else:
-        name = "stuck"
+        name = "paused" if may_pause(program) else "needless pause"
     return Verdict(program, name, f"{fault}; {ending.state}", runs, ending.rows)
 
 
