@@ -13,7 +13,7 @@ const [SETUP, READY, QUERY, RESULT] = [0, 1, 2, 3];
 // For each term, the page that explains it.
 const PAGES = {
   "durable execution": "build/steps",
-  replay: "reference/steps",
+  replay: "reference/replay",
   compensation: "reference/steps",
   saga: "build/steps",
   suspend: "build/steps",
