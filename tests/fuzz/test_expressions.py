@@ -58,6 +58,8 @@ NO_CONSTANTS = {
     "broker_node.commands.tenants._TenantRequest",
     # Contains the delimiter of a file that the user of the command has chosen.
     "mq9.cli.labelled_requests._from_table",
+    # A developer writes it into the environment of a test, to select names of bounds.
+    "mq9.bounds.internal_bound",
     # These read the access document, which only an operator writes.
     "mq9.access.lines._VALUES",
     "mq9.access.lines._has_open_bracket",

@@ -33,6 +33,7 @@ _ABOUT_THE_SOURCE: Final = (
     "sdk/conformance/test_documents.py::*_packages",
     "tests/client/test_package.py::test_version_*",
     "tests/docs/test_newest_python.py::*",
+    "tests/docs/test_platforms.py::test_git_*",
 )
 _BROKER_FIXTURES: Final = {"make_server", "session_server", "clocked", "mq9_server"}
 _LANGUAGE_PARAMETERS: Final = ("driver_process", "language")

@@ -146,7 +146,8 @@ async fn errors_and_panics_of_a_step_are_tried_again() {
         names(&outcome.steps, "failure"),
         ["parse", "pay", "pay", "pay"]
     );
-    assert!(names(&outcome.steps, "warning").is_empty());
+    // The only warning is the notice that `pay` follows the error of a step without `attempts`.
+    assert_eq!(names(&outcome.steps, "warning"), ["pay"]);
 }
 
 #[tokio::test]
