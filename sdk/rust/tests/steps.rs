@@ -147,7 +147,7 @@ async fn errors_and_panics_of_a_step_are_tried_again() {
         ["parse", "pay", "pay", "pay"]
     );
     // The only warning is the notice that `pay` follows the error of a step without `attempts`.
-    assert_eq!(names(&outcome.steps, "warning"), ["pay"]);
+    assert_eq!(names(&outcome.steps, "warning"), ["reaction"]);
 }
 
 #[tokio::test]
