@@ -120,6 +120,11 @@ final class Dispatcher {
         observeOrder(opened);
         open.put(call, opened);
         opened.branch.isInCall = true;
+        // The call of a timer wakes the body of its timeout. This comes first, because a recorded
+        // expiry would otherwise be delivered at once, and overtake the calls of the body.
+        if (opened.block != null) {
+            opened.block.onCall.accept(opened);
+        }
         apply(
                 any -> {
                     try {
@@ -130,9 +135,6 @@ final class Dispatcher {
                         }
                     }
                 });
-        if (opened.block != null) {
-            opened.block.onCall.accept(opened);
-        }
     }
 
     /** {@code captured} has the values of release 0.7, so that both releases find the records. */

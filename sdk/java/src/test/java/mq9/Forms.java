@@ -30,6 +30,7 @@ final class Forms {
     static void run(Client client) {
         nestedFormsWithCrashes();
         timeoutAroundAFanOut();
+        blockSeesACallBeforeItsOutcome();
         caughtErrorOfAnItem();
         stopSparesACompletedItem();
         formsInsideAStep();
@@ -67,6 +68,23 @@ final class Forms {
                 List.of("XAXBXCXD", "YAYBYCYD"),
                 new Simulation(function).runWithCrashes("go").result(Object.class));
         checkEqual(8, effects.size());
+    }
+
+    /** Otherwise a replay can cancel the body of a timeout before that has begun. */
+    private static void blockSeesACallBeforeItsOutcome() {
+        WorkFunction function =
+                task -> {
+                    List<String> events = new CopyOnWriteArrayList<>();
+                    Block block = new Block(task.ownRun(), null);
+                    block.onCall = opened -> events.add("call");
+                    block.onDelivery = () -> events.add("outcome");
+                    task.ownRun().branches.current().inBlock(block, "block", task::uuid);
+                    task.sleep("replay", DAY);
+                    return events;
+                };
+        checkEqual(
+                List.of("call", "outcome"),
+                new Simulation(function).run("go").result(Object.class));
     }
 
     private static void timeoutAroundAFanOut() {
