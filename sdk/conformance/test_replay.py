@@ -70,6 +70,52 @@ async def test_scenarios(sdk: Driver) -> None:
         assert await sdk.call("", "replay_scenario", scenario) == expected, scenario["name"]
 
 
+@pytest.mark.parametrize("cancellation", ["by the timer", "before the timer", "after progress"])
+async def test_timeout_expires_again_after_a_retry(sdk: Driver, cancellation: str) -> None:
+    """S32: a sibling's error voids the cancellation of a call that has ended after its timer."""
+    if sdk.language not in ("python", "js"):
+        pytest.skip("this client pauses the task")
+
+    def call(name: str) -> dict[str, Any]:
+        return {"do": "call", "call": name, "with": {"kind": "step", "name": name, "input": "x"}}
+
+    def expect(*decisions: str) -> dict[str, Any]:
+        return {"do": "next", "then": list(decisions)}
+
+    calls = [call("sibling"), call("timer"), call("block")]
+    expiry, drop = expect("deliver timer=due"), {"do": "drop", "call": "block", "late_ms": 5}
+    first: list[dict[str, Any]] = [
+        *calls,
+        expect("execute sibling", "execute timer", "execute block"),
+        {"do": "end", "call": "sibling", "value": "error", "error": True},
+        {"do": "end", "call": "timer", "value": "due"},
+        {"do": "end", "call": "block", "value": "late"},
+        expect("deliver sibling=error"),
+        expiry,
+        drop,
+        call("fallback"),
+        expect("execute fallback"),
+        {"do": "end", "call": "fallback", "value": "done"},
+        expect("deliver fallback=done"),
+        call("last"),
+        expect("execute last"),
+        {"do": "fail", "causes": ["sibling"], "then": ["again sibling", "again block"]},
+    ]
+    pause = {**drop, "then": ["pause canceled"]}
+    retries: dict[str, list[dict[str, Any]]] = {
+        "by the timer": [expiry, drop, call("fallback"), expect("deliver fallback=done")],
+        "before the timer": [pause],
+        "after progress": [expiry, pause],
+    }
+    scripts = [first, calls + retries[cancellation]]
+    if cancellation == "after progress":
+        progress = [expiry, expect("deliver block=late"), expect("execute sibling")]
+        scripts.insert(1, [*calls, *progress, {"do": "end", "call": "sibling", "value": "done"}])
+    scenario = {"name": cancellation, "runs": [{"script": each} for each in scripts]}
+    expected = [[operation.get("then", []) for operation in each] for each in scripts]
+    assert await sdk.call("", "replay_scenario", scenario) == expected
+
+
 async def test_race_keeps_its_winner(client: Any) -> None:
     """S31: in the replay, both signals are there, and the loser is the first in the list."""
     box = await new_box(client)

@@ -155,6 +155,7 @@ class Record:
     is_after_void: bool = False  # The call has followed an error whose call runs again.
     was_voided: bool = False  # The call has failed, and has run again or will.
     voided_at: int = 0  # The first position after its latest void.
+    voided_drop: Dropped | None = None  # The cancellation that its latest void has taken back.
     is_retired: bool = False  # Only an equal call can claim the record, and it blocks no other.
     is_superseded: bool = False  # An equal record replaces this one, so no call can claim it.
     # The calls that were made in the handler of this call's error.
@@ -279,6 +280,14 @@ class Journal:
             record.phase = began.id
         self._last_main = record
 
+    def repeats_void_drop(self, record: Record, position: int) -> bool:
+        """Return whether a cancellation repeats a void one, after which no run has come further.
+
+        A retry keeps the expiry of a timeout, which then cancels the same calls again.
+        """
+        voided = record.voided_drop
+        return voided is not None and voided.after == position and self.last < record.voided_at
+
     def _add(self, event: Event, row: Row, *, is_saved: bool) -> None:
         """Apply one event of this row."""
         match event:
@@ -325,7 +334,7 @@ class Journal:
                 later.is_required, later.is_after_void = False, True
         self._voided_id, self._voided_position = next(reversed(self.records)), position
         record.was_voided, record.voided_at = True, self.last + 1
-        record.dropped = None
+        record.voided_drop, record.dropped = record.dropped, None
         if record.ended is not None and record.ended.error:
             record.ended = None
 

@@ -173,7 +173,8 @@ class Replay:
         self._failures[call] = len(self._calls)
         if record.dropped is None:
             was_received = record.ended is not None and record.ended.at <= self._last_after
-            if record.is_required and was_received:
+            recurs = self.journal.repeats_void_drop(record, self.position)
+            if record.is_required and was_received and not recurs:
                 raise Mismatch(CANCELED, record, call)
             record.dropped = Dropped(record.began.id, self.position, late_ms)
             self._events.append(record.dropped)

@@ -176,6 +176,8 @@ export class Recorded {
   wasVoided = false;
   /** The first position after its latest void. */
   voidedAt = 0;
+  /** The cancellation that its latest void has taken back. */
+  voidedDrop?: Dropped;
   /** Whether the record is retired: only an equal call can claim it, and it holds up no other. */
   isRetired = false;
   /** An equal record replaces it, so no call can claim it. */
@@ -281,6 +283,14 @@ export class Journal {
     return this.#byId.get(record.began.replaces);
   }
 
+  /**
+   * Whether a cancellation repeats a void one, after which no run has come further. A retry keeps
+   * the expiry of a timeout, which then cancels the same calls again.
+   */
+  repeatsVoidDrop(record: Recorded, position: number): boolean {
+    return record.voidedDrop?.after === position && this.last < record.voidedAt;
+  }
+
   #add(event: JournalEvent, row: Row, isSaved: boolean): void {
     if (event.is === "call") {
       this.#addCall(event, row, isSaved);
@@ -362,6 +372,7 @@ export class Journal {
     this.#voided = { id: (this.records.at(-1) as Recorded).began.id, position };
     record.wasVoided = true;
     record.voidedAt = this.last + 1;
+    record.voidedDrop = record.dropped;
     record.dropped = undefined;
     if (record.ended?.error) record.ended = undefined;
   }

@@ -166,7 +166,8 @@ export class Replay {
     }
     this.#onFailure(call);
     if (record.dropped) return;
-    if (record.isRequired && record.ended && record.ended.at <= this.#lastAfter)
+    const recurs = this.journal.repeatsVoidDrop(record, this.position);
+    if (record.isRequired && record.ended && record.ended.at <= this.#lastAfter && !recurs)
       throw new Mismatch("canceled", record, call);
     record.dropped = { is: "drop", id: record.began.id, after: this.position, late_ms: lateMs };
     this.#events.push(record.dropped);
