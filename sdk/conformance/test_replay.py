@@ -73,8 +73,6 @@ async def test_scenarios(sdk: Driver) -> None:
 @pytest.mark.parametrize("cancellation", ["by the timer", "before the timer", "after progress"])
 async def test_timeout_expires_again_after_a_retry(sdk: Driver, cancellation: str) -> None:
     """S32: a sibling's error voids the cancellation of a call that has ended after its timer."""
-    if sdk.language not in ("python", "js"):
-        pytest.skip("this client pauses the task")
 
     def call(name: str) -> dict[str, Any]:
         return {"do": "call", "call": name, "with": {"kind": "step", "name": name, "input": "x"}}

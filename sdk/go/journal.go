@@ -94,6 +94,14 @@ type callRecord struct {
 	phase    int64         // see lockstep.go
 	attempt  int64         // that has stored the call
 	voidedAt int64         // the first position after its latest void
+
+	voidedDrop *orderEvent // the cancellation that its latest void has taken back
+}
+
+// repeatsVoidDrop reports whether a cancellation repeats a void one, after which no run has come
+// further. A retry keeps the expiry of a timeout, which then cancels the same calls again.
+func (r *callRecord) repeatsVoidDrop(position, last int64) bool {
+	return r.voidedDrop != nil && r.voidedDrop.After == position && last < r.voidedAt
 }
 
 func (r *callRecord) isKeyed() bool { return r.began.Key == r.input() }
@@ -330,6 +338,7 @@ func (j *journal) void(record *callRecord) {
 	}
 	j.voidedID, j.voidedPosition = lastOf(j.records).began.ID, position
 	record.wasVoided, record.voidedAt = true, j.last+1
+	record.voidedDrop = record.dropped
 	if record.dropped = nil; record.hasError() {
 		record.ended = nil
 	}

@@ -153,7 +153,8 @@ func (m *machine) drop(call *runCall, lateMs int64) {
 	if m.errors = append(m.errors, seenError{call, len(m.calls)}); record.dropped != nil {
 		return
 	}
-	if record.isRequired && record.ended != nil && record.ended.At <= m.lastAfter {
+	recurs := record.repeatsVoidDrop(m.position, m.journal.last)
+	if record.isRequired && record.ended != nil && record.ended.At <= m.lastAfter && !recurs {
 		m.pause(mismatch{code: mismatchCanceled, expected: record, actual: call})
 	}
 	record.dropped = m.note(

@@ -172,6 +172,8 @@ pub(crate) struct Record {
     pub was_voided: bool,
     /// The first position after its latest void.
     pub voided_at: i64,
+    /// The cancellation that its latest void has taken back.
+    pub voided_drop: Option<Dropped>,
     /// Whether the record is retired: only an equal call can claim it, and it holds up no other.
     pub is_retired: bool,
     /// An equal record replaces it, so no call can claim it.
@@ -401,7 +403,8 @@ impl Journal {
     /// Later calls may have depended on the error, for example for a semaphore. So no outcome waits for them.
     fn void(&mut self, id: i64) -> Option<()> {
         let record = self.records.get_mut(&id)?;
-        let dropped_at = record.dropped.take().map(|dropped| dropped.after);
+        record.voided_drop = record.dropped.take();
+        let dropped_at = record.voided_drop.map(|dropped| dropped.after);
         let position = dropped_at
             .or(record.ended.map(|ended| ended.at))
             .unwrap_or(self.last + 1);

@@ -170,11 +170,17 @@ impl Machine {
             return Ok(());
         };
         self.on_error(call);
+        let last = self.matcher.index.journal.last;
         let record = self.matcher.index.journal.record_mut(id);
         if record.dropped.is_some() {
             return Ok(());
         }
+        // A retry keeps the expiry of a timeout, which then cancels the same calls again.
+        // That is right unless another run has come further since.
+        let voided_position = record.voided_drop.map(|voided| voided.after);
+        let recurs = voided_position == Some(self.position) && last < record.voided_at;
         if record.is_required
+            && !recurs
             && record
                 .ended
                 .is_some_and(|ended| ended.at <= self.last_after)

@@ -80,6 +80,16 @@ internal sealed class Recorded(JournalEvent began)
     /// <summary>The first position after its latest void.</summary>
     public long VoidedAt { get; set; }
 
+    /// <summary>The cancellation that its latest void has taken back.</summary>
+    public JournalEvent? VoidedDrop { get; set; }
+
+    /// <summary>
+    /// Whether a cancellation repeats a void one, after which no run has come further.
+    /// A retry keeps the expiry of a timeout, which then cancels the same calls again.
+    /// </summary>
+    public bool RepeatsVoidDrop(long position, long last) =>
+        VoidedDrop?.After == position && last < VoidedAt;
+
     /// <summary>
     /// Whether the record is retired: only an equal call can claim it, and it holds up no other.
     /// </summary>
@@ -353,6 +363,7 @@ internal sealed class Journal
         }
         _voided = (Records[^1].Id, position);
         (record.WasVoided, record.VoidedAt) = (true, Last + 1);
+        record.VoidedDrop = record.Dropped;
         record.Dropped = null;
         record.Ended = record.Ended is { Error: true } ? null : record.Ended;
     }

@@ -128,7 +128,8 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
         _retries.OnDropped(call);
         if (record.Dropped is null)
         {
-            if (record.IsRequired && record.Ended?.At <= _lastAfter)
+            var recurs = record.RepeatsVoidDrop(_position, Journal.Last);
+            if (record.IsRequired && record.Ended?.At <= _lastAfter && !recurs)
             {
                 throw new MismatchException(Difference.Canceled, record, call);
             }

@@ -216,6 +216,7 @@ final class Journal {
         voidedPosition = position;
         record.wasVoided = true;
         record.voidedAt = last + 1;
+        record.voidedDrop = record.dropped;
         record.dropped = null;
         if (record.ended != null && record.ended.isError) {
             record.ended = null;

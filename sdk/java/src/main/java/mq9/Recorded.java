@@ -17,6 +17,7 @@ final class Recorded {
     boolean isAfterVoid; // it has followed an error whose call runs again
     boolean wasVoided; // it has failed, and has run again or will
     long voidedAt; // the first position after its latest void
+    JournalEvent voidedDrop; // the cancellation that its latest void has taken back
     boolean isRetired; // only an equal call can claim it, and it holds up no other
     boolean isSuperseded; // an equal record replaces it, so no call can claim it
     final List<Recorded> handlers = new ArrayList<>(); // made in the handler of its error
@@ -80,5 +81,13 @@ final class Recorded {
     List<String> topic() {
         boolean isUnnamed = began.kind.equals(Row.ANSWER) && began.place == 0;
         return List.of(began.name, isUnnamed ? input() : "");
+    }
+
+    /**
+     * Whether a cancellation repeats a void one, after which no run has come further. A retry keeps
+     * the expiry of a timeout, which then cancels the same calls again.
+     */
+    boolean repeatsVoidDrop(long position, long last) {
+        return voidedDrop != null && voidedDrop.after == position && last < voidedAt;
     }
 }

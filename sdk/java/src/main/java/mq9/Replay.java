@@ -143,7 +143,9 @@ final class Replay {
         }
         retries.onDropped(call);
         if (record.dropped == null) {
-            if (record.isRequired && record.ended != null && record.ended.at <= lastAfter) {
+            boolean wasReceived = record.ended != null && record.ended.at <= lastAfter;
+            boolean recurs = record.repeatsVoidDrop(position, journal.last);
+            if (record.isRequired && wasReceived && !recurs) {
                 throw new Mismatch(Code.CANCELED, record, call);
             }
             record.dropped = new JournalEvent(JournalEvent.DROP, record.began.id);
