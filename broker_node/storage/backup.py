@@ -10,6 +10,7 @@ The data of a broker goes straight to the target, so it needs no space on the br
 from __future__ import annotations
 
 import hashlib
+import os
 import time
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
@@ -463,9 +464,26 @@ def restore(
 
     `mark` can change each data file before it is in place. Raises INVALID_REQUEST if there is no
     complete backup, or if the directory is not empty, and DATA_DAMAGED if a file has changed.
+    A failure removes the directory and its parents if they are new and still empty.
     """
     directory = directory.absolute()
-    _make_empty(directory)
+    created = [each for each in (directory, *directory.parents) if _is_missing(each)]
+    try:
+        _make_empty(directory)
+        return _restore_files(url, directory, mark, progress)
+    except (Mq9Error, OSError):
+        with suppress(OSError):  # A directory with drafts stays, so that no server starts there.
+            for each in created:
+                each.rmdir()
+        raise
+
+
+def _restore_files(
+    url: str,
+    directory: Path,
+    mark: Callable[[Path, Manifest], None] | None,
+    progress: BackupProgress | None,
+) -> Manifest:
     backup = Backup(
         url, directory, ". For a folder with the parts of a cluster, add --merge", progress
     )
@@ -525,6 +543,11 @@ def _check_names(names: Mapping[str, object]) -> None:
         path = PurePosixPath(name)
         if path.is_absolute() or ".." in path.parts:
             raise error("DATA_DAMAGED", reason=f"{MANIFEST} names the file {name}")
+
+
+def _is_missing(path: Path) -> bool:
+    """Whether a path leads to nothing. Unlike `exists`, this finds `old` in `missing/../old`."""
+    return not os.path.lexists(os.path.realpath(path))
 
 
 def _make_empty(directory: Path) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from broker_node.storage.backup import back_up, check_copy, restore
+from broker_node.storage.directory import check_no_restore
 from broker_node.storage.format import read_format
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.repair import accept_loss
@@ -129,7 +130,30 @@ def test_backup_of_a_newer_release_is_not_restored(
     (backup / MANIFEST).write_text(json.dumps(json.loads((backup / MANIFEST).read_text()) | newer))
     with pytest.raises(Mq9Error, match="use a newer mq9"):
         restore(str(backup), tmp_path / "restored")
-    assert not list((tmp_path / "restored").iterdir())
+    assert not (tmp_path / "restored").exists()
+
+
+@pytest.mark.parametrize("target", ["disk", "disk/new", "disk/new/data"])
+def test_failed_restore_removes_only_its_own_directories(tmp_path: Path, target: str) -> None:
+    (tmp_path / "disk").mkdir()
+    with pytest.raises(Mq9Error, match="no complete backup"):
+        restore(str(tmp_path / "missing"), tmp_path / target)
+    assert list(tmp_path.rglob("*")) == [tmp_path / "disk"]
+
+
+def test_failed_restore_keeps_a_directory_behind_dots(tmp_path: Path) -> None:
+    (tmp_path / "disk").mkdir()
+    with pytest.raises(Mq9Error, match="no complete backup"):
+        restore(str(tmp_path / "missing"), tmp_path / "new/../disk")
+    assert list(tmp_path.iterdir()) == [tmp_path / "disk"]
+
+
+def test_failed_restore_keeps_the_draft_that_stops_a_server(backup: Path, tmp_path: Path) -> None:
+    (backup / "broker1" / "data.mdb").write_bytes(b"damaged")
+    with pytest.raises(Mq9Error, match="has changed"):
+        restore(str(backup), tmp_path / "restored")
+    with pytest.raises(Mq9Error, match="has not finished"):
+        check_no_restore(tmp_path / "restored")
 
 
 @pytest.mark.slow
