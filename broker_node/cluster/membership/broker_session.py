@@ -72,6 +72,8 @@ LEAVE_S: Final = 2.0
 LAST_OFFSETS_S: Final = 0.1
 # After this share of the lease without a reply, the broker tries the next meta node.
 ANSWER_SHARE: Final = 0.4
+# How long a stored change of the configuration waits for the watch before it is confirmed anyway.
+CONFIRM_WAIT_S: Final = 1.0
 
 
 class SessionEvents(Protocol):
@@ -170,6 +172,8 @@ class BrokerSession:
         self.failure: Mq9Error | None = None  # the error that ended the membership for good
         self._runner: asyncio.Task[None] | None = None  # runs while the session lasts
         self._requests: set[asyncio.Task[None]] = set()
+        # The revision and the callback of each stored change of `configure` that the view lacks.
+        self._unconfirmed: list[tuple[int, Done]] = []
 
     async def start(
         self, peer_address: str, client_address: str, wait: StartWait | None = None
@@ -314,7 +318,11 @@ class BrokerSession:
         on_done(True)
 
     def configure(self, change: meta.Configure, done: Done) -> None:
-        """Change the configuration of the cluster."""
+        """Change the configuration of the cluster.
+
+        `done` waits up to CONFIRM_WAIT_S for the change to reach this broker, so that it applies to
+        the client's next request.
+        """
         self._start(self._configure(change, done))
 
     async def _configure(self, change: meta.Configure, done: Done) -> None:
@@ -322,9 +330,23 @@ class BrokerSession:
             reply = await self.client.admin(meta.AdminRequest(configure=change))
         except Mq9Error as failure:
             done(failure)
-        else:
-            result = reply.result
-            done(error("UNAVAILABLE", reason=result.text) if result.outcome != meta.OK else None)
+            return
+        if reply.result.outcome != meta.OK:
+            done(error("UNAVAILABLE", reason=reply.result.text))
+            return
+        self._unconfirmed.append((reply.rev, done))
+        try:
+            if self.rev < reply.rev:
+                await asyncio.sleep(CONFIRM_WAIT_S)  # Usually `_apply` confirms it meanwhile.
+        finally:
+            self._confirm_changes(reply.rev)
+
+    def _confirm_changes(self, last_rev: int) -> None:
+        """Report the success of the unconfirmed changes up to a revision."""
+        due = [done for rev, done in self._unconfirmed if rev <= last_rev]
+        self._unconfirmed = [(rev, done) for rev, done in self._unconfirmed if rev > last_rev]
+        for done in due:
+            self._notify(done, None)
 
     async def close(self) -> None:
         """Close the connection without telling the meta service, where the session expires."""
@@ -662,6 +684,9 @@ class BrokerSession:
             raise error("INVALID_REQUEST", reason=reason)
         if self._is_outdated(delta):
             return
+        # The replies come first, because a new access document can disconnect their clients. The
+        # broker reads no further request until this method has returned.
+        self._confirm_changes(delta.rev)
         news = self._store_view(delta)
         if self._has_ended():
             # The reply to the next heartbeat says so too, and then the broker registers again.
@@ -733,7 +758,7 @@ class BrokerSession:
         )
 
     def _notify(self, hook: Callable[[Any], None], what: Any) -> None:
-        """Call a handler of `SessionEvents`, and only log its exception."""
+        """Call a handler of the broker, and only log its exception."""
         try:
             hook(what)
         except Exception:  # a bug there must not end the session, because every slot would move
