@@ -507,7 +507,10 @@ class Queues(PartitionPart):
         if not declared.birth:  # Another protocol has created the mailbox.
             declared.birth = secrets.token_hex(8)
         self._save(mailbox, declared)
-        await self._commit(mailbox)
+        # `_commit` would also wait for the exchanges if the queue is removed meanwhile. A new queue
+        # with this name could bind during that wait, and the ADD below would replace its binding.
+        if mailbox.staged_ops:
+            await wait(mailbox.backend.commit.then)
         binding = Binding(
             queue=mailbox.address,
             birth=declared.birth,

@@ -257,6 +257,41 @@ def test_new_queue_inherits_no_binding_after_a_crash(world, one):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("world", ["cluster"], indirect=True)
+@pytest.mark.parametrize("binds_again", [True, False])
+def test_bind_of_a_deleted_queue_leaves_a_new_queue_alone(world, binds_again):
+    """The queue is deleted and declared again, while the disk of its exchange is slow."""
+    cluster = world.cluster
+    exchange = model.exchange_address(Names(""), "news").decode()
+    slot = cluster.slot(exchange)
+    far, _ = cluster.leaders[slot]
+    near = next(name for name in cluster.brokers if name != far)
+    connections = [world.connect() for _ in range(9)]
+    first, second, third = (each for each in connections if each.host is cluster[near])
+    queue = cluster.address_at(near)
+    first.exchange("news")
+    first.declare(queue)
+
+    replies = []
+    commit = cluster[far].commits[slot]
+    commit.pause(lambda: None)
+    first.routing.run(Queue.Bind(queue=queue, exchange="news"), replies.append)
+    second.routing.run(Queue.Delete(queue=queue), replies.append)
+    assert third.declare(queue) == (queue, 0, 0)
+    if binds_again:
+        third.routing.run(Queue.Bind(queue=queue, exchange="news"), replies.append)
+        cluster.run()
+    commit.resume()
+    cluster.run()
+
+    assert {each.name for each in replies} == {"Queue.BindOk", "Queue.DeleteOk"}
+    deletion = third.run(Exchange.Delete, exchange="news", if_unused=True)
+    assert deletion == (406 if binds_again else ())
+    third.publish("news", "")
+    assert third.bodies(queue) == ([b"m"] if binds_again else [])
+
+
+@pytest.mark.slow
 def test_many_bindings_are_loaded_in_steps(world, one):
     one.declare("q")
     for number in range(1100):
