@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 import re
 import sys
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -170,9 +171,19 @@ _add_settings(app.commands["up"])
 
 def without_detach(arguments: list[str]) -> list[str]:
     """Return the arguments for the process that `--detach` starts."""
-    # Short options can share one word: `-dn3` is `-d -n3`.
-    words = [re.sub(r"^-d+(?=n\d*$)", "-", each) for each in arguments]
-    return [each for each in words if not re.fullmatch(r"--detach|-d+", each)]
+    options = [each for each in app.commands["up"].params if isinstance(each, click.Option)]
+    with_value = {name for each in options if not each.is_flag for name in each.opts}
+    kept = []
+    words = iter(arguments)
+    for word in words:
+        if re.fullmatch(r"--detach|-d+", word):
+            continue
+        # Short options can share one word: `-dn3` is `-d -n3`.
+        rest = re.sub(r"^-d+", "-", word)
+        kept.append(rest)
+        if rest in with_value:  # The next word is a value, even if it looks like an option.
+            kept.extend(islice(words, 1))
+    return kept
 
 
 def _detach(data_dir: Path) -> int:

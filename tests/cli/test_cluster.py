@@ -159,7 +159,14 @@ def test_cluster_starts_although_another_program_uses_its_ports(tmp_path: Path) 
         end(up)
 
 
-@pytest.mark.parametrize("line", ["-d -n 2", "--detach -n 2", "-dn 2", "-dn2", "-dd -n 2"])
+@pytest.mark.parametrize(
+    "line",
+    [
+        *("-d -n 2", "--detach -n 2", "-dn 2", "-dn2", "-dd -n 2", "-dn+3", "-ddn1_0", "-dn-0"),
+        *("-d --token -dnx", "--token -dn3 -d", "-d --token -d", "--token --token -d"),
+        *("--token=x -d", "--no-restart -d", "-n 2 -d"),
+    ],
+)
 def test_detached_process_does_not_detach_again(line: str) -> None:
     command = app.commands["up"]
     given = command.make_context("up", line.split()).params
