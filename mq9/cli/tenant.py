@@ -13,6 +13,7 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final
 
 import click
@@ -51,6 +52,8 @@ app = Verbs(
 
 # A removal by an earlier release has a temporary user, whose name is this and that of the tenant.
 _REMOVER_PREFIX: Final = "removal:"
+# The names of the users follow. A repeated removal needs them to find their sessions and wills.
+_DELETED_USERS_COMMENT: Final = "# Removing the tenant {name}, which had these users:"
 _OLDER_BROKERS: Final = "not all brokers have the newest release"
 
 Name = Annotated[str, argument("Name of the tenant, and its prefix: a-z and 0-9.")]
@@ -253,22 +256,9 @@ async def rm(
     After an interruption, repeat the command.
     """
     session = replace(session, tenant="")
-    group = f"group:{GROUP_PREFIX}{check_name(name)}"
-    members: set[str] = set()  # It keeps their names after their lines are deleted.
-
-    def without_users(lines: Lines) -> Lines:
-        members.update(_members(name, lines))
-        return _without_lines_of({group, _REMOVER_PREFIX + name, *members}, lines)
-
-    def begin(lines: Lines) -> Lines:
-        if name not in map(tenant_in, lines):
-            raise error("INVALID_REQUEST", reason=f"there is no tenant {name}; see `mq9 tenant ls`")
-        return [*without_users(lines), *grants_of(name, "never")]
-
-    def end(lines: Lines) -> Lines:
-        return [line for line in without_users(lines) if tenant_in(line) != name]
-
-    begin(await read_lines(session))  # This writes nothing, but reports an unknown tenant.
+    check_name(name)
+    # This writes nothing, but reports an unknown tenant.
+    begin_removal(name, await read_lines(session))
     if not yes:
         if not sys.stdin.isatty():
             raise click.UsageError("this removes all data of the tenant: add --yes")
@@ -277,16 +267,47 @@ async def rm(
         )
     async with session.client() as client:
         collisions = (await _required_state(client, name)).collisions
-        await change_document(session, begin)
+        lines = await change_document(session, partial(begin_removal, name))
+        users = sorted(_deleted_users(name, lines))
         kept = [address for addresses in collisions.values() for address in addresses]
-        counts = await _remove_data(client, name, users=sorted(members), keep=kept)
-    lines = await change_document(session, end)
+        counts = await _remove_data(client, name, users=users, keep=kept)
+    lines = await change_document(session, partial(_end_removal, name))
     note_if_open(lines)
     text = "\n".join(f"removed {kind}: {count}" for kind, count in counts.items())
     output.result({"removed": name, **counts}, text or None, as_json=session.json)
     for agent in collisions:
         output.note(f"The mailboxes of the agent {agent!r} stay, because it was not in the tenant.")
     _note_other_lines(name, lines)
+
+
+def begin_removal(name: str, lines: Lines) -> Lines:
+    """Return the document in which a tenant has no users, and its group may do nothing."""
+    if name not in map(tenant_in, lines):
+        raise error("INVALID_REQUEST", reason=f"there is no tenant {name}; see `mq9 tenant ls`")
+    users = sorted(_members(name, lines) | _deleted_users(name, lines))
+    comment = " ".join([_DELETED_USERS_COMMENT.format(name=name), *users])
+    return [*_without_users(name, lines), *grants_of(name, "never"), comment]
+
+
+def _end_removal(name: str, lines: Lines) -> Lines:
+    return [line for line in _without_users(name, lines) if tenant_in(line) != name]
+
+
+def _without_users(name: str, lines: Lines) -> Lines:
+    """Return the document without a tenant's group, its users, and the comment that lists them."""
+    owners = {f"group:{GROUP_PREFIX}{name}", _REMOVER_PREFIX + name, *_members(name, lines)}
+    comment = _DELETED_USERS_COMMENT.format(name=name)
+    return [line for line in _without_lines_of(owners, lines) if not line.startswith(comment)]
+
+
+def _deleted_users(name: str, lines: Lines) -> set[str]:
+    """Return the users that a removal has deleted, except those whose names are in use again."""
+    comment = _DELETED_USERS_COMMENT.format(name=name)
+    deleted: set[str] = set()
+    for line in lines:
+        if line.startswith(comment):
+            deleted.update(line.removeprefix(comment).split())
+    return deleted - {each.name for each in users_in(lines)}
 
 
 async def _required_state(client: Client, name: str, **fields: object) -> _TenantState:

@@ -11,10 +11,16 @@ from typing import Any
 import pytest
 
 import mq9
-from mq9.access.tenants import grants_of
+from broker_node.installed import FOLDERS
+from mq9.access.tenants import GROUP_PREFIX, grants_of
 from mq9.cli.jetstream import call_api
+from mq9.cli.tenant import begin_removal
 from tests.cli.conftest import COMMAND, Cli
+from tests.support.extensions import needs
 from tests.support.server import ServerProcess
+
+if "protocols.mqtt" in FOLDERS:
+    from tests.protocols.mqtt.raw import RawDevice
 
 TOKEN = "the token of the operator"
 DOCUMENT = "# people\nuser anna certificate=anna.example.org\n"
@@ -138,6 +144,38 @@ def test_an_interrupted_removal_continues(
         True,
     )
     assert document.read_text() == DOCUMENT + "anna may send acme.jobs\n"
+
+
+@needs("protocols.mqtt")
+@pytest.mark.server(token=TOKEN, mqtt_port=0)
+def test_repeated_removal_knows_the_deleted_users(
+    operator: Cli, server: ServerProcess, document: Path
+) -> None:
+    keys = {name: operator.ok("user", "add", name, "--key").out.strip() for name in ("lamp", "fan")}
+    outside = document.read_text().splitlines()
+
+    def resumes_session(user: str) -> bool:
+        with RawDevice(server.mqtt_port) as device:
+            login = {"user": user, "password": keys[user].encode()}
+            device.connect(user, is_clean=False, session_expiry_s=3600, **login)
+            assert device.connack.reason == 0
+            return device.connack.has_session
+
+    def store(lines: list[str]) -> None:
+        change = {"document": "\n".join(lines), "previous": document.read_text()}
+        assert server.raw(auth_token=TOKEN).call(b"$mq9.AI.ACCESS.SET", change)["error"] == ""
+
+    # Both sessions begin before their users join the tenant, so they do not have its group.
+    assert not any(map(resumes_session, keys))
+    members = [f"user {name} groups={GROUP_PREFIX}acme certificate={name}" for name in keys]
+    interrupted = begin_removal("acme", [*DOCUMENT.splitlines(), "tenant acme", *members])
+    [new_fan] = [line for line in outside if line.startswith("user fan ")]
+    store([*interrupted, new_fan])
+
+    operator.ok("tenant", "rm", "acme", "--yes")
+    assert document.read_text() == f"{DOCUMENT}{new_fan}\n"
+    store(outside)
+    assert {user: resumes_session(user) for user in keys} == {"lamp": False, "fan": True}
 
 
 def test_names_that_collide_are_refused(operator: Cli) -> None:
