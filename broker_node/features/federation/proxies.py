@@ -6,6 +6,10 @@ transfers and the notes that a local mailbox would get, and the parent needs no 
     parent --transfer, notes--> proxy --SUBTASKS, ORDERS--> guests.py --> subtask
     ancestors <-----Report----- proxy <------REPORTS------- guests.py <-- subtask, descendants
 
+A *round* is one submission of the subtask by its parent. Its number rises with each submission, so
+that both clusters can ignore a late state or cancellation of an earlier round. In a round, a proxy
+is *on its way* until the peer's first report has *arrived*, or until the proxy ends without one.
+
 As in mailbox/tasks/subtasks.py, a proxy is staged before it reports, because a reply can change it.
 """
 
@@ -102,13 +106,15 @@ class Proxies:
         elif isinstance(note, Cancel):
             self.cancel(address, note.task, note.reason)
         elif isinstance(note, Dismiss) and not note.is_released:
-            # The ancestor is in the middle of a change, and must get no report now.
+            # The subtask must only stop. The cancellation is deferred, because the ancestor is in
+            # the middle of a change, and must get no report now.
             self._later(0, self.cancel, address, note.task, note.reason)
         else:  # The subtask is released or erased.
             if proxy is not None:
                 self.store.delete(proxy)
             if isinstance(note, Dismiss) and note.freed_by:
                 note = replace(note, freed_by=_alias_of(note.freed_by))
+            # The peer applies these notes in any round, so 0 takes the place of its number.
             self._outbox.send_note(Lane.ORDERS, address, PeerNote(0, note))
 
     def erase_freed(self, address: bytes, parent: bytes) -> None:
@@ -232,12 +238,14 @@ class Proxies:
         """Send a node to each ancestor, without texts that it may not see."""
         access = self._partition.mailboxes.access
         source = proxy.node.address
+        # As for a local subtask, the submitter sees the texts while it may send to that mailbox.
         may_read = access.refusal(proxy.opening.author, [Need("send", source)]) is None
         for level, (address, ancestor) in enumerate(reversed(proxy.opening.ancestors)):
             check = None if access.checks is None else access.checks.line_for(address)
             shown = node if may_read and node.passes(check) else node.without_texts()
             is_child = level == 0 and node.via is None
-            # A parent releases a crowded child as early as it can, which deletes the outcome here.
+            # `is_crowded` makes the parent release its child as soon as it has completed itself.
+            # The release deletes the proxy, and frees the space of its outcome.
             report = Report(ancestor, shown, is_child=is_child, is_crowded=True)
             self._partition.transfers.send_note(self._backend, source, address, report)
 

@@ -1,7 +1,12 @@
 """Remembers which inputs of a peer have started a subtask, also after its deletion.
 
-The mark lists the started inputs of the latest batch, and has one number for all earlier ones.
-Refusals need no entry, so the gate and the content policy can refuse without a commit.
+An *input* is the message that starts a subtask. A peer numbers the inputs of a stream, and repeats
+a batch of them until it has the receipt. While the subtask exists, guests.py recognizes a repeated
+input by the task. After its deletion, only the *mark* keeps the input from starting it again.
+
+A mark is one row for each peer, stream and mailbox. `started` lists the started inputs of the
+latest batch. `last` stands for all numbers before that batch, which the sender has removed from its
+queue. Refusals need no entry, so the gate and the content policy can refuse without a commit.
 """
 
 from __future__ import annotations
@@ -16,12 +21,17 @@ from broker_node.features.federation.task_wire import Position
 from mq9.errors import RequestError, error
 from mq9.limits import PARCEL_MESSAGES_MAX
 
-# Messages for the same mailbox can have the same stream, and overtake. No stream has this bit.
+# Ordinary messages for the same mailbox can have the same stream, and can overtake the inputs, so
+# the two need separate marks. No stream has this bit, which gives the mark of the inputs its key.
 _SUBTASKS_BIT: Final = 1 << 63
 
 
 class StartMark:
-    """The mark for the stream of one input. It is valid only until the request waits."""
+    """The mark for the stream of one input.
+
+    It is a copy of the row, which another request can change. So a request that has waited must
+    read the mark again.
+    """
 
     def __init__(self, request: Request, position: Position) -> None:
         """Read the mark. Raises only errors after which the input waits at its sender."""
@@ -33,7 +43,7 @@ class StartMark:
         self._key = mark_key(self._partition.durable, peer, stream, request.argument)
         try:
             value = self._inbox.row_to_change(self._key)
-        except RequestError as failure:
+        except RequestError as failure:  # This kind of error would refuse the input for good.
             raise error("UNAVAILABLE", reason=failure.text) from failure
         self._size = 0 if value is None else len(self._key) + len(value)
         self._mark = self._inbox.read_mark(self._key, value)
@@ -56,8 +66,9 @@ class StartMark:
         if len(mark.started) > PARCEL_MESSAGES_MAX:  # No valid batch is so long.
             mark.last = mark.started.pop(0)
         mark.used_ms = self._partition.clock.wall_ms()
-        mark.has_stored = True
+        mark.has_stored = True  # Without this, the inbox would delete the mark early.
         size = stage_row(backend, self._key, mark)
         self._inbox.count(peer_in(self._key), size - self._size)
+        # The stored row is stale until the commit, so other requests for it get UNAVAILABLE.
         self._inbox.active.add(self._key)
         backend.commit.then(lambda _: self._inbox.active.discard(self._key))

@@ -3,6 +3,11 @@
 A call cannot overtake what the socket has accepted. So the window must be large enough to keep the
 network busy, and small enough that the network delivers it soon. Probes measure this: the peer
 answers each one at once, which confirms all bytes before it.
+
+    speed    = the bytes ahead of a probe / its round trip
+    window   = speed * the target for a round trip
+
+frames.py divides a frame that does not fit into the window into *parts*, and writes the probes.
 """
 
 from __future__ import annotations
@@ -56,9 +61,12 @@ class SendWindow:
         self._probed = 0
         self._written = 0
         self._shortest_trip_s = inf
-        self._shortest_return_s = inf  # It includes the difference between the two clocks.
+        # The shortest time of an answer from the peer to this broker. It includes the difference
+        # between the two clocks, so only the excess of a later answer over it has a meaning.
+        self._shortest_return_s = inf
         self._largest_bytes = 0  # of the windows on this route
         # When the present collapse of the window began, and the shortest round trip since then.
+        # Both are infinite without a collapse; see `_follow_route`.
         self._collapsed_s = self._collapsed_trip_s = inf
 
     @property
@@ -117,8 +125,9 @@ class SendWindow:
         self._follow_route(probe, now_s)
         target_s = self._target_s
         if peer_clock_s is not None:
-            # A smaller window would not shorten the queue of the other direction. The peer keeps
-            # that queue near the target, so a larger value comes from a drifting clock.
+            # The target grows by the time that the answer has waited in the other direction, whose
+            # queue a smaller window would not shorten. The peer keeps that queue near `_TARGET_S`,
+            # so a larger value comes from a drifting clock.
             return_s = now_s - peer_clock_s
             self._shortest_return_s = min(self._shortest_return_s, return_s)
             target_s += min(return_s - self._shortest_return_s, _TARGET_S)
@@ -135,6 +144,7 @@ class SendWindow:
     def _follow_route(self, probe: _Probe, now_s: float) -> None:
         """Accept a longer round trip as the shortest, if a far smaller window does not cure it.
 
+        In a *collapse*, the window has shrunk by `_COLLAPSE_FACTOR`, and probes are still slow.
         The queue of other brokers looks like a longer route. So this happens only once for each
         collapse, or the brokers would raise each other's targets without end.
         """
@@ -151,4 +161,4 @@ class SendWindow:
         if now_s - self._collapsed_s > _COLLAPSE_S:
             self._shortest_trip_s = self._collapsed_trip_s
             self._shortest_return_s = inf
-            self._largest_bytes = 0
+            self._largest_bytes = 0  # The next collapse counts from the present window.

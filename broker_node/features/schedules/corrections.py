@@ -4,7 +4,11 @@ After a small step back, the schedule waits, so that no time runs twice; `clock_
 After a step of more than `SET_BACK_MS_MAX`, it is `corrected`: it continues from the new time, and
 `left_ms` remembers where it was. If the clock jumps there again, the schedule has `returned`.
 
-See docs/design/mailboxes.md#schedules.
+For example, a machine boots in 1970. `corrected` moves the next run to 1970, and `left_ms` keeps
+the old position. When the clock is right again, `returned` continues after `left_ms`, so the times
+that have already run do not count as missed.
+
+Intervals follow the broker time, and need no correction. See docs/design/mailboxes.md#schedules.
 """
 
 from __future__ import annotations
@@ -20,7 +24,10 @@ SET_BACK_MS_MAX: Final = SCHEDULE_SET_BACK_S_MAX * 1000
 
 
 def corrected(schedule: Schedule, now_ms: int) -> Schedule:
-    """Return the schedule, continuing from now if a clock far ahead has set its next time."""
+    """Return the schedule, continuing from now if a clock far ahead has set its next time.
+
+    A retry that is too far ahead is dropped too. Otherwise the schedule is returned unchanged.
+    """
     times = schedule.times
     far_ms = now_ms + SET_BACK_MS_MAX
     if not times.is_real:
@@ -30,7 +37,7 @@ def corrected(schedule: Schedule, now_ms: int) -> Schedule:
     if not _leaves_out(schedule, far_ms):
         return schedule
     next_ms = times.after(now_ms, 0)
-    if next_ms == schedule.last_ms:  # This time has run early.
+    if next_ms == schedule.last_ms:  # This time has run already, while the clock was ahead.
         next_ms = times.after(next_ms, 0)
     if next_ms == schedule.next_ms:
         return schedule
@@ -39,7 +46,11 @@ def corrected(schedule: Schedule, now_ms: int) -> Schedule:
 
 
 def _leaves_out(schedule: Schedule, after_ms: int) -> bool:
-    """Whether the schedule has a time after `after_ms` at which it will not run."""
+    """Whether the schedule has a time after `after_ms` at which it will not run.
+
+    This is the sign of a clock that was ahead. A distant `next_ms` alone is no such sign, because a
+    yearly schedule has one too. A `next_ms` of 0 means no further run, and leaves out every time.
+    """
     if 0 < schedule.next_ms <= after_ms:
         return False
     first_ms = schedule.times.after(after_ms, 0)
@@ -56,10 +67,12 @@ def _handled_until_ms(schedule: Schedule) -> int:
 
 def returned(schedule: Schedule, now_ms: int) -> Schedule | None:
     """Undo `corrected` if the clock has jumped forward to where it was. Otherwise return None."""
+    # After a jump forward, the next run is late, and is a time that `left_ms` already covers.
     is_late = now_ms - schedule.next_ms > SCHEDULE_LATE_S * 1000
     if not (is_late and schedule.next_ms <= schedule.left_ms):
         return None
     next_ms = schedule.times.after(schedule.left_ms, 0)
+    # If `left_ms` also covers the next time from now, the jump has not reached the old position.
     is_still_behind = 0 < schedule.times.after(now_ms, 0) <= schedule.left_ms
     if is_still_behind:
         return None

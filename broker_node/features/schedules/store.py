@@ -7,9 +7,12 @@
     slot u16, 0 | clock u8 | time_ms u64 | mailbox u64 | name
                                  an empty *entry*: the schedule needs attention at this time
 
-The rows of the last kind are the *queues*: one for each slot and clock. No mailbox has the sequence
-0. The queues show what is due without loading a mailbox. A single broker also has queues for each
-slot, so the conversion to a cluster changes no row.
+The rows of the last kind are the *queues*: one for each slot and clock (1 for the real time, 0 for
+the broker time). They show what is due without loading a mailbox. A single broker also has queues
+for each slot, so the conversion to a cluster changes no row.
+
+A mailbox id is a slot (2 bytes) and a sequence (6 bytes). The keys of a queue begin like an id with
+the sequence 0, which no mailbox has, so they cannot collide with the keys of a mailbox.
 """
 
 from __future__ import annotations
@@ -233,7 +236,11 @@ class ScheduleStore:
     """
 
     def __init__(self, mailboxes: Mailboxes, places: Shares, on_changed: OnChanged) -> None:
-        """Create the store. `places` counts the schedules of the whole broker."""
+        """Create the store.
+
+        `places` counts the schedules of the whole broker by account, for the shares of the users.
+        The store adds the counts in its rows of accounts to it, and subtracts them in `close`.
+        """
         self._mailboxes = mailboxes
         self._places = places
         self._on_changed = on_changed

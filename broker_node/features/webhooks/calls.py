@@ -54,8 +54,11 @@ class WebhookCalls:
     def __init__(self, allowed: Networks, sender: Sender, hooks: LoopHooks) -> None:
         self.allowed = allowed  # networks that calls may reach although they are not public
         self.sender = sender
+        # The partitions maintain the next two (webhooks.py). The first counts the webhooks of each
+        # account. The second has those whose mailboxes a timer examines regularly: the more there
+        # are on this broker, the longer is the pause of each timer.
         self.webhooks = Shares(WEBHOOKS_MAX)
-        self.observed: set[object] = set()  # webhooks whose mailboxes a timer examines regularly
+        self.observed: set[object] = set()
         self._running = Shares(WEBHOOK_CALLS_MAX)
         self._waiting: dict[str, deque[MakeCall]] = {}  # by account; the next turn is first
         self._hooks = hooks

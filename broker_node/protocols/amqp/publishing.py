@@ -74,14 +74,17 @@ class Publisher:
         self.confirms = False
         self._channel = channel
         self._next_tag = 1
-        self._burst: _Burst | None = None  # it has not begun
+        self._burst: _Burst | None = None  # `add` collects it, until `flush` begins it
         self._messages: list[tuple[Publish, Routed]] = []  # of this burst
         # The latest properties and their conversion, because the next message often repeats them.
         self._properties = self._header = self._reply = b""
         self._begun: dict[_Burst, None] = {}  # the bursts that await results, oldest first
 
     def add(self, content: Content) -> None:
-        """Add a publication to the current burst, or begin a new burst. Raises AmqpError."""
+        """Collect a publication. Raises AmqpError.
+
+        If it cannot join the collected burst, that burst is flushed, and a new one is collected.
+        """
         if content.size != len(content.body):
             raise AmqpError(
                 Code.PRECONDITION_FAILED,
@@ -130,6 +133,7 @@ class Publisher:
         if self.confirms:
             self._next_tag += burst.count
         self._begun[burst] = None
+        # At AMQP_UNCONFIRMED_MAX, the connection pauses its input until bursts have ended.
         self._channel.connection.add_progress(burst.weight)
         self.route(burst.target, messages, burst.more_keys, are_calls=burst.are_calls)
 

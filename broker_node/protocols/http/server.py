@@ -139,6 +139,11 @@ class HttpServer:
         return await self._serve_caller(operation, caller)
 
     async def _serve_page(self, operation: Operation, request: web.Request) -> web.StreamResponse:
+        """Serve the request of a web page, whose path has a task token in place of a login.
+
+        A page must not learn the id of its task from an error. An EventSource reconnects only after
+        the status 200, so a stream of events gets this status for a temporary error.
+        """
         caller = None
         try:
             caller = await pages.log_in(self._server, request, self._memory)

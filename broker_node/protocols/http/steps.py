@@ -1,7 +1,8 @@
 """The operations for steps, waits, subtasks, signals and repairs of a task.
 
 They turn requests that people can type into those of the wire protocol. A routed task can move to
-another agent, so the operations of its caller follow it with `find_task`.
+another agent, so the operations of its caller follow it with `find_task`. That function changes
+`caller.address`, so that the next `on_mailbox` goes to the agent that has the task.
 """
 
 from __future__ import annotations

@@ -87,7 +87,10 @@ class KafkaClient:
     # --- Access -----------------------------------------------------------------------------------
 
     def begin(self, identity: Identity) -> None:
-        """Log the client in with the identity that it has proved."""
+        """Log the client in with the identity that it has proved.
+
+        `is_current` calls this again for each new access policy, to renew the grants and the names.
+        """
         self.identity = identity
         self._policy = self._broker.access.policy
         self.port.log_in(identity, self.address)
@@ -142,9 +145,12 @@ class KafkaClient:
     def circle(self, group: str) -> str:
         """Return a text that is equal for the clients that can be in the same group.
 
-        These are the clients of a user or, without users, the clients with the same owner tokens.
-        Others must stay out, because the leader of a group sees the complete addresses of all
-        topics, and assigns them to the members.
+        The coordinator finds a group by this text and its name, so clients of different circles
+        that use one name are in separate groups.
+
+        A circle has the clients of a user or, without users, the clients with the same owner
+        tokens. Others must stay out, because the leader of a group sees the complete addresses of
+        all topics, and assigns them to the members.
         """
         if self.user and self.identity != ANONYMOUS:
             return self.user

@@ -78,14 +78,20 @@ _offsets: Final = msgspec.msgpack.Decoder(Offset)
 class StoredOffsets:
     """The offsets of one group.
 
-    Earlier releases stored them without the user. A group continues from these offsets until it has
-    committed its own.
+    Earlier releases stored them without the user. In each partition, a group continues from such an
+    offset until it has committed its own. These rows have their own last use, which a group with a
+    user does not renew.
     """
 
     def __init__(
         self, partition: Partition, slot: int, group: str, user: str, account: str = ""
     ) -> None:
-        """Open the offsets of a user's group. `account` pays for the group if it is new."""
+        """Open the offsets of a user's group.
+
+        `user` is a part of the keys, so two users can have groups with the same name. It is empty
+        without access control. A new group counts in the share that `account` has of the groups of
+        the slot.
+        """
         self._partition = partition
         self._slot = slot
         self._group = group.encode()

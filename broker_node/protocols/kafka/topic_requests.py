@@ -107,6 +107,8 @@ class TopicRequests:
         prefix = client.names.prefix.encode()
         page = ListPage(b"", prefix, KAFKA_TOPICS_LISTED_MAX, full=False, owner=client.id)
         addresses = await self._find(page)
+        # With access control, `may_read` and `may_write` below filter the private mailboxes.
+        # Without it, only a local client gets them, and none whose address may be a secret.
         has_grants = client.port.access is not None
         may_see_unlisted = has_grants or _is_local(client.address)
         if may_see_unlisted and self._brokers.feature_level >= MAILBOX_PATTERNS:
@@ -129,7 +131,10 @@ class TopicRequests:
         return [AUDIT, *names] if self._topics.has_audit(client) else names
 
     async def _find(self, page: ListPage) -> list[str]:
-        """Return the addresses on one page of public mailboxes; none if a broker does not reply."""
+        """Return the addresses on one page of mailboxes; none if a broker does not reply.
+
+        The page has only public mailboxes, unless its `search` sets `is_of_all`.
+        """
         found = await wait(
             lambda done: self._broker.cluster.list_public(
                 page, lambda _failure, mailboxes, _next: done(mailboxes)

@@ -5,12 +5,15 @@ Messages leave in their order. They wait here only while the client has too many
     QoS 1   _waiting --PUBLISH--> _in_flight --PUBACK--> done
     QoS 2   _waiting --PUBLISH--> _in_flight --PUBREC--> _releasing --PUBREL, PUBCOMP--> done
 
-The packet id of a stored message follows from its number (`Feed.id_of`), so that a repetition has
-the same one. Live messages have the number 0 and other packet ids, and are not repeated.
+A *stored* message comes from a mailbox or from the session's queue, which repeats it until the
+client confirms it. Its packet id follows from its *number* (`Feed.id_of`), so that a repetition has
+the same one. Any other message is *live*. It has the number 0 and a packet id of another range, and
+is not repeated.
 
 With QoS 2, some clients pass a message on only at its PUBREL. So the session stores that a PUBREL
 is due, and its leader removes the message from the queue in the same commit. A leader of the
-previous release may deliver it again: the outbox leaves it out.
+previous release may deliver it again: the outbox leaves it out. Each due PUBREL is an *entry* of
+`Session.released`, which has the value `number * ID_RANGE + packet id`.
 """
 
 from __future__ import annotations
@@ -253,7 +256,7 @@ class Outbox:
                 break
         if qos == _EXACTLY_ONCE and self._session.is_persistent:
             # Without a PUBREL after a reconnect, the client would take a later message with this id
-            # for a repetition.
+            # for a repetition. The number of a live message is 0, so its entry is its packet id.
             self._session.released.add(packet_id)
             self._session.save_packet_ids(ignore_result)
         return packet_id
@@ -336,6 +339,7 @@ class Outbox:
             self._link.send(Ack(AckKind.PUBREL, packet_id))
 
     def _forget(self, entry: int) -> None:
+        """Remove the entry of a finished delivery with QoS 2 from the session, if it has one."""
         if entry in self._session.released:
             self._session.released.remove(entry)
             # If this fails, the next connection only gets a needless PUBREL.

@@ -62,6 +62,10 @@ class NatsAgents(Extension):
                 self._instances[sub] = Instance(self.broker, client, sub, on_closed)
 
     def on_publication(self, client: Client, message: Publish) -> bool:
+        """Observe a publication, and return whether the broker counts as one of its receivers.
+
+        The subscribers get the message in either case.
+        """
         subject = message.subject
         if subject.startswith(wire.HEARTBEAT_PREFIX):
             self._on_heartbeat(client, message)
@@ -87,6 +91,7 @@ class NatsAgents(Extension):
         """Answer $SRV.VERB, $SRV.VERB.agents and $SRV.VERB.agents.mq9-TOKEN for offered agents."""
         start, _, instance = message.subject.partition(b".agents")
         token = instance.removeprefix(f".{services.ID_PREFIX}".encode())
+        # The id is not that of an offered agent if it lacks the prefix, or has nothing after it.
         is_for_other_instance = instance and token in (instance, b"")
         if start not in _SERVICES or is_for_other_instance:
             return

@@ -63,7 +63,7 @@ class Instance(Worker):
 
     def on_heartbeat(self, subject: bytes, interval_s: float) -> None:
         if not self.is_listening():
-            self.check()
+            self.check()  # The worker looks later, and then sees the heartbeat that is set below.
         self._beat_s = self.broker.clock.monotonic_s()
         self._interval_s = max(interval_s, 1)
         self._beat_name = subject.removeprefix(wire.HEARTBEAT_PREFIX).decode(errors="replace")
@@ -192,7 +192,9 @@ class Instance(Worker):
             attempt.stop_asking()
 
     async def _next(self, attempt: Attempt, replies: _Replies) -> bytes:
-        """Return the next reply of the agent, or raise Failure if it is silent for too long.
+        """Return the next chunk of the reply, or empty bytes at its end.
+
+        Raises Failure for an error of the agent, or if it is silent for too long.
 
         Many agents take one prompt after the other, so the time of a prompt does not run while the
         agent works on another one.
@@ -206,6 +208,7 @@ class Instance(Worker):
         if isinstance(reply, Failure):
             raise reply
         self._accepted.add(attempt)
+        # The payload stays counted until the attempt closes, because `_read` may keep its text.
         attempt.hold(-_CHUNK_BYTES)
         return reply.payload
 

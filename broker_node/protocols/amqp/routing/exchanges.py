@@ -9,6 +9,11 @@ matching, the leader loads the bindings into a *table* (`Bindings`).
     add, remove       requests from the leader of a binding's destination
     route             tells a publisher's broker where messages go
     store             copies messages to several queues, as transfers in one commit
+
+The destination of a binding (`Binding.queue`) is a queue or another exchange. Its random *birth*
+distinguishes its bindings from those of an earlier destination with the same name.
+
+The grants in one call of `require` are alternatives: any one of them is enough.
 """
 
 from __future__ import annotations
@@ -116,6 +121,11 @@ class Exchanges:
     def __init__(
         self, partition: Partition, port: Port, forget: Callable[[bytes, Binding], None]
     ) -> None:
+        """Create the handlers.
+
+        `forget` gets the address of an exchange, and a binding whose destination is gone. It asks
+        the leader of that exchange to remove the bindings of this destination.
+        """
         self._partition = partition
         self._port = port
         self._forget = forget
@@ -126,7 +136,8 @@ class Exchanges:
     ) -> tuple[Mailbox, Bindings]:
         """Return the mailbox and the bindings of an exchange.
 
-        With `options`, a missing exchange is created.
+        With `options`, a missing exchange is created. A large table loads over several turns, in
+        which the exchange can be removed, so each pass of the loop looks it up again.
         """
         partition = self._partition
         while True:
@@ -210,7 +221,10 @@ class Exchanges:
             raise
 
     async def declare(self, request: Request, ask: Ask) -> None:
-        """Create an exchange, or check an existing one. Only its creation needs `manage`."""
+        """Create an exchange, or check an existing one. Only its creation needs `manage`.
+
+        A passive declaration has no `ask.options`, and checks only that the exchange exists.
+        """
         require(
             request, *(need(each, request.argument) for each in ("manage", "publish", "subscribe"))
         )
@@ -355,7 +369,9 @@ class Exchanges:
     async def route(self, request: Request, ask: Ask) -> list[list[Binding]]:
         """Return one binding for each matching queue and exchange, for each key.
 
-        It handles as many keys as one step permits. An empty result asks the caller for `headers`.
+        Each key belongs to one message. The result can cover only the first keys, because the
+        copies and the matching work of one request are limited. It is empty if a headers exchange
+        needs `ask.headers`, with which the caller must ask again.
         """
         _, table = await self._find(request, ask)
         declared = table.declared
@@ -376,7 +392,8 @@ class Exchanges:
 
         @cache
         def find(keys: tuple[str, ...], headers: Texts) -> list[Binding]:
-            # A binding rests while its author lacks the grant. A queue gets a message only once.
+            # A binding is skipped while its author may not subscribe to this exchange. A queue gets
+            # a message only once, however many of its bindings match.
             matches = table.match(keys, headers)
             by_queue = {each.queue: each for each in matches if not refusal(each.author, needs)}
             return [*by_queue.values()] or fallback

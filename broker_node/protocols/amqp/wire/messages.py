@@ -1,7 +1,7 @@
 """Converts between the properties of AMQP and the header block of a message.
 
-    amqp-exchange,          missing for the default exchange
-    amqp-routing-key
+    amqp-exchange           missing for the default exchange
+    amqp-routing-key        missing for the default exchange, unless CC or BCC add further keys
     amqp-content-type, ...  one for each property, with %XX for bytes that a header cannot contain
     amqp-delivery-mode      missing for 2, so that the usual message has no header; 0 if the
                             publisher has set none
@@ -83,6 +83,8 @@ def header_of(target: PublishTarget, properties: Values) -> bytes:
         if text != text.strip():  # A reader of the line would lose the outer spaces.
             text = text.replace(b" ", b"%20")
         lines.append(b"amqp-%b: %b\r\n" % (name, text))
+    # These fixed limits apply in the mailboxes of other protocols. For a queue that an AMQP client
+    # has declared, `scaled` in routing/model.py chooses the tier again, by its x-max-priority.
     priority = values.get(b"priority", b"")
     if priority >= _PRIORITIES[CRITICAL]:
         lines.append(b"mq9-priority: critical\r\n")

@@ -130,7 +130,11 @@ class Restore(ArchiveTransfer):
         self._is_complete = False  # the record `End` has arrived
 
     def on_chunk(self, request: Request) -> None:
-        """Store the records of a chunk, or complete the restore if the chunk is empty."""
+        """Store the records of a chunk, or complete the restore if the chunk is empty.
+
+        A chunk of another user, or one that does not wait for the previous reply, ends the whole
+        restore.
+        """
         sender = None if request.author is None else request.author.name
         owner = None if self.author is None else self.author.name
         if self._is_busy or sender != owner:
@@ -140,6 +144,7 @@ class Restore(ArchiveTransfer):
         self._is_busy = True
         self.author = request.author
         steps = self._take(request.payload) if request.payload else self._add_consumers(request)
+        # The trimmer serves only as the runner of long jobs, which commits after each step.
         self.stream.trimmer.run(self._while_active(steps), partial(self._on_stored, request))
 
     def _while_active(self, steps: Work) -> Work:
@@ -177,6 +182,7 @@ class Restore(ArchiveTransfer):
     # --- Records ----------------------------------------------------------------------------------
 
     def _take(self, chunk: bytes) -> Work:
+        """Apply the records that this chunk completes, and yield the work of each as rows."""
         self._received_bytes += len(chunk)
         self.hold(self._consumer_bytes + self._decoder.held_bytes + len(chunk))
         for record in self._decoder.feed(chunk):
@@ -314,9 +320,15 @@ class Restore(ArchiveTransfer):
             _check(was_delivered and is_wait_valid and is_in_order, "state of a consumer")
             previous = seq
             if self.stream.seqs_after(seq - 1, 1) == [seq]:
-                unacked.restore(
-                    Delivered(now_s + wait_s, seq, seq, consumer_seq - seq, deliveries, inf)
+                delivered = Delivered(
+                    due_s=now_s + wait_s,
+                    first=seq,
+                    last=seq,
+                    offset=consumer_seq - seq,
+                    deliveries=deliveries,
+                    sent_s=inf,
                 )
+                unacked.restore(delivered)
                 unacked.changed.add(seq)
             yield 1
 

@@ -19,6 +19,10 @@ Each change is a `_Step`, with three stages:
    connection waits for the due wills of its session.
 
 Every request can be repeated.
+
+The *head* of a session is its state without filters, packet ids and wills (session_rows.py). It
+names the *holder*, the connection that has the session. Each Open gets a *stamp*, a fencing token:
+when the brokers learn it, they end the connections of this session that have a lower one.
 """
 
 from __future__ import annotations
@@ -323,6 +327,7 @@ class SlotSessions:
         old = self._head_of(address)
         queue = self._partition.mailboxes.lookup_hidden(address)
         step.waits_for_brokers = old is not None and old.holder is not None
+        # A repeated Open finds its own connection as the holder, and must not end its session.
         is_repeated = old is not None and old.holder == request.holder
         can_resume = old is not None and queue is not None and old.expiry_s > 0
         is_kept = can_resume and not request.is_clean
@@ -422,6 +427,7 @@ class SlotSessions:
     # --- Changing ---------------------------------------------------------------------------------
 
     def _change(self, request: Change, done: Replied) -> None:
+        """Stage the changes of the session's holder. Any other connection is reported as lost."""
         address = request.address
         if not self._is_held_by(address, request.holder):
             self._commit.then(done, Result(lost=(request.holder.number,)))
@@ -598,8 +604,10 @@ class SlotSessions:
             self._on_announced(step)
 
     def _on_announced(self, step: _Step) -> None:
+        """Remove the groups of ended filters, and reply: the third stage of a step."""
         if step.ended_patterns:
             self._host.remove_groups(step.address, step.ended_patterns)
+        # Only `_open` and `_stage` set a stamp, and a step of `_stage` has no client to reply to.
         is_new_connection = step.stamp is not None and step.done is not ignore_result
         if is_new_connection:
             self._wills.when_published(step.address, partial(self._on_wills_published, step))
