@@ -78,9 +78,9 @@ _offsets: Final = msgspec.msgpack.Decoder(Offset)
 class StoredOffsets:
     """The offsets of one group.
 
-    Earlier releases stored them without the user. In each partition, a group continues from such an
-    offset until it has committed its own. These rows have their own last use, which a group with a
-    user does not renew.
+    A user's group *inherits* the offsets that were stored under its name without a user: before
+    access control began, or by an earlier release. In each partition, it continues from such an
+    offset until it has committed its own. Inherited offsets have their own last use.
     """
 
     def __init__(
@@ -137,7 +137,7 @@ class StoredOffsets:
         self._partition.check_open()
         self._make_room(offsets)
         commit = self._partition.durable.commit
-        self._stage_use(may_create=True)
+        self._stage_uses(may_create=True)
         for place, offset in offsets.items():
             key = self._key(place)
             row = msgspec.structs.replace(offset, day=self._today())
@@ -147,7 +147,7 @@ class StoredOffsets:
     def keep(self) -> None:
         """Record that the group is in use, so that its offsets do not expire."""
         self._partition.check_open()
-        if self._stage_use(may_create=False):
+        if self._stage_uses(may_create=False):
             self._partition.durable.commit.then(ignore_result)
 
     def _key(self, place: Place, user: bytes | None = None) -> bytes:
@@ -205,9 +205,25 @@ class StoredOffsets:
     def _today(self) -> int:
         return self._partition.clock.wall_ms() // _DAY_MS
 
-    def _stage_use(self, *, may_create: bool) -> bool:
-        """Stage today as the last use of the group, and return whether this was needed."""
-        key = kafka_use_key(kafka_group_key(self._slot, self._group, self._user))
+    def _stage_uses(self, *, may_create: bool) -> bool:
+        """Renew all offsets that the group needs, and return whether this has staged a row."""
+        is_staged = self._stage_use(self._user, may_create=may_create)
+        if self._needs_inherited_offsets():
+            is_staged |= self._stage_use(b"", may_create=False)
+        return is_staged
+
+    def _needs_inherited_offsets(self) -> bool:
+        """Whether a partition has only an inherited offset, as a quiet one can for weeks."""
+        if not self._user:
+            return False
+        inherited = self._of_user(b"")
+        if not inherited:
+            return False
+        return not inherited.keys() <= self._of_user(self._user).keys()
+
+    def _stage_use(self, user: bytes, *, may_create: bool) -> bool:
+        """Stage today as the last use of a user's offsets, and return whether this was needed."""
+        key = kafka_use_key(kafka_group_key(self._slot, self._group, user))
         row = self._store.get(Table.KAFKA_OFFSET, key)
         today = self._today()
         if row is None:

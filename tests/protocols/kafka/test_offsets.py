@@ -102,6 +102,29 @@ async def test_each_user_has_groups_of_its_own(broker: InProcessBroker) -> None:
     await commit(broker, bob, {("box", 0): Offset(2)})
 
 
+@pytest.mark.parametrize("committed", [[], ["busy"], ["busy", "quiet"]])
+async def test_inherited_offsets_stay_while_a_group_needs_them(broker, committed):
+    """Access control begins, and the group has no new message to commit in some partitions."""
+    anna = group(broker, user="anna")
+    await commit(broker, group(broker), {("busy", 0): Offset(7), ("quiet", 0): Offset(7)})
+    for topic in committed:
+        await commit(broker, anna, {(topic, 0): Offset(7)})
+
+    def pass_days(*, is_used):
+        for _ in range(KAFKA_OFFSETS_KEPT_DAYS + 1):
+            broker.clock.jump_wall(DAY_S)
+            if is_used:
+                anna.keep()
+            delete_unused(broker.broker.partition, SLOT)
+            broker.loop.run()
+
+    pass_days(is_used=True)
+    assert [each.offset for each in anna.all().values()] == [7, 7]
+    assert bool(stored(broker)) == ("quiet" not in committed)
+    pass_days(is_used=False)
+    assert rows(broker) == 0
+
+
 async def test_one_network_cannot_create_all_groups_of_a_slot(broker: InProcessBroker) -> None:
     for number in range(KAFKA_GROUPS_PER_SLOT_MAX * 9 // 10):
         await commit(
