@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import re
-from typing import Annotated, Any, Final
+from typing import Annotated, Any
 
 import click
 from click.core import ParameterSource
@@ -14,13 +13,12 @@ from mq9.cli.command import Json, Session, command, exit_on_error
 from mq9.cli.connection import read_contexts
 from mq9.cli.parameters import Argument, Command, Verbs, argument, connection_options
 from mq9.cli.top import MonitorSession
+from mq9.client.transport.servers import redacted
 from mq9.errors import error
 
 app = Verbs(
     help="Save connection options under a name, for `mq9 --context NAME` or for all commands."
 )
-
-_USER: Final = re.compile(r"//[^/,]*@")  # in a URL: the name and the password before the host
 
 Name = Annotated[str, argument("Context name.")]
 
@@ -56,9 +54,9 @@ app.add_command(
 )
 
 
-def _without_user(urls: str) -> str:
-    """Return these URLs without the user and the password that they may contain."""
-    return _USER.sub("//", urls)
+def _without_secrets(urls: str) -> str:
+    """Return these URLs without the users, passwords and tokens that they may contain."""
+    return ",".join(map(redacted, urls.split(",")))
 
 
 @command(app, "ls")
@@ -70,7 +68,7 @@ def ls(json: Json = False) -> None:
         {
             "name": name,
             "current": name == contexts.current,
-            "server": _without_user(saved.get("server", "")),
+            "server": _without_secrets(saved.get("server", "")),
             "meta": saved.get("meta", ""),
         }
         for name, saved in {**from_nats, **contexts.saved}.items()

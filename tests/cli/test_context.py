@@ -87,6 +87,15 @@ def test_secret_option_precedes_the_context(saved: Cli, shared_server: ServerPro
     assert saved("--context", "test", "mailbox", "ls", "--server", url).code == 0
 
 
+@pytest.mark.slow
+def test_list_shows_no_secret_of_any_url(saved: Cli) -> None:
+    urls = "anna:secret@one:1,secret@two,ws://three:3/nats?token=secret, tls://anna:se@cret@four"
+    saved.ok("context", "save", "test", "--server", urls)
+    assert saved.ok("context", "ls").lines == [
+        "*\ttest\tone:1,two,ws://three:3/nats, tls://four\t-"
+    ]
+
+
 def test_damaged_contexts_are_reported(saved: Cli, tmp_path: Path) -> None:
     (tmp_path / "mq9").mkdir()
     (tmp_path / "mq9" / "contexts.json").write_text("[")

@@ -81,9 +81,9 @@ def _endpoint(url: str) -> tuple[str, str, int]:
 
 
 def redacted(url: str) -> str:
-    """Return `url` without user, password and token, for errors and logs."""
-    scheme, _, rest = url.partition("://")
-    return f"{scheme}://{rest.rpartition('@')[2].partition('?')[0]}"
+    """Return `url` without user, password and token, for errors and logs. It needs no scheme."""
+    scheme, separator, rest = url.partition("://") if "://" in url else ("", "", url)
+    return scheme + separator + rest.rpartition("@")[2].partition("?")[0]
 
 
 def other_server(server: Server, address: str) -> Server | None:
