@@ -115,8 +115,7 @@ class BrokerSession:
         self.node = settings.node_id
         self.without_storage = not settings.weight
         self.incarnation = 0
-        self.peer_address = ""
-        self.client_address = ""
+        self.peer_address = self.client_address = ""  # `start` sets them.
         self.brokers: dict[str, meta.Broker] = {}
         self.slots: dict[int, meta.Slot] = {}
         self.leaders: dict[int, str] = {}  # slot -> leader; only slots that have one
@@ -172,8 +171,7 @@ class BrokerSession:
         self.failure: Mq9Error | None = None  # the error that ended the membership for good
         self._runner: asyncio.Task[None] | None = None  # runs while the session lasts
         self._requests: set[asyncio.Task[None]] = set()
-        # The revision and the callback of each stored change of `configure` that the view lacks.
-        self._unconfirmed: list[tuple[int, Done]] = []
+        self._unconfirmed: list[tuple[int, Done]] = []  # see `_confirm_changes`
 
     async def start(
         self, peer_address: str, client_address: str, wait: StartWait | None = None
@@ -342,7 +340,11 @@ class BrokerSession:
             self._confirm_changes(reply.rev)
 
     def _confirm_changes(self, last_rev: int) -> None:
-        """Report the success of the unconfirmed changes up to a revision."""
+        """Report the success of the unconfirmed changes up to a revision.
+
+        `_unconfirmed` has the revision and the callback of each change of `configure` that the meta
+        service has stored, but that the view lacks.
+        """
         due = [done for rev, done in self._unconfirmed if rev <= last_rev]
         self._unconfirmed = [(rev, done) for rev, done in self._unconfirmed if rev > last_rev]
         for done in due:
