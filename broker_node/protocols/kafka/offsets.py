@@ -208,22 +208,33 @@ class StoredOffsets:
     def _stage_uses(self, *, may_create: bool) -> bool:
         """Renew all offsets that the group needs, and return whether this has staged a row."""
         is_staged = self._stage_use(self._user, may_create=may_create)
-        if self._needs_inherited_offsets():
+        if self._must_renew_inherited():
             is_staged |= self._stage_use(b"", may_create=False)
         return is_staged
 
-    def _needs_inherited_offsets(self) -> bool:
-        """Whether a partition has only an inherited offset, as a quiet one can for weeks."""
+    def _must_renew_inherited(self) -> bool:
+        """Whether a partition has only an inherited offset, which nobody has renewed today.
+
+        Each heartbeat asks this, so the day is checked before any offsets are read.
+        """
         if not self._user:
             return False
-        inherited = self._of_user(b"")
-        if not inherited:
+        key = self._use_key(b"")
+        row = self._store.get(Table.KAFKA_OFFSET, key)
+        if row is None or _unpack_use(unseal(key, row)).day >= self._today():
             return False
-        return not inherited.keys() <= self._of_user(self._user).keys()
+        return not self._places(b"") <= self._places(self._user)
+
+    def _places(self, user: bytes) -> set[tuple[bytes, int]]:
+        """Return the topics and partitions in which a user has an offset."""
+        return set(map(unpack_kafka_offset_key, _offset_keys(self._partition, self._use_key(user))))
+
+    def _use_key(self, user: bytes) -> bytes:
+        return kafka_use_key(kafka_group_key(self._slot, self._group, user))
 
     def _stage_use(self, user: bytes, *, may_create: bool) -> bool:
         """Stage today as the last use of a user's offsets, and return whether this was needed."""
-        key = kafka_use_key(kafka_group_key(self._slot, self._group, user))
+        key = self._use_key(user)
         row = self._store.get(Table.KAFKA_OFFSET, key)
         today = self._today()
         if row is None:
