@@ -13,8 +13,8 @@ from mq9.cli.command import Json, Session, command, exit_on_error
 from mq9.cli.connection import read_contexts
 from mq9.cli.parameters import Argument, Command, Verbs, argument, connection_options
 from mq9.cli.top import MonitorSession
-from mq9.client.transport.servers import redacted
-from mq9.errors import error
+from mq9.client.transport.servers import redacted, server_list
+from mq9.errors import Mq9Error, error
 
 app = Verbs(
     help="Save connection options under a name, for `mq9 --context NAME` or for all commands."
@@ -56,6 +56,11 @@ app.add_command(
 
 def _without_secrets(urls: str) -> str:
     """Return these URLs without the users, passwords and tokens that they may contain."""
+    if "@" in urls:
+        try:
+            server_list(urls)
+        except Mq9Error:  # A comma may have cut a password, whose start then looks like a port.
+            return "(invalid)"
     return ",".join(map(redacted, urls.split(",")))
 
 

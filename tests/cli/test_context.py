@@ -96,6 +96,12 @@ def test_list_shows_no_secret_of_any_url(saved: Cli) -> None:
     ]
 
 
+@pytest.mark.slow
+def test_list_shows_no_part_of_a_password_with_a_comma(saved: Cli) -> None:
+    saved.ok("context", "save", "test", "--server", "nats://anna:sec,ret@host")
+    assert saved.ok("context", "ls").lines == ["*\ttest\t(invalid)\t-"]
+
+
 def test_damaged_contexts_are_reported(saved: Cli, tmp_path: Path) -> None:
     (tmp_path / "mq9").mkdir()
     (tmp_path / "mq9" / "contexts.json").write_text("[")
