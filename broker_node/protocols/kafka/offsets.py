@@ -219,7 +219,7 @@ class StoredOffsets:
         """
         if not self._user:
             return False
-        key = self._use_key(b"")
+        key = self._key_of_use(b"")
         row = self._store.get(Table.KAFKA_OFFSET, key)
         if row is None or _unpack_use(unseal(key, row)).day >= self._today():
             return False
@@ -227,14 +227,15 @@ class StoredOffsets:
 
     def _places(self, user: bytes) -> set[tuple[bytes, int]]:
         """Return the topics and partitions in which a user has an offset."""
-        return set(map(unpack_kafka_offset_key, _offset_keys(self._partition, self._use_key(user))))
+        keys = _offset_keys(self._partition, self._key_of_use(user))
+        return set(map(unpack_kafka_offset_key, keys))
 
-    def _use_key(self, user: bytes) -> bytes:
+    def _key_of_use(self, user: bytes) -> bytes:
         return kafka_use_key(kafka_group_key(self._slot, self._group, user))
 
     def _stage_use(self, user: bytes, *, may_create: bool) -> bool:
         """Stage today as the last use of a user's offsets, and return whether this was needed."""
-        key = self._use_key(user)
+        key = self._key_of_use(user)
         row = self._store.get(Table.KAFKA_OFFSET, key)
         today = self._today()
         if row is None:
