@@ -1,4 +1,4 @@
-"""A server with the outbox of the previous release, and a peer that still runs that release."""
+"""A server with the outbox of release 0.8, which has one queue, and a peer that still runs it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.features.federation.linked_servers import (
     status_when,
     us_settings,
 )
-from tests.support.releases import PREVIOUS, packages_of, running_in
+from tests.support.releases import BY_NAME, packages_of, running_in
 from tests.support.server import COMMAND, ServerProcess
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(600)]
@@ -44,7 +44,7 @@ async def peers(server: ServerProcess, *options: str) -> str:
 
 
 async def test_old_outbox_reaches_an_old_peer(make_server: MakeServer, tmp_path: Path) -> None:
-    old = [*running_in(packages_of(PREVIOUS, tmp_path / "old")), *COMMAND]
+    old = [*running_in(packages_of(BY_NAME["0.8"], tmp_path / "old")), *COMMAND]
     eu = make_server(command=old, max_mailbox_messages=5, **eu_settings(tmp_path))
     us = make_server(command=old, cluster_name="us", peers="eu", token=TOKEN, embedding="none")
     await send(us.start(PATIENCE_S), "box@eu", "aAb")
