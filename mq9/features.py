@@ -184,13 +184,14 @@ begins.
     REMOVAL_NOTICES: meta nodes greet removed nodes. One of level 9 would take that for a peer.
     HISTORY_CENSUS: the meta leader can ask for the history of each slot, and waits for the reply.
     FULL_BROKERS: a running broker can be declared lost, which meta nodes of level 9 would refuse.
+11. The level of release 0.10.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-FEATURE_LEVEL: Final = 10  # of this release
+FEATURE_LEVEL: Final = 11  # of this release
 OWNER_TOKENS: Final = 2
 ACCESS_DOCUMENT: Final = 2
 ACCOUNTS: Final = 2
