@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 from urllib.parse import urlsplit
 
-from mq9 import limits
+from mq9 import editions, limits
 from mq9.errors import error
 from mq9.listeners import FOR_CLIENTS, LISTENERS
 from mq9.networks import parse_networks
@@ -552,6 +552,9 @@ class Settings:
     peer_keep_s: int = setting(
         limits.PEER_KEEP_S, "How long messages wait in an outbox before they move to refused.NAME."
     )
+    edition: str = setting(
+        editions.DEFAULT, "0.8 or 0.7: keep the behavior that programs of this release expect."
+    )
     log_level: str = setting(
         "info", "debug, info, warning or error.", choices=("debug", "info", "warning", "error")
     )
@@ -606,6 +609,7 @@ def resolve(flags: Mapping[str, Any], environ: Mapping[str, str], config: str = 
     settings = load(Settings, ENV_PREFIX, _RANGES, flags, environ, config)
     settings = dataclasses.replace(
         settings,
+        edition=editions.parse(settings.edition),
         cluster_token=without_line_break(settings.cluster_token),
         embedding_key=without_line_break(settings.embedding_key),
         client_advertise=NO_ADDRESS

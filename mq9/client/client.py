@@ -16,6 +16,7 @@ from typing import Any, Final, NoReturn, Self, Unpack
 
 import msgspec
 
+from mq9 import editions
 from mq9.client.agents.agent import Agent
 from mq9.client.agents.functions import ONE_AT_A_TIME, Function
 from mq9.client.agents.host import AgentHost
@@ -81,6 +82,7 @@ class Client(
         timeout_s: float = TIMEOUT_S,
         **options: Unpack[ConnectOptions],
     ) -> None:
+        editions.current()  # An unknown edition must fail here, and not in the middle of a task.
         if servers is None:
             servers = os.environ.get("MQ9_URL") or DEFAULT_URL
         urls = server_list(servers)

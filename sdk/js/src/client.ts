@@ -8,6 +8,7 @@ import { type ConsumeOptions, Consumer, type WorkOptions } from "./consumer.js";
 import { Attachment, type FileSource } from "./content.js";
 import { currentTask, isInFunction, runOutside } from "./context.js";
 import { DRAIN_TIMEOUT_MS } from "./defaults.js";
+import { currentEdition } from "./editions.js";
 import { withEnvironment } from "./environment.js";
 import { brokerTooOld, invalidRequest } from "./errors.js";
 import { variable } from "./files.js";
@@ -91,6 +92,7 @@ export class Client extends CommandClient {
     servers: string | Iterable<string>,
     options: ConnectOptions,
   ): Promise<Client> {
+    currentEdition(); // An unknown edition must fail here, and not in the middle of a task.
     const urls = typeof servers === "string" ? servers : [...servers];
     const complete = withEnvironment(urls, options);
     const client = new Client(urls, complete);

@@ -24,6 +24,7 @@ use tokio::time::timeout;
 
 use crate::commands::Request;
 use crate::dialer::{Dialer, Link};
+use crate::editions;
 use crate::environment::{add_credentials, variable};
 use crate::errors::Error;
 use crate::health::HealthReporter;
@@ -132,6 +133,7 @@ impl Connection {
     /// that. The end of the thread's runtime closes the socket. So a program can close a client at any time, and leaves
     /// nothing behind.
     pub async fn open(servers: &str, mut options: ConnectOptions) -> Result<Self, Error> {
+        editions::current()?; // An unknown edition must fail here, and not during a task.
         let (addresses, names) = server_list(servers)?;
         add_credentials(&mut options, &addresses);
         let tenant = options.tenant.take().filter(|name| !name.is_empty());

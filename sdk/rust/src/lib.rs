@@ -46,6 +46,7 @@ mod dispatcher;
 mod draining;
 #[cfg(test)]
 mod driver;
+mod editions;
 mod envelope;
 mod environment;
 mod errors;

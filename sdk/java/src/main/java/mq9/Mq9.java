@@ -34,6 +34,7 @@ public final class Mq9 {
      *     read
      */
     public static Client connect(String servers, ConnectOptions options) {
+        Editions.current(); // An unknown edition must fail here, and not in the middle of a task.
         ConnectOptions complete = Environment.complete(servers, options);
         Sealer sealer = new Sealer(complete);
         Connection connection = new Connection(servers, complete);
