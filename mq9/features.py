@@ -185,6 +185,8 @@ begins.
     HISTORY_CENSUS: the meta leader can ask for the history of each slot, and waits for the reply.
     FULL_BROKERS: a running broker can be declared lost, which meta nodes of level 9 would refuse.
 11. The level of release 0.10.
+    REMOTE_STATES: the report for a peer has its time, a proxy records that its input has left, and
+      a probe can ask for a report. Brokers of level 10 would drop these fields.
 """
 
 from __future__ import annotations
@@ -293,3 +295,4 @@ REMOTE_TASKS: Final = 10
 REMOVAL_NOTICES: Final = 10
 HISTORY_CENSUS: Final = 10
 FULL_BROKERS: Final = 10
+REMOTE_STATES: Final = 11

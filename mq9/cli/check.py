@@ -157,11 +157,12 @@ def _check_certificate(result: _Result, end_s: float | None, warn_s: float | Non
 @command(app, "server")
 def server(session: MonitorSession) -> None:
     """Read the monitoring pages: critical if a broker does not reply, cannot serve its clients, or
-    has a full disk; warning if a disk, a mailbox or a quota is almost full.
+    has a full disk; warning if a disk, a mailbox or a quota is almost full, or a peer has no link.
     """
     with _probe(session, "server") as result:
         urls = session.brokers
         almost_full: dict[str, int] = {}  # The brokers of a cluster report the same ones.
+        unlinked: dict[str, str] = {}
         for url in urls:
             try:
                 health = session.page(url, "/healthz")
@@ -171,6 +172,7 @@ def server(session: MonitorSession) -> None:
                 result.worsen(CRITICAL, failure.text)
                 continue
             almost_full |= _almost_full(backlog)
+            unlinked |= _unlinked_peers(backlog)
             problem = health.get("error") or health.get("warning")
             if problem:
                 result.worsen(CRITICAL, f"{url}: {problem}")
@@ -178,7 +180,15 @@ def server(session: MonitorSession) -> None:
                 result.worsen(WARNING, f"{url}: the disk is almost full of data that must stay")
         for name, percent in almost_full.items():
             result.worsen(WARNING, f"{name} is {percent} % full")
+        for name, cause in unlinked.items():
+            result.worsen(WARNING, f"there is no link to the cluster {name} ({cause})")
         result.measure("brokers", len(urls), "")
+
+
+def _unlinked_peers(backlog: dict[str, Any]) -> dict[str, str]:
+    """Return the problem of each peer that no broker reaches, by its name."""
+    peers = backlog.get("other_clusters", ())
+    return {each["name"]: each["problem"] for each in peers if not each["connected"]}
 
 
 def _almost_full(backlog: dict[str, Any]) -> dict[str, int]:

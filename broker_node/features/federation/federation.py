@@ -99,6 +99,7 @@ class Federation:
         for name, setting in self.settings.items():
             problem = "connecting" if setting.endpoints else "it has not dialed this cluster"
             self.peers[name] = Peer(name, settings.peer_max_bytes, problem, broker.hooks)
+            self.peers[name].on_connected = partial(self._refresh_subtasks, name)
         self.backlogs = Backlogs(broker, self.peers)
         self._broker = broker
         # clusters that have messages in the outbox, and are not in --peers any more
@@ -180,6 +181,11 @@ class Federation:
         self._close_inboxes(partition)
         inbox = Inbox(self._broker, partition, self.names, self.peers)
         self._inboxes[partition] = partition.parts.add(inbox)
+
+    def _refresh_subtasks(self, cluster: str) -> None:
+        for partition in self._inboxes:
+            if not partition.transfers.is_closed:
+                partition.parts[RemoteTasks].proxies.refresh_all(cluster)
 
     def _is_interrupted(self, account: str) -> bool:
         """Whether the account is a peer whose outbox has not had time to resume after an outage."""

@@ -8,7 +8,7 @@ and each new link therefore calls `pump`.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from operator import attrgetter
 from typing import Final, Protocol
 
@@ -76,6 +76,7 @@ class Peer:
         self.marks_bytes = 0  # of its streams to this broker
         self.counts = PeerStatus(name)  # only the counters and the release
         self.problem = problem  # why there is no link
+        self.on_connected: Callable[[], None] = lambda: None  # for each new way to the peer
         self._by_address: dict[bytes, set[Backlog]] = {}
         self._critical = _Traffic()
         self._bulk = _Traffic()
@@ -95,6 +96,7 @@ class Peer:
         self.links.append(link)
         self.problem = ""
         self.counts.release = release
+        self.on_connected()
         self.pump()
 
     def report(self, problem: str) -> None:

@@ -40,6 +40,7 @@ from broker_node.features.federation.rows import digest
 from broker_node.features.federation.task_outbox import TaskOutbox
 from broker_node.features.federation.task_wire import Lane, PeerNote, Start
 from mq9.errors import StorageError
+from mq9.features import REMOTE_STATES
 from mq9.limits import SUBTASK_CHECK_S
 from mq9.protocol.task_states import ENDED, TaskState
 
@@ -56,6 +57,7 @@ class Proxies:
         self._backend = partition.durable
         self._clock = partition.clock
         self._outbox = outbox
+        self._refreshes: dict[str, Iterator[list[Proxy]]] = {}  # the remaining pages, by peer
         self._later(SUBTASK_CHECK_S, self._sweep, self.store.pages())
 
     def _later(self, pause_s: float, work: Callable[..., None], *args: object) -> None:
@@ -145,15 +147,48 @@ class Proxies:
         if proxy is None:
             lost = Lost(note.parent, note.node)
             self._partition.transfers.send_note(self._backend, address, note.parent_address, lost)
-        elif proxy.is_on_its_way and 0 < proxy.deadline_ms <= self._clock.wall_ms():
+        elif self._is_overdue(proxy) and not proxy.may_have_arrived:
             self._give_up(proxy, TaskState.FAILED, _LATE)
         else:
             self._probe(proxy)
 
+    def _is_overdue(self, proxy: Proxy) -> bool:
+        """Whether the deadline has passed without any report."""
+        return proxy.is_on_its_way and 0 < proxy.deadline_ms <= self._clock.wall_ms()
+
     def _probe(self, proxy: Proxy) -> None:
         """Ask the peer for a new report. The address and the id of the parent stay here."""
-        note = PeerNote(proxy.round, Probe(proxy.node.task, b"", b"", 0), proxy.has_arrived)
+        is_input_gone = proxy.has_arrived or self._is_overdue(proxy)
+        note = PeerNote(proxy.round, Probe(proxy.node.task, b"", b"", 0), is_input_gone)
         self._outbox.send_if_possible(Lane.ORDERS, proxy.node.address, note)
+
+    def refresh(self, address: bytes, task: bytes) -> None:
+        """Ask the peer for the state of a subtask."""
+        if self._partition.transfers.is_closed:
+            return
+        with suppress(StorageError), self._backend.commit.atomic():
+            if (proxy := self.store.latest(address, task)) is not None:
+                self._probe(proxy)
+
+    def refresh_all(self, cluster: str) -> None:
+        """Ask a peer for the states of all open subtasks, because it may have been restored."""
+        if cluster not in self._refreshes:
+            self._later(0, self._refresh_page, cluster)
+        self._refreshes[cluster] = self.store.pages()
+
+    def _refresh_page(self, cluster: str) -> None:
+        page = None
+        with suppress(StorageError), self._backend.commit.atomic():
+            page = next(self._refreshes[cluster], None)
+            for proxy in page or ():
+                is_open_there = proxy.has_arrived and not proxy.has_ended
+                is_of_cluster = proxy.node.address.endswith(f"@{cluster}".encode())
+                if is_of_cluster and (is_open_there or self._is_overdue(proxy)):
+                    self._probe(proxy)
+        if page is None:
+            del self._refreshes[cluster]
+        else:
+            self._later(_SWEEP_PAUSE_S, self._refresh_page, cluster)
 
     # --- From the outbox --------------------------------------------------------------------------
 
@@ -166,12 +201,27 @@ class Proxies:
             return proxy is None or proxy.round > start.round or proxy.has_ended
         return False
 
+    def on_leaving(self, address: bytes, start: Start) -> None:
+        """Record that the peer may run a subtask, so that its deadline alone does not fail it."""
+        is_needed = start.ttl_ms and self._partition.feature_level >= REMOTE_STATES
+        if not is_needed or not self._backend.has_address(address):
+            return
+        with suppress(StorageError), self._backend.commit.atomic():
+            proxy = self.store.latest(address, start.task.encode())
+            if proxy is not None and proxy.round == start.round and not proxy.may_have_arrived:
+                self.store.put(replace(proxy, may_have_arrived=True))
+
     def on_undelivered(self, address: bytes, start: Start, refusal: str) -> None:
         """End a subtask whose input leaves the outbox. Without a refusal, its time is over."""
         proxy = self.store.latest(address, start.task.encode())
-        if proxy is not None and proxy.round == start.round and proxy.is_on_its_way:
-            state = TaskState.REJECTED if refusal else TaskState.FAILED
-            self._give_up(proxy, state, refusal or _LATE)
+        if proxy is None or proxy.round != start.round or not proxy.is_on_its_way:
+            return
+        if refusal:
+            self._give_up(proxy, TaskState.REJECTED, refusal)
+        elif proxy.may_have_arrived:
+            self._probe(proxy)  # Only the peer knows whether the work has succeeded.
+        else:
+            self._give_up(proxy, TaskState.FAILED, _LATE)
 
     def _give_up(self, proxy: Proxy, state: TaskState, reason: str) -> None:
         """End a subtask of which the peer has not reported. If it still does, it gets Cancel."""
@@ -221,9 +271,13 @@ class Proxies:
         self._change(proxy)
 
     def on_lost(self, address: bytes, round_number: int, task: bytes) -> None:
-        """Count a subtask as canceled, because the peer does not have it any more."""
+        """End a subtask that the peer has never got, or does not have any more."""
         proxy = self.store.latest(address, task)
-        if proxy is not None and proxy.round == round_number and not proxy.has_ended:
+        if proxy is None or proxy.round != round_number or proxy.has_ended:
+            return
+        if self._is_overdue(proxy):
+            self._give_up(proxy, TaskState.FAILED, _LATE)
+        else:
             proxy.has_arrived = False
             self._end(proxy, TaskState.CANCELED, "the task was deleted")
 
@@ -238,6 +292,8 @@ class Proxies:
         """Send a node to each ancestor, without texts that it may not see."""
         access = self._partition.mailboxes.access
         source = proxy.node.address
+        if node.via is None:  # The proxy has ordered these reports. An equal one changes no row.
+            node = replace(node, reported_ms=0)
         # As for a local subtask, the submitter sees the texts while it may send to that mailbox.
         may_read = access.refusal(proxy.opening.author, [Need("send", source)]) is None
         for level, (address, ancestor) in enumerate(reversed(proxy.opening.ancestors)):

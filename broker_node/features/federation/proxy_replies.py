@@ -147,7 +147,11 @@ def _known_state(request: Request, proxy: Proxy) -> bytes:
     if node.question_id:
         more["question_id"] = node.question_id
     if proxy.is_on_its_way:
-        more["waiting"] = {"code": "queued", "text": "it is on its way to the other cluster"}
+        text = "it is on its way to the other cluster"
+        peer = request.partition.parts[RemoteTasks].outbox.peer_of(node.address)
+        if not peer.is_connected:
+            text += f"; there is no link to the cluster {peer.name}"
+        more["waiting"] = {"code": "queued", "text": text}
     return success(
         task=node.task.decode(),
         state=node.state,

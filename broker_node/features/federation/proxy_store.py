@@ -36,6 +36,7 @@ class Proxy(msgspec.Struct, array_like=True):
     has_arrived: bool = False  # The peer has reported in this round.
     cancel_reason: str | None = None  # If set, the peer has yet to report the end of the task.
     outcome: bytes = b""  # the peer's reply to TASK.GET for the ended task
+    may_have_arrived: bool = False  # A link has taken the input. Set only with a deadline.
 
     @property
     def has_ended(self) -> bool:

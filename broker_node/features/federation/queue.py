@@ -445,7 +445,10 @@ class Queue:
         self._batch = rows[: len(letters)]
         body = msgspec.msgpack.encode(MessageBatch(stream, letters))
         call = Call(NO_ID, self._call_kind, without_cluster(self.address), body)
-        done = partial(self._on_answer, self._batch)
+        self._send(call, self._batch)
+
+    def _send(self, call: Call, rows: list[Row]) -> None:
+        done = partial(self._on_answer, rows)
         self._peer.send_batch(call, done, is_critical=self.is_critical)
 
     def _on_answer(self, rows: list[Row], failure: Mq9Error | None, body: bytes) -> None:

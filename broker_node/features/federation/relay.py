@@ -106,6 +106,8 @@ class Relay:
             if status.links
         }
         for name, peer in self._peers.items():
+            if name in ways and not peer.is_connected:
+                peer.on_connected()
             peer.relay = partial(self._call, ways[name], peer) if name in ways else None
             if self._router.feature_level < SLOW_LINKS:
                 peer.relay_sizes = BatchSizes()  # The other broker reports no sizes.

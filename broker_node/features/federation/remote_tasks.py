@@ -33,7 +33,8 @@ from broker_node.features.federation.task_outbox import TaskOutbox
 from broker_node.features.federation.task_wire import HISTORY, Lane, PeerNote
 from broker_node.features.federation.wire import NO_ID, Answered, Call, without_cluster
 from mq9.access.policy import ANONYMOUS
-from mq9.errors import Mq9Error, error
+from mq9.errors import Mq9Error, RequestError, error
+from mq9.features import REMOTE_STATES
 from mq9.peers import ClusterNames
 from mq9.protocol.replies import success
 
@@ -48,6 +49,11 @@ class RemoteTasks:
         self.outbox = TaskOutbox(partition, peers)
         self.proxies = Proxies(partition, self.outbox, peers)
         self._partition = partition
+        self._peers = peers
+
+    def unlinked_clusters(self) -> set[str]:
+        """Return the names of the peers that this broker cannot reach."""
+        return {name for name, peer in self._peers.items() if not peer.is_connected}
 
     def on_transfer(self, transfer: Transfer) -> None:
         """Take the input of a subtask, or a note, in an atomic block."""
@@ -71,6 +77,8 @@ class RemoteTasks:
         task, _, round_number = report.task.partition(b".")
         # The id of a descendant would permit access to it.
         node = msgspec.structs.replace(report.node, task=b"", via=None)
+        if self._partition.feature_level >= REMOTE_STATES:
+            node.reported_ms = self._partition.clock.wall_ms()
         note = PeerNote(int(round_number), Report(task, node, report.is_child))
         self.outbox.send_note(Lane.REPORTS, address, note)
 
@@ -85,10 +93,13 @@ class RemoteTasks:
         sender = ANONYMOUS.principal.name if author is None else author.name
         argument = b"%b.%b" % (without_cluster(address), task)
         call = Call(NO_ID, "TASK.ANSWER", argument, body, header, sender)
-        spawn(
-            ask(self.outbox.peer_of(address), sender, call),
-            lambda result: done(result if isinstance(result, Mq9Error) else None),
-        )
+
+        def on_result(result: Fields | Mq9Error) -> None:
+            if isinstance(result, RequestError):  # The peer may not know the question any more.
+                self.proxies.refresh(address, task)
+            done(result if isinstance(result, Mq9Error) else None)
+
+        spawn(ask(self.outbox.peer_of(address), sender, call), on_result)
 
     def use_history(self, session: bytes, account: str, body: bytes, done: Answered) -> None:
         """Read or append conversation entries in the session of a peer (conversations.py)."""

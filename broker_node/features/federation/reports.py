@@ -17,6 +17,7 @@ from broker_node.features.federation.task_wire import PeerNote, checked_node, pe
 from broker_node.features.federation.wire import NO_ID, Call, read, without_cluster
 from mq9.access.policy import ANONYMOUS
 from mq9.errors import Mq9Error, RequestError, error
+from mq9.features import REMOTE_STATES
 from mq9.protocol.options import is_task_id
 from mq9.protocol.replies import success
 from mq9.protocol.task_states import ENDED
@@ -90,5 +91,7 @@ def _apply(request: Request, sent: PeerNote, outcome: bytes) -> None:
         except RequestError as failure:
             log.warning("ignoring a report of the peer %s: %s", peer, failure.text)
             return
+        if request.partition.feature_level < REMOTE_STATES:
+            node.reported_ms = 0
         node.address = address_here(remote.names, peer, node.address.decode()).encode()
         remote.proxies.on_report(address, sent.round, replace(note, node=node), outcome)

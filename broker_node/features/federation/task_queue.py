@@ -15,7 +15,7 @@ from broker_node.features.federation.remote_tasks import RemoteTasks
 from broker_node.features.federation.replies import too_old
 from broker_node.features.federation.rows import QueueRow, Waiting
 from broker_node.features.federation.task_wire import start_in
-from broker_node.features.federation.wire import describe
+from broker_node.features.federation.wire import Call, describe
 from mq9.errors import Mq9Error
 
 if TYPE_CHECKING:
@@ -37,6 +37,12 @@ class TaskQueue(Queue):
         if start is not None and self._proxies.is_withdrawn(self.address, start):
             return 0
         return super()._ends_ms(message)
+
+    def _send(self, call: Call, rows: list[Row]) -> None:
+        for row in rows:
+            if row.message is not None and (start := start_in(row.message.header)):
+                self._proxies.on_leaving(self.address, start)
+        super()._send(call, rows)
 
     def _on_batch_failed(self, rows: list[Row], failure: Mq9Error) -> None:
         """Refuse the rows if the release of the peer has no lanes."""

@@ -85,7 +85,8 @@ class PeerNote(msgspec.Struct, array_like=True, frozen=True):
 
     round: Number
     note: Report | Lost | Cancel | Dismiss | Probe | Erase | DropCopies
-    has_arrived: bool = False  # The parent's cluster has had a report of this round.
+    # No input of this round will follow: the parent's cluster has had a report, or it has expired.
+    has_arrived: bool = False
 
 
 _starts: Final = msgspec.json.Decoder(Start)
@@ -112,6 +113,7 @@ def checked_node(node: Node) -> Node:
     """
     ask = node.ask
     counts = [node.created_ms, node.updated_ms, node.generation, node.attempt, node.question_id]
+    counts.append(node.reported_ms)
     if node.usage is not None:
         counts += msgspec.structs.astuple(node.usage)
     values = [node.question] if node.question else []
@@ -145,4 +147,5 @@ def checked_node(node: Node) -> Node:
         wait=one_line(node.wait),
         usage=node.usage,
         question_id=node.question_id,
+        reported_ms=node.reported_ms,
     )

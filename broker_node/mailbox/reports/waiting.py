@@ -26,12 +26,14 @@ from broker_node.mailbox.reports.unread import REDRIVE_GROUP
 from broker_node.mailbox.routing.next_agent import handover_advice
 from broker_node.mailbox.tasks.task_store import Task, TaskHead
 from broker_node.mailbox.tasks.tasks import Tasks
+from broker_node.mailbox.tasks.tree import latest_node, read_nodes
 from broker_node.mailbox.tasks.versions import releases_of
 from broker_node.mailbox.tasks.wait_terms import CHILDREN, PAUSED, SIGNAL, SLEEP, Pause, Wait
 from broker_node.mailbox.writing.dead_letters import MOVES
 from broker_node.mailbox.writing.retention import Retention
+from broker_node.mailbox.writing.transfers import Transfers
 from mq9.clock import shown_ms
-from mq9.protocol.task_states import ASKING, TaskState
+from mq9.protocol.task_states import ASKING, ENDED, TaskState
 
 AGENT_GONE: Final = "agent_gone"
 CODES: Final = (
@@ -55,6 +57,7 @@ CODES: Final = (
     "webhook_failing",
 )
 _GROUPS_MAX: Final = 100  # The likely group of a new task is chosen among this many.
+_NODES_MAX: Final = 64  # A missing link is looked for among this many subtasks.
 
 Reason = dict[str, Any]  # The fields `code` and `text`, and those that belong to the code.
 
@@ -74,6 +77,7 @@ class Partition(Protocol):
     fetcher: Fetcher
     tasks: Tasks
     retention: Retention
+    transfers: Transfers
 
     def obstacle_of(self, mailbox: Mailbox) -> Obstacle | None: ...
 
@@ -162,7 +166,7 @@ class WaitExplainer:
         if head.pause is not None:
             return self._for_pause(task, head.pause)
         if head.wait is not None:
-            return self._for_wait(head, head.wait)
+            return self._for_wait(task, head.wait)
         if head.not_before_ms > self._clock.wall_ms():
             return self._until(
                 "delayed", "the worker of the ended task can stop until", head.not_before_ms
@@ -203,7 +207,7 @@ class WaitExplainer:
             "decisions": self._partition.tasks.decisions.possible(self._mailbox, task),
         }
 
-    def _for_wait(self, head: TaskHead, wait: Wait) -> Reason:
+    def _for_wait(self, task: Task, wait: Wait) -> Reason:
         """Return the reason for a suspended task, which needs no worker."""
         if wait.code == SLEEP:
             if not wait.name:
@@ -216,7 +220,27 @@ class WaitExplainer:
                 return _reason(SIGNAL, text, signals=wait.signals)
             reason = self._until(SIGNAL, f"{text} until", wait.until_ms)
             return reason | {"signals": wait.signals}
-        return _for_children(head, len(wait.children))
+        return self._with_missing_links(task, _for_children(task.head, len(wait.children)))
+
+    def _with_missing_links(self, task: Task, reason: Reason) -> Reason:
+        """Add the clusters that have an open descendant of the task, and cannot be reached."""
+        relatives, wait = self._partition.transfers.relatives, task.head.wait
+        unlinked = relatives.unlinked_clusters() if relatives is not None else set()
+        if not unlinked:
+            return reason
+        awaited = wait.children[:_NODES_MAX] if wait is not None else []
+        nodes = read_nodes(self._mailbox, task.id, 0, _NODES_MAX)
+        nodes += filter(None, [latest_node(self._mailbox, task.id, each) for each in awaited])
+        addresses = {node.address for node in nodes if node.state not in ENDED}
+        names = [
+            name
+            for name in sorted(unlinked)
+            if any(address.endswith(f"@{name}".encode()) for address in addresses)
+        ]
+        if not names:
+            return reason
+        text = f"{reason['text']}; there is no link to the cluster {' or '.join(names)}"
+        return reason | {"text": text, "unlinked": names}
 
     def group_of(self, head: TaskHead) -> Group | None:
         """Return the group that has the task, or will probably get it."""
@@ -238,7 +262,7 @@ class WaitExplainer:
                 text = "its worker has disconnected, and may return until its lease ends"
                 return _reason("no_worker", text)
             count = head.family.open_children if head.family is not None else 0
-            return _for_children(head, count) if count else None
+            return self._with_missing_links(task, _for_children(head, count)) if count else None
         if (
             delivery is not None
             and delivery.state == DELAYED

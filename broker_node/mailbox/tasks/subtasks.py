@@ -26,6 +26,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
+from itertools import islice
 from typing import Final
 
 import msgspec
@@ -38,6 +39,7 @@ from broker_node.mailbox.tasks.labels import label_as_freed
 from broker_node.mailbox.tasks.notes import Cancel, Dismiss, Lost, Probe, Report
 from broker_node.mailbox.tasks.task_groups import TaskGroups
 from broker_node.mailbox.tasks.task_store import (
+    OWN_NODE,
     Task,
     TaskEvent,
     TaskHead,
@@ -60,6 +62,7 @@ from mq9.protocol.usage import Usage
 _STEP_NODES: Final = internal_bound("mailbox.subtasks.step_nodes", 16)
 # After this time, the reclaimer continues a cancellation whose process has ended.
 _STEP_RETRY_MS: Final = 1000
+_REPORTING_NODES: Final = 16  # The other descendants report within SUBTASK_CHECK_S.
 _TOO_MANY: Final = f"{SUBTASKS_MAX} subtasks below one task"
 _DELETED: Final = "the task was deleted"
 
@@ -260,6 +263,20 @@ class Subtasks:
             note = Probe(node.task, mailbox.address, task.id, node.id)
             self._transfers.send_note(mailbox.backend, mailbox.address, node.address, note)
 
+    def request_reports(self, mailbox: Mailbox, task: Task) -> None:
+        """Let some open descendants report to all their ancestors again, first those that ask."""
+        if task.head.family is None:
+            return
+        asking = islice(task.head.family.asked, _REPORTING_NODES)
+        nodes = read_nodes(mailbox, task.id, 0, _REPORTING_NODES)
+        nodes += filter(None, [latest_node(mailbox, task.id, each) for each in asking])
+        places = [
+            node.via or (node.address, node.task) for node in nodes if node.state not in ENDED
+        ]
+        for address, task_id in dict.fromkeys(places):
+            note = Probe(task_id, mailbox.address, task.id, OWN_NODE)
+            self._transfers.send_note(mailbox.backend, mailbox.address, address, note)
+
     def on_lost(self, mailbox: Mailbox, note: Lost) -> None:
         """Count a child as canceled, because it has vanished with its mailbox."""
         task, old = self._store.find(mailbox, note.task), latest_node(mailbox, note.task, note.node)
@@ -362,11 +379,17 @@ class Subtasks:
     def on_probe(
         self, backend: StorageBackend, address: bytes, mailbox: Mailbox | None, note: Probe
     ) -> None:
-        """Reply with Lost if the probed task does not exist. `mailbox` is None if it is gone."""
-        if mailbox is None or self._store.find(mailbox, note.task) is None:
+        """Reply with Lost if the probed task does not exist. `mailbox` is None if it is gone.
+
+        A probe that names no node comes from `request_reports`, and its Lost has no effect.
+        """
+        task = None if mailbox is None else self._store.find(mailbox, note.task)
+        if mailbox is None or task is None:
             self._transfers.send_note(
                 backend, address, note.parent_address, Lost(note.parent, note.node)
             )
+        elif note.node == OWN_NODE:
+            self.check_parent(mailbox, task)
 
     def on_deleted(self, mailbox: Mailbox, task: Task) -> None:
         """Report a child as canceled whose result is deleted while the parent may need it.

@@ -21,7 +21,7 @@ from broker_node.storage.records import unseal
 from mq9.clock import Clock
 from mq9.limits import TREE_PAGE_BYTES, TREE_TIMES_KEPT
 from mq9.policy.checks import Action, Check
-from mq9.protocol.task_states import ASKING, TaskState
+from mq9.protocol.task_states import ASKING, ENDED, TaskState
 from mq9.protocol.usage import Usage
 
 _SEALED_START: Final = re.compile(rb'\A\s*\{\s*"\$sealed"\s*:')
@@ -55,6 +55,7 @@ class Node(msgspec.Struct, array_like=True):
     # For a descendant of a subtask in another cluster: the address and the id of that subtask.
     # Such a node has no `task`, and gets no notes from here.
     via: tuple[bytes, bytes] | None = None
+    reported_ms: int = 0  # When another cluster has sent this state, by its own clock.
 
     @property
     def asked_at(self) -> int:
@@ -62,6 +63,13 @@ class Node(msgspec.Struct, array_like=True):
         return self.question_id or self.generation
 
     def is_older_than(self, other: Node) -> bool:
+        """Whether this report of another cluster must not replace the known one.
+
+        An earlier state in a later report comes from a restored cluster, and counts. It does not
+        undo the end of a task, on which the parent may have acted.
+        """
+        if self.reported_ms > other.reported_ms and other.state not in ENDED:
+            return False
         return (self.updated_ms, self.generation) < (other.updated_ms, other.generation)
 
     def passes(self, check: Check | None) -> bool:

@@ -183,6 +183,9 @@ class RemoteRelatives(Protocol):
     def use_history(self, session: bytes, account: str, body: bytes, done: ReplyDone) -> None:
         """Send a `RemoteHistory` to the cluster of a session."""
 
+    def unlinked_clusters(self) -> set[str]:
+        """Return the names of the peers that this broker cannot reach."""
+
     def close(self) -> None: ...
 
 

@@ -18,6 +18,7 @@ from mq9.access.identities import new_api_key
 from mq9.client.data.wire import send_item
 from mq9.errors import DeliveryLost, UnavailableError
 from tests.chaos.result import report
+from tests.cli.conftest import Cli
 from tests.cli.nats_credentials import NKEY, SEED
 from tests.client.proxy import Proxy
 from tests.cluster.load import pause
@@ -44,6 +45,19 @@ T = TypeVar("T")
 LANES: Final = 4
 
 pytestmark = [pytest.mark.anyio, pytest.mark.timeout(600)]
+
+
+@pytest.mark.slow
+async def test_check_names_a_missing_link(start_server: MakeServer, tmp_path: Path) -> None:
+    eu = start_server(monitor_port=0, **eu_settings(tmp_path))
+    check = partial(asyncio.to_thread, Cli(None), "check", "server", "--monitor", eu.monitor_url)
+    alone = await check()
+    assert alone.code == 1
+    assert "there is no link to the cluster us (it has not dialed this cluster)" in alone.out
+    start_server(**us_settings(eu.url))
+    async with await mq9.connect(eu.url, token=TOKEN) as client:
+        await status_when(client, lambda status: status["connected"])
+    assert (await check()).code == 0
 
 
 @pytest.mark.slow
