@@ -214,6 +214,8 @@ GUARD_CHARS_MAX: Final = 128 * 1024
 GUARD_QUEUE_BYTES_MAX: Final = 32 * 1024 * 1024
 #: in one request of `mq9 agent guard` by default; English text then fits into 4,096 tokens
 GUARD_PIECE_CHARS: Final = 6000
+#: of one message that the model reads concurrently, so that a long text leaves places for others
+GUARD_PIECES_AT_ONCE: Final = 4
 #: `mq9 agent guard` keeps a finished task only this long, because it has a copy of the message
 GUARD_TASK_KEEP_S: Final = 600
 
@@ -559,8 +561,12 @@ JUDGE_DESCRIPTION_CHARS_MAX: Final = 600
 JUDGE_SKILLS_MAX: Final = 3
 #: of each such skill, with its examples
 JUDGE_SKILL_CHARS_MAX: Final = 300
-#: the judge or a guard has this long for a question; a late verdict serves the next request
+#: the judge or a guard has this long for progress on a question; a late verdict serves a retry
 JUDGE_TASK_TTL_S: Final = 30
+#: for a question that makes progress: enough for the longest text, with 30 seconds for each piece
+REFEREE_WORK_S_MAX: Final = 900
+#: their model is down if its rate limit lets nothing pass for this long; most limits are per minute
+REFEREE_RATE_LIMIT_S_MAX: Final = 90
 #: tasks that one broker gives the judge or a guard at a time; more would expire in its mailbox
 JUDGE_QUESTIONS_MAX: Final = 64
 #: questions of one broker that wait for the judge or a guard; further requests must retry

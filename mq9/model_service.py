@@ -1,8 +1,8 @@
 """The HTTP client for OpenAI-compatible services: for embeddings, the judge and the guard.
 
-Calls block, and are thread-safe. urllib3 keeps the connections. No redirect is followed, because
-only the host that the operator has named may get the key. A request to a model changes nothing,
-so it can be repeated. See docs/design/registry.md#model-services.
+Calls block, and are thread-safe. No redirect is followed, because only the host that the operator
+has named may get the key. A request to a model changes nothing, so it can be repeated. Each outcome
+goes to model_health.py, which finds the cause of a failure.
 """
 
 from __future__ import annotations
@@ -10,9 +10,11 @@ from __future__ import annotations
 import http.client
 import random
 import threading
-from contextlib import suppress
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from http import HTTPStatus
-from typing import Final
+from typing import Final, TypeVar
 from urllib.parse import parse_qs, urlsplit
 
 import msgspec
@@ -22,42 +24,61 @@ from mq9.backoff import pause_after
 from mq9.clock import Clock
 from mq9.http_response import Head
 from mq9.json_depth import shallow
+from mq9.model_health import ServiceError, ServiceHealth
 
 _ATTEMPTS_MAX: Final = 3  # An overloaded service gets more, until the deadline.
 _PAUSE_FIRST_S: Final = 0.1
 _PAUSE_S_MAX: Final = 4.0
-_CONNECTIONS_KEPT: Final = 64
+# Firewalls forget idle connections without notice, and vLLM closes them after 5 seconds.
+IDLE_S_MAX: Final = 4.0
 _READ_BYTES: Final = 64 * 1024
 _DETAIL_CHARS: Final = 200
-_OVERLOADED: Final = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
 _TRANSIENT: Final = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.CONFLICT)
-_REJECTED: Final = (400, 413, 422)  # The names of these statuses depend on Python's version.
+
+T = TypeVar("T")
 
 
-class ServiceError(Exception):
-    """A request has failed. The message has no text of the service, which can repeat the key."""
+class _Connections:
+    """Keeps connections for a short time. A pool of urllib3 knows no age, so each has one."""
 
-    status = 0  # 0: there was no complete response
-    code = ""  # `error.code` in the body
-    detail = ""  # the beginning of the body, unless the key was refused
-    retry_after_s = 0.0
-    is_transient = False
+    def __init__(self, url: str, clock: Clock) -> None:
+        self._url = url
+        self._clock = clock
+        self._lock = threading.Lock()
+        # Each has the time of its expiry, and the oldest comes first. This one checks the URL.
+        self._idle = deque([(clock.monotonic_s(), urllib3.connection_from_url(url))])
+        self._is_closed = False
 
-    @property
-    def is_overload(self) -> bool:
-        """Whether the service asks for patience. OpenAI also reports an empty account as 429."""
-        return self.status in _OVERLOADED and self.code != "insufficient_quota"
+    @contextmanager
+    def borrow(self) -> Iterator[urllib3.HTTPConnectionPool]:
+        with self._lock:
+            if self._is_closed:
+                raise ServiceError("the client is closed")
+            self._close_expired()
+            pool = self._idle.pop()[1] if self._idle else urllib3.connection_from_url(self._url)
+        try:
+            yield pool
+        finally:
+            with self._lock:
+                self._idle.append((self._clock.monotonic_s() + IDLE_S_MAX, pool))
+                self._close_expired()
 
-    @property
-    def is_rejection(self) -> bool:
-        """Whether the service refuses this body, so that another one may succeed."""
-        return self.status in _REJECTED
+    def close(self) -> None:
+        with self._lock:
+            self._is_closed = True
+            self._close_expired()
+
+    def _close_expired(self) -> None:
+        while self._idle and (self._is_closed or self._idle[0][0] <= self._clock.monotonic_s()):
+            self._idle.popleft()[1].close()
 
 
 class ModelService:
     """One operation of a service, such as `/embeddings`."""
 
-    def __init__(self, url: str, operation: str, key: str, clock: Clock) -> None:
+    def __init__(
+        self, url: str, operation: str, key: str, clock: Clock, health: ServiceHealth
+    ) -> None:
         """`url` may include the operation, and a query. Raises ValueError if it is no HTTP URL."""
         parts = urlsplit(url.strip())
         if parts.scheme not in ("http", "https") or not parts.hostname:
@@ -65,7 +86,8 @@ class ModelService:
         self.host = parts.hostname
         path = parts.path.rstrip("/").removesuffix(operation) + operation
         self._target = f"{path}?{parts.query}" if parts.query else path
-        self._pool = urllib3.connection_from_url(url.strip(), maxsize=_CONNECTIONS_KEPT)
+        self._connections = _Connections(url.strip(), clock)
+        self._health = health
         self._clock = clock
         self._closed = threading.Event()
         self._key = key = key.strip().removeprefix("\ufeff")
@@ -75,31 +97,48 @@ class ModelService:
             # Azure takes an access token as a bearer token, but a key in a header of its own.
             self._logins.append({"api-key": key})
 
-    def post(self, body: object, timeout_s: float, reply_bytes_max: int) -> bytes:
-        """Send a JSON value, and return the reply. Raises ServiceError after the last attempt."""
-        if not (self._key.isascii() and self._key.isprintable()):
-            raise ServiceError("the key has characters that are not printable ASCII")
+    def post(
+        self,
+        body: object,
+        read: Callable[[bytes], T],
+        timeout_s: float,
+        reply_bytes_max: int,
+        *,
+        is_probe: bool = False,
+    ) -> T:
+        """Send a JSON value, and `read` the reply. Raises ServiceError after the last attempt.
+
+        A probe does not wait for the end of an overload.
+        """
         content, deadline_s = msgspec.json.encode(body), self._clock.monotonic_s() + timeout_s
-        failures = 0
+        failures, was_delayed = 0, False
         while True:
+            started_s = self._clock.monotonic_s()
             try:
-                return self._attempt(content, deadline_s, reply_bytes_max)
+                result = _result_of(read, self._attempt(content, deadline_s, reply_bytes_max))
             except ServiceError as failure:
-                failures += 1
+                self._health.on_failure(failure)
+                failures, was_delayed = failures + 1, failure.is_overload
                 backoff_s = pause_after(failures, _PAUSE_FIRST_S, _PAUSE_S_MAX)
                 pause_s = failure.retry_after_s + backoff_s * random.uniform(0.5, 1)
                 has_attempt = failure.is_transient and failures < _ATTEMPTS_MAX
                 has_time = self._clock.monotonic_s() + pause_s < deadline_s
-                may_retry = has_time and (has_attempt or failure.is_overload)
+                outlasts_overload = failure.is_overload and not is_probe
+                may_retry = has_time and (has_attempt or outlasts_overload)
                 if not may_retry or self._closed.wait(pause_s):
                     raise
+            else:
+                self._health.on_success(started_s, was_delayed=was_delayed)
+                return result
 
     def close(self) -> None:
         """Close the connections, and end the pauses of retries."""
         self._closed.set()
-        self._pool.close()
+        self._connections.close()
 
     def _attempt(self, content: bytes, deadline_s: float, reply_bytes_max: int) -> bytes:
+        if not (self._key.isascii() and self._key.isprintable()):
+            raise ServiceError("the key has characters that are not printable ASCII")
         logins = self._logins
         try:
             return self._exchange(logins[0], content, deadline_s, reply_bytes_max)
@@ -113,20 +152,23 @@ class ModelService:
         self, login: dict[str, str], content: bytes, deadline_s: float, reply_bytes_max: int
     ) -> bytes:
         try:
-            response = self._pool.urlopen(
-                "POST",
-                self._target,
-                content,
-                {"Content-Type": "application/json", "Accept": "application/json", **login},
-                retries=False,
-                redirect=False,
-                timeout=urllib3.Timeout(total=self._remaining_s(deadline_s)),
-                preload_content=False,
-            )
-            reply = self._read(response, deadline_s, reply_bytes_max)
+            with self._connections.borrow() as pool:
+                response = pool.urlopen(
+                    "POST",
+                    self._target,
+                    content,
+                    {"Content-Type": "application/json", "Accept": "application/json", **login},
+                    retries=False,
+                    redirect=False,
+                    timeout=urllib3.Timeout(total=self._remaining_s(deadline_s)),
+                    preload_content=False,
+                )
+                reply = self._read(response, deadline_s, reply_bytes_max)
         except (urllib3.exceptions.HTTPError, OSError) as cause:
-            failure = ServiceError(f"{type(cause).__name__} {cause}")
+            failure = ServiceError(f"no response: {type(cause).__name__}")
+            failure.detail = self._without_key(str(cause))
             failure.is_transient = True
+            failure.is_timeout = isinstance(cause, urllib3.exceptions.ReadTimeoutError)
             raise failure from None
         if response.status != HTTPStatus.OK:
             raise self._failure_of(response, reply)
@@ -149,7 +191,9 @@ class ModelService:
     def _remaining_s(self, deadline_s: float) -> float:
         remaining_s = deadline_s - self._clock.monotonic_s()
         if remaining_s <= 0:
-            raise ServiceError("no complete response within the timeout")
+            failure = ServiceError("no complete response within the timeout")
+            failure.is_timeout = failure.is_transient = True
+            raise failure
         return remaining_s
 
     def _failure_of(self, response: urllib3.BaseHTTPResponse, reply: bytes) -> ServiceError:
@@ -164,6 +208,17 @@ class ModelService:
         with suppress(msgspec.DecodeError, ValueError, LookupError, TypeError):
             failure.code = str(msgspec.json.decode(shallow(reply))["error"]["code"])
         if status not in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
-            text = reply.decode(errors="replace")
-            failure.detail = (text.replace(self._key, "***") if self._key else text)[:_DETAIL_CHARS]
+            failure.detail = self._without_key(reply.decode(errors="replace"))
         return failure
+
+    def _without_key(self, text: str) -> str:
+        return (text.replace(self._key, "***") if self._key else text)[:_DETAIL_CHARS]
+
+
+def _result_of(read: Callable[[bytes], T], reply: bytes) -> T:
+    try:
+        return read(reply)
+    except (msgspec.MsgspecError, ValueError) as cause:
+        failure = ServiceError("the reply is not the expected JSON")
+        failure.detail = str(cause)
+        raise failure from None

@@ -26,20 +26,29 @@ from mq9.limits import (
     JUDGE_VERDICT_KEEP_S,
     JUDGE_VERDICTS_MAX,
     REFEREE_QUEUE_MAX,
+    REFEREE_WORK_S_MAX,
 )
 from mq9.protocol.judge import Outcome
+from mq9.protocol.model_status import ModelState, ModelStatus
 from mq9.shares import Shares, TurnQueue
 
 log = logging.getLogger("mq9.referees")
 
 _KEY_BYTES: Final = 16
+_ERROR_CHARS_MAX: Final = 200
+_ERRORS: Final = {
+    Outcome.OFFLINE: "the agent is offline",
+    Outcome.SLOW: "no progress within the timeout",
+    Outcome.FAILED: "a task has failed",
+    Outcome.INVALID: "a result is no verdict",
+}
 
 
 class Role(NamedTuple):
     """An agent that the operator has named as a referee."""
 
     name: str
-    timeout_s: float  # It is down if it completes no task for this long.
+    timeout_s: float  # It is down if it makes no progress for this long.
     is_guard: bool = False
     owners: tuple[str, ...] = ("",)  # the users who may register it; an empty name means anyone
 
@@ -79,17 +88,29 @@ class Question(NamedTuple):
     read: Callable[[object], Answer]  # interprets the result, which can be any JSON value
 
 
+@dataclass(slots=True)
+class Assignment:
+    """The task for a question."""
+
+    mailbox: str
+    on_report: Callable[[ModelStatus], None]
+    task: str = ""  # The link sets it, once the task exists.
+
+
 class RefereeLink(Protocol):
     """The requests to the registry and to a referee's mailbox. Each can raise an Mq9Error."""
 
     async def find(self, role: Role) -> Incumbent | None:
         """Return the agent, unless it is offline."""
 
-    async def ask(self, role: Role, mailbox: str, question: Question) -> Answer:
+    async def ask(self, role: Role, question: Question, assignment: Assignment) -> Answer:
         """Give the agent a task, and wait for its end."""
 
-    async def last_answer_ms(self, mailbox: str) -> int:
-        """Return the broker time at which the agent last completed a task of any broker, or 0."""
+    def withdraw(self, assignment: Assignment) -> None:
+        """Cancel the task. If this fails, the task ends at its deadline."""
+
+    async def last_progress_ms(self, mailbox: str) -> int:
+        """Return the broker time of the agent's last progress on a task of any broker, or 0."""
 
 
 @dataclass(slots=True, eq=False)
@@ -101,6 +122,8 @@ class _OpenQuestion:
     waiting: list[OnAnswer]
     expires_s: float  # first in the queue, and then as a task
     runner: Runner | None = None  # None while it is queued
+    assignment: Assignment | None = None
+    report: ModelStatus | None = None  # the latest one of its task
     timer: Cancellable | None = None
     is_overdue: bool = False  # The referee was down at its last deadline.
 
@@ -140,11 +163,12 @@ class Referee:
     def __init__(self, role: Role, link: RefereeLink, clock: Clock, hooks: LoopHooks) -> None:
         self.role = role
         self.mailbox = ""  # of the latest incumbent
+        self.status: ModelStatus | None = None  # None until the first question has an outcome
         self._link = link
         self._clock = clock
         self._hooks = hooks
         self._lookup = _SharedCall(partial(link.find, role))
-        self._progress = _SharedCall(lambda: link.last_answer_ms(self.mailbox))
+        self._progress = _SharedCall(lambda: link.last_progress_ms(self.mailbox))
         self._incumbent: Incumbent | None = None
         self._term = 0  # It counts the incumbents, and is a part of each key.
         self._open: dict[bytes, _OpenQuestion] = {}
@@ -153,7 +177,7 @@ class Referee:
         self._running = 0
         # Each verdict has the time of its expiry. The least recently used one comes first.
         self._verdicts: OrderedDict[bytes, tuple[Answer, float]] = OrderedDict()
-        self._answered_ms = 0
+        self._progress_ms = 0
         self._misses = 0  # The deadlines in a row at which it was down.
         self._is_closed = False
 
@@ -182,6 +206,7 @@ class Referee:
             self._incumbent, self._term, self._misses = found, self._term + 1, 0
             self._verdicts.clear()
         if found is None:
+            self._set_status(ModelState.DOWN, _ERRORS[Outcome.OFFLINE])
             done(Answer(Outcome.OFFLINE))
             return
 
@@ -234,23 +259,40 @@ class Referee:
     def _start(self, asked: _OpenQuestion) -> None:
         self._running += 1
         asked.expires_s = self._clock.monotonic_s() + JUDGE_TASK_TTL_S
-        work = self._link.ask(self.role, self.mailbox, asked.question)
+        deadline_s = self._clock.monotonic_s() + REFEREE_WORK_S_MAX
+        asked.assignment = Assignment(self.mailbox, partial(self._on_report, asked, deadline_s))
+        work = self._link.ask(self.role, asked.question, asked.assignment)
         asked.runner = Runner(work, partial(self._on_result, asked))
         asked.runner.resume()
+
+    def _on_report(self, asked: _OpenQuestion, deadline_s: float, report: ModelStatus) -> None:
+        asked.report = report
+        self._set_status(report.state, report.last_error)
+        if report.state is ModelState.DOWN:
+            return
+        self._progress_ms = self._clock.wall_ms()
+        asked.expires_s = min(self._clock.monotonic_s() + JUDGE_TASK_TTL_S, deadline_s)
+        if self.role.is_guard:
+            self._on_healthy()
 
     def _on_result(self, asked: _OpenQuestion, result: Answer | Mq9Error) -> None:
         if isinstance(result, Mq9Error):
             log.debug("%s has not got a question: %s", self.role, result.code)
             can_pass = result.retryable or isinstance(result, CapacityError)
+            state = ModelState.BUSY if can_pass else ModelState.DOWN
+            self._set_status(state, f"it has not got a question: {result.code}")
             self._end(asked, Answer(Outcome.BUSY if can_pass else Outcome.FAILED))
             return
         if result.is_verdict:
-            self._answered_ms = self._clock.wall_ms()
+            self._set_status(ModelState.UP)
+            self._progress_ms = self._clock.wall_ms()
             self._verdicts[asked.key] = result, self._clock.monotonic_s() + JUDGE_VERDICT_KEEP_S
             if len(self._verdicts) > JUDGE_VERDICTS_MAX:
                 self._verdicts.popitem(last=False)
         elif self._clock.monotonic_s() >= asked.expires_s:
             return  # The task has expired. The next deadline shows whether the referee is busy.
+        elif asked.report is None and result.refusal is None:
+            self._set_status(ModelState.DOWN, _ERRORS[result.outcome])
         if self.role.is_guard or not asked.is_overdue:
             self._on_healthy()
         self._end(asked, result)
@@ -274,19 +316,23 @@ class Referee:
         asked.timer = self._hooks.call_later(self.role.timeout_s, on_deadline)
 
     def _on_deadline(self, asked: _OpenQuestion, since_ms: int) -> None:
-        if self._answered_ms > since_ms:
-            self._on_progress(asked, since_ms, self._answered_ms)
+        if self._progress_ms > since_ms:
+            self._on_progress(asked, since_ms, self._progress_ms)
         else:  # The referee may be working for other brokers.
             self._progress.join(partial(self._on_progress, asked, since_ms))
 
     def _on_progress(
-        self, asked: _OpenQuestion, since_ms: int, answered_ms: int | Mq9Error
+        self, asked: _OpenQuestion, since_ms: int, progress_ms: int | Mq9Error
     ) -> None:
         """Decide about a question that has had no answer since `since_ms`."""
         if self._open.get(asked.key) is not asked:
             return
         # An error of a broker does not show that the referee is down.
-        is_busy = isinstance(answered_ms, Mq9Error) or answered_ms > since_ms
+        is_busy = isinstance(progress_ms, Mq9Error) or progress_ms > since_ms
+        if is_busy:
+            self._set_status(ModelState.BUSY)
+        elif asked.report is None or asked.report.state is not ModelState.DOWN:
+            self._set_status(ModelState.DOWN, _ERRORS[Outcome.SLOW])
         keeps_waiting = is_busy and self.role.is_guard
         if keeps_waiting:
             self._on_healthy()
@@ -298,10 +344,18 @@ class Referee:
         is_abandoned = asked.runner is None and not keeps_waiting
         if is_abandoned or self._clock.monotonic_s() >= asked.expires_s:
             self._end(asked, answer)
+            if asked.assignment is not None:
+                self._link.withdraw(asked.assignment)
             return
         self._set_deadline(asked)  # A late verdict serves the next request.
         if not keeps_waiting:
             asked.tell(answer)
+
+    def _set_status(self, state: ModelState, error: str = "") -> None:
+        """Without a new error, the last one stays."""
+        if not error and self.status is not None:
+            error = self.status.last_error
+        self.status = ModelStatus(state, " ".join(error[:_ERROR_CHARS_MAX].split()))
 
     def _on_miss(self) -> None:
         self._misses += 1

@@ -34,6 +34,7 @@ from broker_node.registry.records import checksum_of
 from broker_node.registry.worker import Worker
 from broker_node.storage.interface import Store
 from mq9.clock import Clock
+from mq9.protocol.model_status import ModelStatus
 from mq9.settings import Settings
 
 if TYPE_CHECKING:
@@ -129,6 +130,11 @@ class RegistryThreads:
     @property
     def has_default_model(self) -> bool:
         return self._settings.embedding == "minilm"
+
+    @property
+    def service_status(self) -> ModelStatus | None:
+        """The status of the embedding service, if one is in use."""
+        return None if self._embedder is None else self._embedder.service_status
 
     def submit(self, job: Job) -> None:
         """Give a job to the indexing thread, which executes jobs in order."""

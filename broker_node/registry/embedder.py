@@ -31,6 +31,7 @@ from broker_node.registry.embedding_http import HttpEmbedding
 from broker_node.registry.multilingual import LocalModel
 from mq9.backoff import next_pause
 from mq9.clock import Clock
+from mq9.protocol.model_status import ModelState, ModelStatus
 from mq9.settings import Settings
 
 log = logging.getLogger("mq9.registry")
@@ -41,6 +42,7 @@ RETRY_S_MAX: Final = 600.0
 # 3 MB; agents often register the same texts again, and clients often repeat queries
 CACHED_TEXTS: Final = 2048
 SERVICE_WAIT_S: Final = 2.0  # a request can be behind one other call, and clients give up after 5 s
+_OVERDUE_CALLS_MAX: Final = 8  # each has a thread
 
 T = TypeVar("T")
 
@@ -53,6 +55,14 @@ class Embedded(NamedTuple):
 
     space: str
     vectors: Vectors
+
+
+class _OverdueCall(NamedTuple):
+    """A call of the provider that continues without its caller."""
+
+    texts: frozenset[str]
+    started_s: float
+    has_ended: Callable[[], bool]
 
 
 class Embedder:
@@ -73,7 +83,8 @@ class Embedder:
         With a `wait_s` of 0, callers wait as long as the provider needs.
         """
         self._wait_s = wait_s
-        self._overdue: Callable[[], bool] = lambda: False  # whether such a call runs
+        self._overdue: list[_OverdueCall] = []
+        self._health = provider.health if isinstance(provider, HttpEmbedding) else None
         self._provider = provider
         self._fallback = fallback
         self._clock = clock
@@ -94,6 +105,14 @@ class Embedder:
         """Whether the current model is behind a network."""
         return isinstance(self._current(), HttpEmbedding)
 
+    @property
+    def service_status(self) -> ModelStatus | None:
+        """The status of the configured provider, if it is a service."""
+        if self._health is None:
+            return None
+        state = ModelState.DOWN if self.is_failing else self._health.state
+        return ModelStatus(state, self._health.last_error)
+
     def can_read(self, text: str) -> bool:
         """Return whether the current model has learned the language of a text."""
         return self._current().can_read(text)
@@ -106,12 +125,12 @@ class Embedder:
         call = partial(self._embed_with_any, texts, query=query, is_private=is_private)
         if is_private or self._current() is not self._provider:
             return call()
-        return self._in_time(call)
+        return self._in_time(call, texts)
 
-    def _in_time(self, call: Callable[[], T]) -> T:
+    def _in_time(self, call: Callable[[], T], texts: list[str]) -> T:
         """Return the result of a call of the provider.
 
-        Raises NotReady if the call is slow, or if an earlier slow call has not ended.
+        Raises NotReady if the call is slow, or if it must wait for an earlier slow call.
         """
         if not self._wait_s:
             return call()
@@ -123,12 +142,25 @@ class Embedder:
             except Exception as failure:  # noqa: BLE001  the waiting thread raises it
                 future.set_exception(failure)
 
-        if not self._overdue():
+        if not self._must_wait(texts):
+            started_s = self._clock.monotonic_s()
             threading.Thread(target=run, name="mq9-embed", daemon=True).start()
             if wait([future], self._wait_s).done:
                 return future.result()
-            self._overdue = lambda: not future.done()
+            with self._lock:
+                self._overdue.append(_OverdueCall(frozenset(texts), started_s, future.done))
+            if self._health is not None:
+                self._health.probe_silence(self._wait_s)
         raise NotReady("the service is slow")
+
+    def _must_wait(self, texts: list[str]) -> bool:
+        """Return whether a slow call has one of these texts, or shows that all calls are slow."""
+        with self._lock:
+            calls = self._overdue = [each for each in self._overdue if not each.has_ended()]
+            if self._health is None or len(calls) >= _OVERDUE_CALLS_MAX:
+                return bool(calls)
+            is_silent = any(self._health.served_s < each.started_s for each in calls)
+            return is_silent or any(not each.texts.isdisjoint(texts) for each in calls)
 
     def _embed_with_any(self, texts: list[str], *, query: bool, is_private: bool) -> Embedded:
         provider = self._current()
@@ -155,7 +187,7 @@ class Embedder:
         if not self.is_failing or self._clock.monotonic_s() < self._retry_at_s:
             return
         with suppress(NotReady):
-            self._in_time(self._probe)
+            self._in_time(self._probe, [])
 
     def _probe(self) -> None:
         try:

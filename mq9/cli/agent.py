@@ -315,12 +315,10 @@ async def judge(
     from mq9.integrations.chat_judge import ChatJudge  # noqa: PLC0415  # --help does not need it
 
     try:
-        chat = ChatJudge(endpoint, model, os.environ.get("MQ9_JUDGE_KEY", ""))
+        chat = ChatJudge(endpoint, model, os.environ.get("MQ9_JUDGE_KEY", ""), concurrency)
     except ValueError as failure:
         raise click.BadParameter(str(failure), param_hint="--endpoint") from None
-    await _run_referee(
-        session, name, "Decides the close calls of routing", chat.decide, concurrency
-    )
+    await _run_referee(session, name, "Decides the close calls of routing", chat.work, concurrency)
 
 
 @command(app, "guard")
@@ -348,10 +346,10 @@ async def guard(
     if not rule.strip():
         raise click.BadParameter("it is empty", param_hint="--rule")
     try:
-        chat = ChatModel(endpoint, model, os.environ.get("MQ9_GUARD_KEY", ""), log)
+        chat = ChatModel(endpoint, model, os.environ.get("MQ9_GUARD_KEY", ""), log, concurrency)
     except ValueError as failure:
         raise click.BadParameter(str(failure), param_hint="--endpoint") from None
-    decide = ChatGuard(chat, rule, action, piece_chars).decide
+    decide = ChatGuard(chat, rule, action, piece_chars).work
     description = "Checks messages for the content policy"
     await _run_referee(session, name, description, decide, concurrency, GUARD_TASK_KEEP_S)
 

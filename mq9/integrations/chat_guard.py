@@ -5,9 +5,11 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from mq9.client.tasks.status import TaskFailed
-from mq9.integrations.chat_model import ChatModel
+from mq9.client.durable.sync_running_task import SyncRunningTask
+from mq9.integrations.chat_model import ChatModel, Prompt
+from mq9.integrations.chat_task import ChatTask
 from mq9.limits import GUARD_PIECE_CHARS
+from mq9.model_health import ServiceError
 from mq9.policy.texts import readings_of
 from mq9.protocol.guard import ALLOW, GuardedMessage
 
@@ -20,11 +22,12 @@ _INSTRUCTIONS: Final = (
     'Reply only with {{"breaks_rule": "yes"}} or {{"breaks_rule": "no"}}.'
 )
 _YES, _NO = "yes", "no"
+_PROBE_TEXT: Final = "Thank you, and have a nice day."
 _OVERLAP_SHARE: Final = 0.1  # of consecutive pieces, so that each sentence is complete in one
 
 
 class ChatGuard:
-    """Applies a rule in plain words. `decide` is the worker function, and thread-safe."""
+    """Applies a rule in plain words. `work` is the worker function, and thread-safe."""
 
     def __init__(
         self, model: ChatModel, rule: str, action: str, piece_chars: int = GUARD_PIECE_CHARS
@@ -34,9 +37,14 @@ class ChatGuard:
         self._instructions = _INSTRUCTIONS.format(rule=rule.strip())
         self._action = action
         self._piece_chars = piece_chars
+        model.probe = self._prompt(_PROBE_TEXT)
 
     def decide(self, message: GuardedMessage) -> str:
-        """Return the verdict. Raises TaskFailed.
+        """Return the verdict outside a task."""
+        return self.work(message, None)
+
+    def work(self, message: GuardedMessage, task: SyncRunningTask | None) -> str:
+        """Return the verdict. Raises TaskFailed if the service is down.
 
         The model reads a long text in pieces, because Ollama silently cuts what exceeds its
         context.
@@ -45,15 +53,20 @@ class ChatGuard:
         text = "\n\n".join(filter(None, (message.headers, unescaped, *message.attachments)))
         overlap = int(self._piece_chars * _OVERLAP_SHARE)
         starts = range(0, max(len(text) - overlap, 1), self._piece_chars - overlap)
-        pieces = (text[start : start + self._piece_chars] for start in starts)
-        return self._action if any(map(self._breaks_rule, pieces)) else ALLOW
+        prompts = [self._prompt(text[start : start + self._piece_chars]) for start in starts]
+        answer = ChatTask(self._model, task, outlasts_outage=True).run(prompts)
+        return ALLOW if answer == _NO else self._action
 
-    def _breaks_rule(self, text: str) -> bool:
-        # A refusal must not count as an outage, during which a line can let messages pass.
-        answer = self._model.choose(
-            self._instructions, {"message": text}, "breaks_rule", (_YES, _NO), if_refused=_YES
-        )
-        word = (answer or "").strip().lower()
-        if word not in (_YES, _NO):
-            raise TaskFailed("the model has answered neither yes nor no")
-        return word == _YES
+    def _prompt(self, text: str) -> Prompt:
+        # Undecidable content must not count as an outage, during which a line can let it pass.
+        data = {"message": text}
+        return Prompt(self._instructions, data, "breaks_rule", (_YES, _NO), _read, objection=_YES)
+
+
+def _read(value: object) -> str:
+    if isinstance(value, bool):
+        return _YES if value else _NO
+    word = str(value).strip().lower()
+    if word not in (_YES, _NO):
+        raise ServiceError("the model has answered neither yes nor no")
+    return word

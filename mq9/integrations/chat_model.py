@@ -7,136 +7,169 @@ JSON value in the user message, and the model gets no tools.
 from __future__ import annotations
 
 import logging
-import re
-from collections.abc import Sequence
-from typing import Any, Final
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
 
 import msgspec
 
+from mq9.backoff import pause_after
 from mq9.client.tasks.status import TaskFailed
 from mq9.clock import SystemClock
-from mq9.json_depth import shallow
-from mq9.limits import JUDGE_REPLY_BYTES_MAX, JUDGE_TASK_TTL_S
-from mq9.model_service import ModelService, ServiceError
+from mq9.integrations.chat_replies import FILTERED, text_of, verdict_in
+from mq9.limits import (
+    JUDGE_REPLY_BYTES_MAX,
+    JUDGE_TASK_TTL_S,
+    REFEREE_RATE_LIMIT_S_MAX,
+    REFEREE_WORK_S_MAX,
+)
+from mq9.model_health import Cause, ServiceError, ServiceHealth
+from mq9.model_service import ModelService
 
-_CODE_BLOCK: Final = re.compile(r"```(?:json)?(.*)```", re.DOTALL)
-_FILTERED: Final = "content_filter"  # Azure's code for a prompt, and the end of a filtered reply
-
-
-class _Part(msgspec.Struct):
-    type: str = "text"
-    text: Any = ""
-
-
-class _Message(msgspec.Struct):
-    content: str | list[_Part] | None = None  # Mistral's reasoning models reply with parts.
-    refusal: str | None = None
-
-
-class _Choice(msgspec.Struct):
-    message: _Message = msgspec.field(default_factory=_Message)
-    finish_reason: str | None = None
-
-
-class _Completion(msgspec.Struct):
-    choices: list[_Choice]
+_TRIES_MAX: Final = 3  # for content on which the model fails
+_TRANSIENT_TRIES_MAX: Final = 2  # Each has several attempts, or lasts until its timeout.
+_TIMEOUT_GROWTH: Final = 3
+_PAUSE_FIRST_S: Final = 0.1
+_PAUSE_S_MAX: Final = 2.0
+# Some models have no temperature, and some services no structured output. The best comes first.
+_OPTION_SETS: Final = (
+    ("temperature", "response_format"),
+    ("response_format",),
+    ("temperature",),
+    (),
+)
 
 
-class _RefusedError(ValueError):
-    """The model, or a filter of its service, does not process this content."""
+class Prompt(NamedTuple):
+    """A question whose answer is `field` of a JSON object."""
+
+    instructions: str
+    data: object
+    field: str
+    words: Sequence[str]  # Only structured output keeps the answer among them.
+    read: Callable[[object], str]  # turns the field into the result, or raises ServiceError
+    objection: str = ""  # the result for content on which the model fails; empty: there is none
+
+
+@dataclass(frozen=True, slots=True)
+class Patience:
+    """How long the prompts of one task are tried."""
+
+    timeout_s: float  # The broker expects progress within this time.
+    outage_s: float  # A shorter outage is no failure.
+    ended: threading.Event = field(default_factory=threading.Event)  # Nobody needs the results.
 
 
 class ChatModel:
     """A model behind an OpenAI-compatible endpoint. Thread-safe."""
 
-    def __init__(self, endpoint: str, model: str, key: str, log: logging.Logger) -> None:
-        """`endpoint` is the URL up to /v1. Raises ValueError if it is no HTTP URL."""
-        self._service = ModelService(endpoint, "/chat/completions", key, SystemClock())
+    probe: Prompt  # The judge or the guard sets it: its own question, about a harmless text.
+
+    def __init__(
+        self, endpoint: str, model: str, key: str, log: logging.Logger, concurrency: int = 16
+    ) -> None:
+        """`endpoint` is the URL up to /v1. Raises ValueError if it is no HTTP URL.
+
+        `concurrency` limits the prompts in progress, apart from probes.
+        """
+        self.clock = SystemClock()
+        self.health = ServiceHealth(self._send_probe, REFEREE_RATE_LIMIT_S_MAX, self.clock)
+        self._service = ModelService(endpoint, "/chat/completions", key, self.clock, self.health)
         self._model = model
         self._log = log
-        self._accepts_options = True
+        self._places = threading.Semaphore(concurrency)
+        self._options: tuple[str, ...] = _OPTION_SETS[0]
 
-    def choose(
-        self,
-        instructions: str,
-        data: object,
-        field: str,
-        words: Sequence[str],
-        *,
-        if_refused: str = "",
-    ) -> str | None:
-        """Return `field` of the model's reply. Only structured output keeps it among `words`.
+    def choose(self, prompt: Prompt, patience: Patience) -> str:
+        """Return the result. Raises TaskFailed, since a retry of the task would be too late."""
+        with self._places:
+            return self._choose(prompt, patience)
 
-        `if_refused` is the result for content that the service refuses to read. Without a result,
-        this raises TaskFailed, since a retry of the task would be too late.
-        """
-        messages = [
-            {"role": "system", "content": instructions},
-            {"role": "user", "content": msgspec.json.encode(data).decode()},
-        ]
-        try:
-            return _field_in(_text_of(self._complete(messages, _options(field, words))), field)
-        except (ServiceError, ValueError, msgspec.DecodeError) as failure:
-            if if_refused and isinstance(failure, _RefusedError):
-                return if_refused
-            reason = f"no verdict from {self._service.host}: {failure}"
-            self._log.warning("%s", reason)
-            raise TaskFailed(reason) from None
-
-    def _complete(self, messages: list[dict[str, str]], options: dict[str, Any]) -> bytes:
-        plain = {"model": self._model, "messages": messages}
-        if self._accepts_options:
+    def _choose(self, prompt: Prompt, patience: Patience) -> str:
+        timeout_s = min(_TIMEOUT_GROWTH * patience.timeout_s, JUDGE_TASK_TTL_S)
+        began_s = self.clock.monotonic_s()
+        failures = content_failures = 0
+        while not patience.ended.is_set():
+            started_s = self.clock.monotonic_s()
             try:
-                return self._post(plain | options)
+                return self._ask(prompt, self._options, timeout_s)
+            except ServiceError as raised:
+                failure = raised
+            if failure.code == FILTERED:  # The service names the cause itself.
+                return self._give_up(prompt, failure, Cause.CONTENT)
+            if patience.ended.is_set():
+                break
+
+            cause = self._cause_of(failure, started_s, began_s)
+            failures += 1
+            content_failures = content_failures + 1 if cause is Cause.CONTENT else 0
+            tries_max = _TRANSIENT_TRIES_MAX if failure.is_transient else _TRIES_MAX
+            is_outage = cause is Cause.DOWN and self.health.outage_s >= patience.outage_s
+            if is_outage or content_failures >= tries_max:
+                return self._give_up(prompt, failure, cause)
+            if failure.is_timeout:
+                timeout_s = min(_TIMEOUT_GROWTH * timeout_s, REFEREE_WORK_S_MAX)
+            pause_s = pause_after(failures, _PAUSE_FIRST_S, _PAUSE_S_MAX)
+            if cause is Cause.BUSY:
+                pause_s += min(failure.retry_after_s, REFEREE_RATE_LIMIT_S_MAX)
+            patience.ended.wait(pause_s)
+        raise TaskFailed("the question has ended")
+
+    def _cause_of(self, failure: ServiceError, started_s: float, began_s: float) -> Cause:
+        """Return the cause for the try since `started_s`. The first try began at `began_s`."""
+        # A request that no later one has overtaken may only have waited in the service's queue.
+        was_queued = failure.is_timeout and self.health.served_s < started_s
+        # A limit on the tokens of a minute lets the short probe pass before a long text.
+        is_recent = self.clock.monotonic_s() - began_s < REFEREE_RATE_LIMIT_S_MAX
+        may_pass_later = was_queued or (failure.is_rate_limit and is_recent)
+        cause = self.health.cause_of(failure, started_s)
+        return Cause.BUSY if cause is Cause.CONTENT and may_pass_later else cause
+
+    def _give_up(self, prompt: Prompt, failure: ServiceError, cause: Cause) -> str:
+        reason = f"no verdict from {self._service.host}: {failure}"
+        if cause is Cause.CONTENT:
+            reason += "; it fails only on this text"
+        self._log.warning("%s%s", reason, f": {failure.detail!r}" if failure.detail else "")
+        if cause is Cause.CONTENT and prompt.objection:
+            return prompt.objection
+        raise TaskFailed(reason)
+
+    def _send_probe(self) -> None:
+        """Ask the harmless question. Only it changes the options, so that no sender can."""
+        for options in _OPTION_SETS[_OPTION_SETS.index(self._options) :]:
+            try:
+                self._ask(self.probe, options, JUDGE_TASK_TTL_S)
             except ServiceError as failure:
-                # Some services have no structured output, and some models no temperature.
-                if not failure.is_rejection:
+                if not (failure.is_rejection and options):
                     raise
-        reply = self._post(plain)
-        self._accepts_options = False
-        return reply
+            else:
+                self._options = options
+                return
 
-    def _post(self, body: object) -> bytes:
-        try:
-            return self._service.post(body, JUDGE_TASK_TTL_S, JUDGE_REPLY_BYTES_MAX)
-        except ServiceError as failure:
-            if failure.code == _FILTERED:
-                raise _RefusedError("the content filter has refused the request") from None
-            raise
+    def _ask(self, prompt: Prompt, options: Sequence[str], timeout_s: float) -> str:
+        data = msgspec.json.encode(prompt.data).decode()
+        messages = [
+            {"role": "system", "content": prompt.instructions},
+            {"role": "user", "content": data},
+        ]
+        values = {"temperature": 0, "response_format": _response_format(prompt)}
+        body = {"model": self._model, "messages": messages, **{key: values[key] for key in options}}
+
+        def read(reply: bytes) -> str:
+            return prompt.read(verdict_in(text_of(reply), prompt.field, data, prompt.objection))
+
+        is_probe = prompt is self.probe
+        return self._service.post(body, read, timeout_s, JUDGE_REPLY_BYTES_MAX, is_probe=is_probe)
 
 
-def _options(field: str, words: Sequence[str]) -> dict[str, Any]:
-    """Return the fields of a request that leave the model only the valid answers."""
+def _response_format(prompt: Prompt) -> dict[str, object]:
+    """Return the option that leaves the model only the valid answers."""
     schema = {
         "type": "object",
-        "properties": {field: {"type": "string", "enum": words}},
-        "required": [field],
+        "properties": {prompt.field: {"type": "string", "enum": prompt.words}},
+        "required": [prompt.field],
         "additionalProperties": False,
     }
     output = {"name": "verdict", "strict": True, "schema": schema}
-    return {"temperature": 0, "response_format": {"type": "json_schema", "json_schema": output}}
-
-
-def _text_of(reply: bytes) -> str:
-    choices = msgspec.json.decode(shallow(reply), type=_Completion).choices
-    choice = choices[0] if choices else _Choice()
-    if choice.message.refusal or choice.finish_reason == _FILTERED:
-        raise _RefusedError("the model has refused the request")
-    content = choice.message.content
-    if not content:
-        raise ValueError("the reply has no text")
-    if isinstance(content, str):
-        return content
-    return "".join(str(part.text) for part in content if part.type == "text")
-
-
-def _field_in(content: str, field: str) -> str | None:
-    """Read a model's reply. Without a schema, it can begin with thoughts, or be a code block."""
-    text = content.rpartition("</think>")[2].strip()
-    if block := _CODE_BLOCK.fullmatch(text):
-        text = block[1]
-    fields = msgspec.json.decode(shallow(text.encode()), type=dict[str, object])
-    value = fields.get(field)
-    if field in fields and (value is None or isinstance(value, str)):
-        return value
-    raise ValueError(f"the reply has no text in the field `{field}`")
+    return {"type": "json_schema", "json_schema": output}

@@ -46,6 +46,10 @@ class ScriptedGuard(InProcessClient):
         command = f"TASK.UPDATE.{self._name}.{task['task']}"
         self.publish(command, body)
 
+    def report(self, task: dict[str, Any], event: object) -> None:
+        body = {"fence": task["fence"], "event": event}
+        self.publish(f"TASK.UPDATE.{self._name}.{task['task']}", body)
+
     def close(self) -> None:
         for registry in self._registries:
             self._change(registry.unregister)

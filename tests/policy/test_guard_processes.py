@@ -66,11 +66,11 @@ async def tags_of(broker_url: str, *texts: str) -> list[list[str]]:
 
 
 def test_model_reads_the_whole_text_as_data() -> None:
-    with endpoint(NO, NO, YES) as (url, bodies):
-        assert decide(url, json.dumps("word " * 45 + "пароль")) == "reject"
-    system, user = bodies[-1]["messages"]
-    assert RULE in system["content"]
-    assert json.loads(user["content"])["message"].endswith('word пароль"')
+    with endpoint(NO) as (url, bodies):
+        assert decide(url, json.dumps("word " * 45 + "пароль")) == "allow"
+    assert all(RULE in each["messages"][0]["content"] for each in bodies)
+    pieces = [json.loads(each["messages"][1]["content"])["message"] for each in bodies]
+    assert sorted(each.endswith('word пароль"') for each in pieces) == [False, False, True]
 
 
 @pytest.mark.parametrize(
@@ -90,6 +90,18 @@ def test_refused_content_breaks_the_rule(status: int, body: object) -> None:
 def test_unclear_reply_allows_nothing(reply: object) -> None:
     with endpoint(reply) as (url, _), pytest.raises(mq9.TaskFailed):
         decide(url, "x")
+
+
+@pytest.mark.parametrize("reply", [None, "I'm sorry.", '{"breaks_rule": "maybe"}', 400, 403])
+def test_undecidable_text_breaks_the_rule_and_changes_no_option(reply: object) -> None:
+    with endpoint(*[reply, NO] * 3) as (url, bodies):
+        assert decide(url, "x") == "reject"
+    assert [{"temperature", "response_format"} <= set(each) for each in bodies] == [True] * 6
+
+
+def test_single_useless_reply_rejects_nothing() -> None:
+    with endpoint("I'm sorry.", NO) as (url, _):
+        assert decide(url, "x") == "allow"
 
 
 @pytest.mark.anyio

@@ -122,6 +122,45 @@ def test_busy_guard_is_not_bypassed(site: TargetMailbox, guard: ScriptedGuard) -
     assert stored(site) == []
 
 
+@pytest.mark.slow
+def test_progress_extends_a_question(site: TargetMailbox, guard: ScriptedGuard) -> None:
+    site.grant(SEND, f"{LINE} guard-down=tag")
+    guard.is_paused = True
+    begin(site, "please tag")
+    for _ in range(JUDGE_TASK_TTL_S):
+        site.brokers[0].advance(2)
+        guard.report(guard.held[0], {"model_service": {"state": "up"}})
+    guard.answer(guard.held[0])
+    assert stored(site) == [("please tag", "policy:guard")]
+
+
+@pytest.mark.parametrize("is_own_task", [True, False])
+@pytest.mark.parametrize("state", ["up", "busy", "down", "other"])
+def test_only_a_working_service_is_progress(
+    site: TargetMailbox, guard: ScriptedGuard, state: str, is_own_task: bool
+) -> None:
+    site.grant(SEND, f"{LINE} guard-down=tag")
+    guard.is_paused = True
+    site.boss.send("shield", b"{}", task="new")  # as from another broker
+    begin(site, "waits")
+    foreign, own = guard.held
+    for _ in range(3):
+        site.brokers[0].advance(2)
+        guard.report(own if is_own_task else foreign, {"model_service": {"state": state}})
+    guard.answer(own)
+    tags = () if state in ("up", "busy") else ("policy:unguarded",)
+    assert stored(site) == [("waits", *tags)]
+
+
+def test_expired_question_leaves_no_task(site: TargetMailbox, guard: ScriptedGuard) -> None:
+    guard.is_paused = True
+    begin(site, "waits")
+    for _ in range(JUDGE_TASK_TTL_S // TIMEOUT_S + 1):
+        site.brokers[0].advance(TIMEOUT_S)
+    tasks = site.boss.command("TASK.LIST.shield", {})["tasks"]
+    assert [each["state"] for each in tasks] == ["canceled"]
+
+
 @pytest.mark.parametrize("fault", ["offline", "silent", "babble"])
 def test_operator_decides_about_an_outage(
     site: TargetMailbox, guard: ScriptedGuard, fault: str

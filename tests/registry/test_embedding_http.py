@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 
 import numpy as np
 import pytest
 from aiohttp import web
 
+from broker_node.registry.embedder import Embedder
 from broker_node.registry.embedding import EmbeddingFailed, NotReady
 from broker_node.registry.embedding_http import THROTTLED_S_MAX, HttpEmbedding
 from mq9.clock import SystemClock
+from mq9.model_service import IDLE_S_MAX
 from mq9.testing.clock import ManualClock
+from tests.meta.cluster import until
 from tests.registry.broker import WordModel
 from tests.registry.conftest import MakeBroker
 from tests.support.http_service import pause, serving
@@ -100,6 +103,7 @@ def test_invalid_response_is_a_failure(case: str) -> None:
         model.embed(["a"])
 
 
+@pytest.mark.slow
 def test_refused_connection_is_a_failure() -> None:
     with serving(good()) as port:
         pass
@@ -107,6 +111,7 @@ def test_refused_connection_is_a_failure() -> None:
         model.embed(["a"])
 
 
+@pytest.mark.slow
 def test_silent_service_times_out() -> None:
     async def hang(request: web.Request) -> web.StreamResponse:
         await pause(request, 60)
@@ -117,6 +122,7 @@ def test_silent_service_times_out() -> None:
         model.embed(["a"])
 
 
+@pytest.mark.slow
 def test_slow_service_exceeds_deadline() -> None:
     """Each byte arrives within the timeout of the socket, but the response is not complete at the deadline."""
 
@@ -141,6 +147,54 @@ def test_closed_connection_is_reopened() -> None:
     with serving(once) as port, provider(port) as model:
         for _ in range(3):
             assert model.embed(["a"]).shape == (1, 4)
+
+
+def test_idle_connection_expires() -> None:
+    clock, connections = ManualClock(), []
+
+    async def answer(request: web.Request) -> web.StreamResponse:
+        connections.append(request.protocol)
+        return await good()(request)
+
+    with (
+        serving(answer) as port,
+        closing(HttpEmbedding(f"http://127.0.0.1:{port}", "m", "", 60, clock)) as model,
+    ):
+        for idle_s in (0, IDLE_S_MAX - 1, IDLE_S_MAX - 1, IDLE_S_MAX + 1):
+            clock.advance(idle_s)
+            model.embed(["a"])
+    assert [each is connections[0] for each in connections] == [True, True, True, False]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("status", [200, 400, 403, 500])
+def test_text_that_fails_at_any_length_matches_nothing(status: int) -> None:
+    async def answer(request: web.Request) -> web.StreamResponse:
+        is_bad = "bad" in await request.text()
+        return web.Response(status=status) if is_bad else await good()(request)
+
+    with serving(answer) as port, provider(port, timeout_s=60) as model:
+        assert list(model.embed(["a", "c", "bad " * 10]).any(axis=1)) == [True, True, False]
+
+
+@pytest.mark.slow
+@pytest.mark.anyio
+async def test_hung_text_holds_back_no_other() -> None:
+    async def answer(request: web.Request) -> web.StreamResponse:
+        if "hangs" in await request.text():
+            await pause(request, 600)
+        return await good()(request)
+
+    async def embeds_another() -> bool:
+        with suppress(NotReady):
+            return embedder.embed(["a"]).vectors.shape == (1, 4)
+        return False
+
+    with serving(answer) as port, provider(port, timeout_s=600) as model:
+        embedder = Embedder(model, None, SystemClock(), wait_s=0.1)
+        with pytest.raises(NotReady):
+            embedder.embed(["hangs"])
+        await until("another text", embeds_another, 60)
 
 
 @pytest.mark.slow
@@ -196,7 +250,7 @@ def test_azure_gets_its_query_and_its_key(path: str, login: tuple[str, str]) -> 
 
 @pytest.mark.parametrize(
     ("code", "kind", "requests"),
-    [("rate_limit_exceeded", NotReady, 2), ("insufficient_quota", EmbeddingFailed, 3)],
+    [("rate_limit_exceeded", NotReady, 3), ("insufficient_quota", EmbeddingFailed, 6)],
 )
 def test_rate_limit_is_a_failure_only_if_it_lasts(code: str, kind: type, requests: int) -> None:
     clock, seen, kinds = ManualClock(), [], []

@@ -58,11 +58,14 @@ def test_model_gets_the_call_only_as_data(content: object, verdict: str) -> None
     assert schema["properties"]["agent"]["enum"] == ["refunds", "shipping", "none"]
 
 
-def test_service_without_structured_output_works() -> None:
-    with endpoint(400, '{"agent": "none"}', '{"agent": "none"}') as (url, bodies):
+@pytest.mark.parametrize(
+    ("rejections", "kept"), [(2, {"response_format"}), (3, {"temperature"}), (4, set())]
+)
+def test_only_rejected_options_are_omitted(rejections: int, kept: set[str]) -> None:
+    with endpoint(*[400] * rejections, '{"agent": "none"}') as (url, bodies):
         judge = ChatJudge(url, "small")
         assert [judge.decide(CALL), judge.decide(CALL)] == ["none", "none"]
-    assert ["response_format" in each for each in bodies] == [True, False, False]
+    assert [set(each) - {"model", "messages", "key"} for each in bodies[rejections:]] == [kept] * 3
 
 
 @pytest.mark.parametrize(
@@ -85,7 +88,7 @@ def test_one_command_starts_a_judge(start_server: MakeServer) -> None:
         assert "chose this agent (cached)" in cli.ok("task", "show", task).out
         assert "found that none of the agents fits" in cli("agent", "route", "orders").err
         assert cli.ok("agent", "route", "my orders", "--json").json["judge"]["outcome"] == "failed"
-    assert [(each["model"], each["key"]) for each in bodies] == [("small", "Bearer s3cret")] * 3
+    assert [(each["model"], each["key"]) for each in bodies] == [("small", "Bearer s3cret")] * 4
 
 
 @pytest.mark.anyio

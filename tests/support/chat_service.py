@@ -22,13 +22,16 @@ needs_real_model = pytest.mark.skipif(
 
 @contextmanager
 def endpoint(*replies: object) -> Iterator[tuple[str, list[dict]]]:
-    """A service with these contents, statuses or responses. Yields its URL, and its requests."""
+    """A service with these contents, statuses or responses. Yields its URL, and its requests.
+
+    The last reply repeats.
+    """
     bodies = []
 
     async def answer(request: web.Request) -> web.Response:
         assert request.path == "/v1/chat/completions", request.path
         bodies.append(await request.json() | {"key": request.headers.get("Authorization")})
-        reply = replies[len(bodies) - 1]
+        reply = replies[min(len(bodies), len(replies)) - 1]
         if isinstance(reply, web.Response):
             return reply
         if isinstance(reply, int):

@@ -1,0 +1,108 @@
+"""Runs the prompts of one task of the judge or a guard, and tells the broker of their progress.
+
+The prompts block, so each has a thread. Meanwhile, the task's own thread probes a silent service,
+and reports that it is alive. See docs/design/referees.md#busy-or-down.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from queue import Empty, SimpleQueue
+from typing import Final
+
+from mq9.client.durable.sync_running_task import SyncRunningTask
+from mq9.errors import Forbidden
+from mq9.integrations.chat_model import ChatModel, Patience, Prompt
+from mq9.limits import GUARD_PIECES_AT_ONCE, JUDGE_TASK_TTL_S
+from mq9.protocol.model_status import TIMEOUT_HEADER, ModelReport, ModelState, ModelStatus
+
+_CHECKS_PER_TIMEOUT: Final = 20
+_QUIET_SHARE: Final = 1 / 3  # of the timeout: a quicker task costs no probe and no report
+
+
+class ChatTask:
+    """The work for one task. Without a task, as in a benchmark, nothing is reported."""
+
+    def __init__(
+        self, model: ChatModel, task: SyncRunningTask | None, *, outlasts_outage: bool = False
+    ) -> None:
+        """With `outlasts_outage`, a service that is down is tried until the broker's timeout."""
+        self._model = model
+        self._task = task
+        stated_s = _stated_timeout_s(task)
+        self._patience = Patience(stated_s or JUDGE_TASK_TTL_S, stated_s if outlasts_outage else 0)
+        self._results: SimpleQueue[str | Exception] = SimpleQueue()
+        self._started_s = self._reported_s = model.clock.monotonic_s()
+
+    def run(self, prompts: Sequence[Prompt]) -> str:
+        """Return the first objection, or else the last result. Raises TaskFailed."""
+        waiting, result = deque(prompts), ""
+        try:
+            for _ in range(GUARD_PIECES_AT_ONCE):
+                self._start_next(waiting)
+            for prompt in prompts:
+                result = self._next_result()
+                if result == prompt.objection:
+                    break
+                self._start_next(waiting)
+        finally:
+            self._patience.ended.set()
+            if self._model.health.failed_s >= self._started_s:
+                self._report()
+        return result
+
+    def _start_next(self, waiting: deque[Prompt]) -> None:
+        if waiting:  # A hung request must not keep the process from ending.
+            threading.Thread(target=self._choose, args=(waiting.popleft(),), daemon=True).start()
+
+    def _choose(self, prompt: Prompt) -> None:
+        try:
+            self._results.put(self._model.choose(prompt, self._patience))
+        except Exception as failure:  # noqa: BLE001  the task's thread raises it
+            self._results.put(failure)
+
+    def _next_result(self) -> str:
+        while True:
+            self._check_progress()
+            try:
+                result = self._results.get(timeout=self._patience.timeout_s / _CHECKS_PER_TIMEOUT)
+            except Empty:
+                continue
+            if isinstance(result, Exception):
+                raise result
+            return result
+
+    def _check_progress(self) -> None:
+        health, timeout_s = self._model.health, self._patience.timeout_s
+        if self._model.clock.monotonic_s() - self._reported_s < timeout_s * _QUIET_SHARE:
+            return
+        health.probe_silence(timeout_s)
+        is_down = health.state is ModelState.DOWN
+        if (health.failed_s if is_down else health.alive_s) > self._reported_s:
+            self._report()
+
+    def _report(self) -> None:
+        """Send the status. This raises an error if the task has ended, which ends the work."""
+        health = self._model.health
+        self._reported_s = self._model.clock.monotonic_s()
+        if self._task is None:
+            return
+        try:
+            self._task.progress(ModelReport(health.status))
+        except Forbidden:  # The content policy objects to the text of the error.
+            with suppress(Forbidden):
+                self._task.progress(ModelReport(ModelStatus(health.state)))
+
+
+def _stated_timeout_s(task: SyncRunningTask | None) -> float:
+    """Return the broker's timeout, or 0: a broker up to release 0.9 does not state it."""
+    if task is None:
+        return 0
+    try:
+        timeout_s = float(task.message.headers[TIMEOUT_HEADER])
+    except (KeyError, ValueError):
+        return 0
+    return timeout_s if 0 < timeout_s <= JUDGE_TASK_TTL_S else 0
