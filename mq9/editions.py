@@ -69,3 +69,68 @@ NAMED_RETRIES: Final = Rule(
 )
 
 # --- Other programs, and servers ------------------------------------------------------------------
+
+SAME_JOB: Final = Rule(
+    since="0.9",
+    process="broker",
+    default="The routed work of a gone agent goes only to an equal agent or its "
+    "[successor](../build/routing.md#when-an-agent-is-away). Otherwise its tasks wait, and new "
+    "requests get `NO_AGENT`.",
+    earlier="It goes to the best remaining agent, such as a renamed version or a generalist.",
+    risk='An agent with another job gets the work: "Places orders" is asked to cancel one.',
+)
+SERVED_CARDS: Final = Rule(
+    since="0.9",
+    process="broker",
+    default="An [imported card](registry.md#imported-cards) attracts routed work only once a "
+    "worker reads its mailbox.",
+    earlier="It attracts work from the start.",
+    risk="Tasks wait for a worker that never comes.",
+)
+ASCII_HEADERS: Final = Rule(
+    since="0.9",
+    process="broker",
+    default="NATS clients for .NET get [encoded headers](protocol.md#header-encoding), and all "
+    "stock clients get encoded header names.",
+    earlier="They get UTF-8, except for the clients that can never read it.",
+    risk="A client that expects ASCII loses characters or headers.",
+)
+UNSCORED_TEXT: Final = Rule(
+    since="0.9",
+    process="broker",
+    default="`injection=quarantine` with a strict `partial=` or `unchecked=` also holds "
+    "[text that gets no score](security.md#prompt-injection), as after 2,000 characters.",
+    earlier="Such text passes.",
+    risk="A prompt injection at the end of a long text reaches the agent.",
+)
+CRITICAL_FIRST: Final = Rule(
+    since="0.9",
+    process="sending broker",
+    default="Critical messages overtake the others on the link to a peer cluster.",
+    earlier="All messages for one address keep their order.",
+    risk="A critical message waits behind the backlog of a slow link.",
+)
+LONG_CLEANUP: Final = Rule(
+    since="0.9",
+    process="Python program",
+    default="A program that leaves `async for` over `consume` after SIGTERM has "
+    "[20 seconds](loops.md) to exit by itself. Docker kills it after 10.",
+    earlier="The client interrupts it after 5 seconds.",
+    risk="A longer `finally` is cut.",
+)
+OPERATOR_LOGIN: Final = Rule(
+    since="0.9",
+    process="command line",
+    default="A command without credentials can use the "
+    "[operator key](../run/access.md#the-operator-key) of a local broker.",
+    earlier="It stays anonymous, so a script can test that access is refused.",
+    risk="An operator without credentials cannot inspect private mailboxes.",
+)
+RESTORED_MEMBERS: Final = Rule(
+    since="0.9",
+    process="meta node",
+    default="A restored meta node takes the [members of its backup]"
+    "(backups.md#backups-of-a-cluster), and needs a majority of them.",
+    earlier="It takes the members from its flags.",
+    risk="Nodes with outdated flags form a second majority, or none.",
+)

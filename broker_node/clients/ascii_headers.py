@@ -1,4 +1,4 @@
-"""Encodes a header block as ASCII, at the moment in which a NATS connection sends it.
+"""Encodes a header block as ASCII for a NATS client that cannot read UTF-8, as it is sent.
 
 NATS headers are ASCII by their specification, and the client for Java stops reading at any other
 byte. Stored headers stay UTF-8, so limits, filters, JSON replies and other protocols never see the
@@ -10,9 +10,11 @@ from __future__ import annotations
 import json
 import re
 from base64 import b64encode
+from enum import Enum, auto
 from typing import Final
 from urllib.parse import quote_from_bytes
 
+from mq9 import editions
 from mq9.protocol.broker_headers import OF_PLACES, SOURCE
 from mq9.protocol.headers import CONVERTED_SPACE, lines
 
@@ -24,6 +26,10 @@ OWN_CLIENT_NAMES: Final = frozenset(
 )
 # The NATS client with this `lang` cannot read the UTF-8 of other NATS clients either.
 _STRICT_LANGUAGE: Final = "java"
+# These clients read ASCII, unless their program chooses another encoding.
+_DOTNET_LANGUAGES: Final = (".NET", "C#")
+# Before 2.15, nats-py drops all headers of a message if one has UTF-8.
+_ASCII_NATS_PY: Final = re.compile(r"2\.(?:\d|1[0-4])\.")
 
 _JSON_NAMES: Final = frozenset(
     (
@@ -48,27 +54,45 @@ _MARKED: Final = re.compile(rb"(\r\n[^:\r\n]++:)%b" % CONVERTED_SPACE)
 _NOT_ASCII: Final = re.compile(r"[^\x00-\x7f]+")
 
 
-def ascii_header(block: bytes, language: str) -> bytes:
-    """Return the block for a NATS client with this `lang`.
+class Encoded(Enum):
+    """What a connection encodes, because its client cannot read it as UTF-8."""
 
-    Identifiers, and the application headers of other NATS clients, pass unchanged as they do in
-    nats-server, unless the reader would fail on them.
-    """
-    is_strict = language == _STRICT_LANGUAGE
+    NOTHING = auto()
+    NAMES = auto()  # The names of the broker's headers.
+    OF_BROKER = auto()  # Their values too, and the description of a status.
+    ALL = auto()  # Also identifiers, and the application headers of other NATS clients.
+
+
+def encoded_for(language: str, version: str, edition: str) -> Encoded:
+    """Return what the stock client with this `lang` and `version` needs encoded."""
+    if language == _STRICT_LANGUAGE:
+        return Encoded.ALL
+    if language == "python3" and _ASCII_NATS_PY.match(version):
+        return Encoded.OF_BROKER
+    if not editions.has(editions.ASCII_HEADERS, edition):
+        return Encoded.NOTHING
+    return Encoded.OF_BROKER if language in _DOTNET_LANGUAGES else Encoded.NAMES
+
+
+def ascii_header(block: bytes, encoded: Encoded) -> bytes:
+    """Return the block with these parts in ASCII. The others pass as they do in nats-server."""
+    if encoded is Encoded.NOTHING:
+        return _without_marks(block)
     is_converted = _is_from_other_protocol(block) is not None
+    with_values = encoded is not Encoded.NAMES
     first, *others = block.split(b"\r\n")
-    if not first.isascii() and (status := _STATUS.fullmatch(first)):
+    if with_values and not first.isascii() and (status := _STATUS.fullmatch(first)):
         first = status[1] + _encoded_word(status[2])
-    encoded = [first]
+    written = [first]
     for line in others:
         needs_encoding = not line.isascii() and (
-            is_strict or _is_of_broker(line, is_converted=is_converted)
+            encoded is Encoded.ALL or _is_of_broker(line, is_converted=is_converted)
         )
-        encoded.append(_ascii_line(line) if needs_encoding else line)
-    return b"\r\n".join(encoded)
+        written.append(_ascii_line(line, with_value=with_values) if needs_encoding else line)
+    return b"\r\n".join(written)
 
 
-def without_marks(block: bytes) -> bytes:
+def _without_marks(block: bytes) -> bytes:
     """Return the block for a client that reads UTF-8, with the usual space after each colon."""
     return _MARKED.sub(rb"\1 ", block) if CONVERTED_SPACE in block else block
 
@@ -82,13 +106,11 @@ def _is_of_broker(line: bytes, *, is_converted: bool) -> bool:
     return is_converted or name.startswith(b"mq9-") or text.startswith(CONVERTED_SPACE)
 
 
-def _ascii_line(line: bytes) -> bytes:
+def _ascii_line(line: bytes, *, with_value: bool) -> bytes:
     name, _, text = line.partition(b":")
     name, text = name.strip(), text.strip(b" \t")
-    if name.lower() in _JSON_NAMES:
-        text = _escaped_json(text)
-    elif not text.isascii():
-        text = _encoded_word(text)
+    if with_value and not text.isascii():
+        text = _escaped_json(text) if name.lower() in _JSON_NAMES else _encoded_word(text)
     if not name.isascii():
         name = quote_from_bytes(name).encode()
     return b"%b: %b" % (name, text)

@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from broker_node.clients.ascii_headers import ascii_header
+from broker_node.clients.ascii_headers import Encoded, ascii_header
 from mq9.limits import CONTEXT_BYTES_MAX, HEADERS_BYTES_MAX
 from mq9.protocol.headers import header_dict
 from mq9.testing.broker import InProcessBroker
@@ -69,7 +69,7 @@ def send_full_context(listener: Listener) -> None:
 @pytest.mark.parametrize("path", PATHS)
 def test_context_is_ascii_and_keeps_its_text(listener: Listener, path: str) -> None:
     send_full_context(listener)
-    block = last_header(listener.connect(), path)
+    block = last_header(listener.connect(lang="java"), path)
     assert block.isascii()
     stored = header_dict(last_header(own_client(listener), path))["mq9-context"]
     assert json.loads(header_dict(block)["mq9-context"]) == json.loads(stored)
@@ -79,7 +79,7 @@ def test_context_is_ascii_and_keeps_its_text(listener: Listener, path: str) -> N
 
 def test_client_can_pass_an_escaped_context_on(listener: Listener) -> None:
     send_full_context(listener)
-    block = last_header(listener.connect(), "stream")
+    block = last_header(listener.connect(lang="java"), "stream")
     assert len(block) > HEADERS_BYTES_MAX
     send(listener, "passed on", header_dict(block))
 
@@ -125,15 +125,17 @@ def test_messages_of_a_stream_are_encoded(listener: Listener, times: int) -> Non
 
 def test_converted_message_keeps_its_subject() -> None:
     block = header_block({"mqtt-qos": "1", "note": TEXT, "Nats-Subject": WORD})
-    read = header_dict(ascii_header(block, "python3"))
+    read = header_dict(ascii_header(block, Encoded.OF_BROKER))
     assert read["Nats-Subject"] == WORD
     assert read["note"].isascii()
 
 
 def test_status_keeps_its_code() -> None:
-    block = ascii_header(f"NATS/1.0 409 7 {TEXT}\r\n\r\n".encode(), "go")
+    block = ascii_header(f"NATS/1.0 409 7 {TEXT}\r\n\r\n".encode(), Encoded.OF_BROKER)
     assert decoded(block.decode("ascii").strip()) == f"NATS/1.0 409 7 {TEXT}"
 
 
 def test_invalid_utf8_becomes_ascii_too() -> None:
-    assert ascii_header(b"NATS/1.0\r\nmqtt-user: \xff\r\n\xff\r\na: \xff\r\n\r\n", "java").isascii()
+    assert ascii_header(
+        b"NATS/1.0\r\nmqtt-user: \xff\r\n\xff\r\na: \xff\r\n\r\n", Encoded.ALL
+    ).isascii()

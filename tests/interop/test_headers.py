@@ -92,9 +92,10 @@ def test_client_reads_the_headers_of_the_broker(program: Program, start_server: 
     read: dict[tuple[str, str], list[str]] = defaultdict(list)
     for line in done.stdout.splitlines():
         payload, name, value = line.split("\t")
-        is_unchanged = name in (*OPTIONS, "Nats-Subject") and program.name != "jnats"
-        assert value.isascii() != is_unchanged, line
-        read[payload, name].append(decoded(value))
+        if program.name == "jnats":
+            assert value.isascii(), line
+            value = decoded(value)
+        read[payload, name].append(value)
     on_each_path = [TEXT] * 3
     contexts = map(json.loads, read["context", "mq9-context"])
     assert [each["messages"][0]["text"] for each in contexts] == on_each_path
