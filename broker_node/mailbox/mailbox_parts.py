@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from broker_node.base.holdings import holds
+from broker_node.registry.clients import DISCONNECTED, Presence
 
 if TYPE_CHECKING:
     from broker_node.base.timers import Timer
@@ -124,5 +125,7 @@ class Waiters:
     # The requests that wait for a change of a task, by task id.
     task_watches: dict[bytes, dict[TaskWatch, None]] = field(default_factory=dict)
     has_subscribers: bool = False  # v1 clients subscribe to the mailbox
+    # The latest reader without a group. It has no waiting request while it handles a message.
+    watcher: Presence = DISCONNECTED
     is_wake_scheduled: bool = False
     woken_groups: set[str] | None = None  # those that the wake-up concerns; None: all clients

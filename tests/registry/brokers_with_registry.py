@@ -74,12 +74,12 @@ def _commit_of(host: ClusterBroker, key: bytes) -> Commit | None:
 
 
 @contextmanager
-def open_site(kind: str) -> Iterator[BrokersWithRegistry]:
+def open_site(kind: str, **settings: Any) -> Iterator[BrokersWithRegistry]:
     if kind == "server":
-        system = InProcessBroker(store=MemoryStore(), embedding="none")
+        system = InProcessBroker(store=MemoryStore(), embedding="none", **settings)
     else:
         halves = {range(SLOTS // 2): "a", range(SLOTS // 2, SLOTS): "b"}
-        system = InProcessCluster("abc", shards=halves)
+        system = InProcessCluster("abc", shards=halves, **settings)
         for host in system.brokers.values():
             host.broker.registry.join_cluster(partial(_commit_of, host), SLOTS)
     site = BrokersWithRegistry(system)

@@ -81,7 +81,7 @@ class Fleet:
         self._tell_registry("report", name, status="offline")
 
     def start(self, name: str) -> None:
-        self.change(name, is_available=True, is_gone=False)
+        self.change(name, is_available=True, is_gone=False, left_ms=0)
         self._tell_registry("report", name)
 
     def unregister(self, name: str) -> None:

@@ -2,109 +2,20 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
-from typing import Any
 
 import pytest
 
 from broker_node.cluster.discovery.coordinator import DiscoveryCoordinator
 from broker_node.registry.fit.query import FITTING_MAX
 from mq9.features import SUCCESSORS
-from mq9.limits import AGENT_GONE_S, EXPIRED_CARD_KEEP_S
-from mq9.testing.broker import header_block
-from tests.cluster.in_process_cluster import ClusterBroker
-from tests.registry.brokers_with_registry import BrokersWithRegistry, open_site
+from mq9.limits import EXPIRED_CARD_KEEP_S
+from tests.registry.brokers_with_registry import open_site
 from tests.routing.fleet import Reply, header_of, item_of, verdicts
+from tests.routing.shop import ABSENCES, NEED, TTL_S, Shop
 from tests.support.tenants import enter, tenant_lines
 
 pytestmark = pytest.mark.slow
-
-NEED = "cancel an order"
-TTL_S = 1000
-ABSENCES = ["stopped", "crashed", "silent", "offline", "excluded", "expired", "unregistered"]
-
-
-def search_all_brokers(host: ClusterBroker) -> None:
-    """Let the searches of a broker find the agents of the others, as in a real cluster."""
-    broker, on_other_messages = host.broker, host.links.on_batch
-    coordinator = DiscoveryCoordinator(broker.registry, host, host.clock, broker.hooks)
-
-    def on_batch(link: Any, batch: Any) -> None:
-        coordinator.on_requests(link, batch.discovers)
-        coordinator.on_replies(link, batch.discovered)
-        on_other_messages(link, batch)
-
-    broker.agents, host.links.on_batch = coordinator, on_batch
-
-
-class Shop:
-    """The agent `old` cancels orders, and `ordering` places them."""
-
-    def __init__(self, site: BrokersWithRegistry) -> None:
-        self.site = site
-        for host in site.cluster.brokers.values() if site.cluster else ():
-            search_all_brokers(host)
-        self.client, self.program = site.host.client(), site.host.client()
-        self.add("ordering", "Places orders")
-        self.call("MAILBOX.CREATE", name="old")
-        card = {"name": "old", "description": "Cancels orders", "instance": "1"}
-        times = {"heartbeat": 10, "ttl": TTL_S}
-        site.call(self.program, "AGENT.REGISTER", card | times, header_block(lease="a" * 16))
-
-    def call(self, command: str, header: bytes = b"", **body: Any) -> Reply:
-        return self.site.call(self.client, command, body, header)
-
-    def add(self, name: str, description: str) -> None:
-        self.site.advance(0.01)
-        self.call("MAILBOX.CREATE", name=name)
-        self.site.register(name, description=description)
-
-    def route(self, need: str = NEED, **headers: Any) -> Reply:
-        return self.call("AGENT.ROUTE", header_of(need, **headers))
-
-    def submit(self, need: str = NEED) -> Reply:
-        sent = self.call("AGENT.SEND", header_of(need, task="new"))
-        assert sent["agent"] == "old"
-        return sent
-
-    def status(self, sent: Reply) -> Reply:
-        return self.call(f"TASK.GET.old.{sent['task']}", why=True)
-
-    def name_successor(self, successor: object, name: str = "old") -> Reply:
-        return self.call("AGENT.EXCLUDE", name=name, exclusion="replaced", successor=successor)
-
-    def leave(self, how: str) -> None:
-        if how == "stopped":
-            self.call("AGENT.UNREGISTER", name="old", mailbox="old", instance="1")
-        elif how == "unregistered":
-            self.call("AGENT.UNREGISTER", name="old")
-        elif how == "forgotten":
-            self.call("AGENT.UNREGISTER", name="old", release=True)
-        elif how == "crashed":
-            self.program.close()
-        elif how == "offline":
-            self.call("AGENT.REPORT", name="old", instance="1", status="offline")
-        elif how in ("excluded", "revoked"):
-            self.call("AGENT.EXCLUDE", name="old", exclusion=how)
-        elif how == "expired":
-            self.skip(TTL_S + 1)
-        self.check_tasks()
-
-    def skip(self, seconds: float) -> None:
-        self.site.host.clock.advance(seconds)
-        for host in self.site.brokers:
-            host.broker.registry.pauses.gap_ms_max = math.inf  # The jump is no pause of the broker.
-            host.broker.registry.tick()
-        # Searches run on a thread, in turns. A check and its evacuation need up to six of them.
-        for _ in range(8):
-            self.site.advance(0.01)
-            self.route()
-
-    def check_tasks(self) -> None:
-        """Let the broker notice an absence, find the agent gone, and search for a successor."""
-        for _ in range(3):
-            self.skip(AGENT_GONE_S)
 
 
 @pytest.fixture(params=["server", "cluster"])
@@ -341,3 +252,73 @@ def test_served_import_is_found_behind_unserved_ones(shop: Shop) -> None:
     shop.call("MSG.FETCH.card", group_name="workers", config={"max_wait_ms": 0})
     assert shop.route(need)["agent"] == "card"
     assert shop.route(need, agent_filter='{"min_confidence": 0}')["agent"] == "card"
+
+
+def test_imported_card_with_a_watching_worker_gets_work(shop: Shop) -> None:
+    need = "convert currencies"
+    shop.call("MAILBOX.CREATE", name="card")
+    shop.site.register("card", description="Converts currencies", source_hash=7)
+    worker = shop.site.host.client()
+    worker.publish("MSG.FETCH.card", {"config": {"max_wait_ms": 5000}})
+    shop.site.advance(0.01)
+    for _ in range(2):  # At the second request, the worker is busy with the first one.
+        assert shop.route(need)["reason"] == "best_fit"
+        assert shop.call("AGENT.SEND", header_of(need))["agent"] == "card"
+    worker.close()
+    shop.site.advance(1)
+    assert shop.route(need)["reason"] == "no_worker"
+
+
+def test_observer_of_a_card_takes_no_work_from_an_agent(shop: Shop) -> None:
+    shop.call("MAILBOX.CREATE", name="cancel.order")
+    shop.site.register("cancel.order", description=NEED, source_hash=7)
+    shop.site.host.client().publish("MSG.FETCH.cancel.order", {"config": {"max_wait_ms": 5000}})
+    shop.site.advance(0.01)
+    assert "cancel.order" not in verdicts(shop.route())
+    shop.submit()
+
+
+def run_and_stop(shop: Shop, name: str, *, has_webhook: bool) -> None:
+    """Run an agent with the job of `old`, whose worker leaves a consumer group behind."""
+    shop.site.advance(1)
+    shop.call("MAILBOX.CREATE", name=name)
+    shop.site.register(name, description="Cancels orders", instance="1", ttl=TTL_S)
+    shop.call(f"MSG.FETCH.{name}", group_name="workers", config={"max_wait_ms": 0})
+    if has_webhook:
+        assert not shop.call(f"WEBHOOK.SET.{name}", url="https://hook.invalid/")["error"]
+    shop.call("AGENT.UNREGISTER", name=name, mailbox=name, instance="1")
+
+
+@pytest.mark.parametrize(
+    ("webhooks", "chosen"),
+    [((), "third"), (("second",), "second"), (("second", "third"), "third")],
+)
+def test_offline_agent_with_a_webhook_or_seen_last_wins(
+    shop: Shop, webhooks: tuple[str, ...], chosen: str
+) -> None:
+    shop.leave("stopped")
+    for name in ("second", "third"):
+        run_and_stop(shop, name, has_webhook=name in webhooks)
+    shop.site.fail_over()
+    shop.client = shop.site.host.client()
+    need = header_of(NEED, task="new", wait_for_offline=True)
+    assert [shop.call("AGENT.SEND", need)["agent"] for _ in range(3)] == [chosen] * 3
+    shop.add("running", "Cancels orders")
+    assert shop.call("AGENT.SEND", need)["agent"] == "running"
+
+
+def test_latest_of_many_former_names_gets_the_work(shop: Shop) -> None:
+    shop.leave("stopped")
+    names = [f"v{number}" for number in range(FITTING_MAX + 10)]
+    for name in names:
+        run_and_stop(shop, name, has_webhook=False)
+    assert {shop.route(wait_for_offline=True)["agent"] for _ in range(10)} == {names[-1]}
+
+
+def test_conversation_leaves_a_name_that_nothing_wakes(shop: Shop) -> None:
+    shop.call("MAILBOX.CREATE", name="talk")
+    need = header_of(NEED, session="talk", wait_for_offline=True)
+    assert shop.call("AGENT.SEND", need)["agent"] == "old"
+    shop.leave("stopped")
+    run_and_stop(shop, "renamed", has_webhook=True)
+    assert shop.call("AGENT.SEND", need)["agent"] == "renamed"

@@ -68,6 +68,8 @@ def handle(request: Request) -> None:
     params = _params(partition, request, body, mailbox)
     if request.event is not None:
         request.event.group = params.group
+    if not params.group and params.wait_ms:
+        mailbox.waiters.watcher = request.client.presence
     config = body.config
     if config is not None and config.window is not None:
         _open_or_end_window(request, mailbox, params, config)

@@ -38,6 +38,7 @@ from broker_node.mailbox.routing.survey import Load
 from broker_node.mailbox.tasks.labels import is_chosen
 from broker_node.registry.fit.query import FITS, LESS_FIT, Candidate, Fit, FitQuery
 from broker_node.registry.visibility import PUBLIC
+from mq9 import editions
 from mq9.errors import RETRY_AFTER, CapacityError, Forbidden, Mq9Error, error, from_reply
 from mq9.features import ROUTING, SUCCESSORS
 from mq9.limits import ALTERNATIVES_MAX, ROUTING_COMPARED_MAX, TASK_DEDUP_WINDOW_S
@@ -222,16 +223,22 @@ class AgentChooser:
         """Return the searches for this request, with the rights of its client."""
         return Succession(self._search, self._query, waits_for_offline=self._need.waits_for_offline)
 
+    async def find_fit(self) -> Fit:
+        """Return the agents that fit, or those that inherit their work in the broker's edition."""
+        if editions.has(editions.SAME_JOB, self._broker.settings.edition):
+            return await self.succession().find_fit()
+        return await self.succession().best_remaining()
+
     async def _survey(self) -> Fit:
         """Find the agents that fit, read their loads, and check that the conversation exists."""
-        fit = await self._find_fit()
+        fit = await self._find_served()
         if not self.has_pins:
             return fit
         permitted = [each for each in fit.fitting if self._may_send(each.mailbox)]
         if len(permitted) > ROUTING_COMPARED_MAX and not fit.is_ordered:
-            # Compare a random sample, in which available agents come first.
+            # Compare a random sample, in which available agents come first, and then recent ones.
             random.shuffle(permitted)
-            permitted.sort(key=lambda each: not each.is_available)
+            permitted.sort(key=lambda each: (not each.is_available, -each.left_ms))
         compared = [each.mailbox for each in permitted[:ROUTING_COMPARED_MAX]]
         self._observation.begin(compared)
         if len(compared) == 1 and self._purpose is Purpose.MESSAGE:
@@ -250,8 +257,8 @@ class AgentChooser:
                 self._conversation = pin_name(self._need.names.tenant, session)
         return fit
 
-    async def _find_fit(self) -> Fit:
-        fit = await self.succession().find_fit()
+    async def _find_served(self) -> Fit:
+        fit = await self.find_fit()
         if fit.fitting or not fit.unserved:
             return fit
         if self._purpose is Purpose.DRY_RUN or self._need.waits_for_offline:
@@ -259,7 +266,7 @@ class AgentChooser:
             self._query = replace(self._query, with_unserved=True)
         else:
             await wait(self._broker.hooks.call_later, _FIRST_FETCH_S)
-        return await self.succession().find_fit()
+        return await self.find_fit()
 
     async def _search(self, query: FitQuery) -> Fit:
         fit: Fit = await wait(self._broker.judge.fit, query, self._need.names)
@@ -272,10 +279,13 @@ class AgentChooser:
             for each in fit.candidates
             if each.verdict in (FITS, LESS_FIT) and self._is_usable(each)
         ]
+        if ranked and self._can_be_woken(ranked[0]):
+            # The conversation must not wait at a gone agent that nothing wakes.
+            usable = [each for each in usable if not each.is_gone or self._can_be_woken(each)]
         stay = Stay(
             self._conversation,
             need=self._need.digest,
-            best=[each.mailbox for each in ranked],
+            best=[each.mailbox for each in ranked if each in usable],
             sufficient=[each.mailbox for each in usable],
             proposal=ranked[0].mailbox if ranked else "",
             is_dry_run=self._purpose is Purpose.DRY_RUN,
@@ -301,6 +311,10 @@ class AgentChooser:
     def _load(self, candidate: Candidate) -> Load:
         return self._loads.get(candidate.mailbox, _UNKNOWN_LOAD)
 
+    def _can_be_woken(self, candidate: Candidate) -> bool:
+        """Return whether the agent is offline, and a message would call its webhook."""
+        return not candidate.is_available and self._load(candidate).awaits_webhook
+
     def _backlog(self, candidate: Candidate) -> int | None:
         """Return the backlog with this broker's messages in flight; None if it is unknown."""
         load = self._loads.get(candidate.mailbox)
@@ -317,6 +331,9 @@ class AgentChooser:
         return (
             *obstacles,
             not load.has_workers,  # The agent may have died, and still look online.
+            # Of several offline agents, the others may be former names that nobody starts again.
+            not self._can_be_woken(candidate),
+            -candidate.left_ms,
             backlog is None,
             backlog or 0,
             -candidate.confidence,

@@ -19,6 +19,7 @@ from broker_node.commands.routing.leaders import read_loads
 from broker_node.mailbox.routing.survey import Load
 from broker_node.registry.fit.query import NEAREST_MAX, Candidate, Fit, FitQuery, OnFit
 from broker_node.registry.fit.verdicts import may_be_confident
+from mq9 import editions
 from mq9.errors import Mq9Error
 from mq9.features import IMPORTED_CARDS
 
@@ -41,25 +42,32 @@ def fit_among_served(broker: Broker, query: FitQuery, done: OnFit) -> None:
         else:
             done(None, result)
 
-    counts_all = query.with_unserved or broker.feature_level < IMPORTED_CARDS
+    has_rule = editions.has(editions.SERVED_CARDS, broker.settings.edition)
+    counts_all = query.with_unserved or not has_rule or broker.feature_level < IMPORTED_CARDS
     broker.agents.fit(query, done if counts_all else on_fit)
 
 
 async def _without_unserved(broker: Broker, query: FitQuery, first: Fit) -> Fit:
     served: set[str] = set()
     unserved: set[str] = set()
+    watched: set[str] = set()
     fit = first
     for searches in count(1):
         imported = _imported(fit)
         loads = await read_loads(broker, sorted({each.mailbox for each in imported}), b"")
         for each in imported:
             (served if _may_be_served(loads[each.mailbox]) else unserved).add(each.name)
+        watched.update(each.name for each in imported if loads[each.mailbox].is_watched)
         if searches == _SEARCHES_MAX or not _may_hide_others(query, fit, unserved):
             break
         fit = await wait(_search, broker, replace(query, unserved_imports=frozenset(unserved)))
     if not unserved:
         return first
     others: Fit = await wait(_search, broker, replace(query, served_imports=frozenset(served)))
+    if watched - served and not others.fitting:
+        # A reader without a group may be an observer, so its card takes no work from other agents.
+        query = replace(query, served_imports=frozenset(served | watched))
+        others = await wait(_search, broker, query)
     fitting = (each.name for each in first.fitting if each.name in unserved)
     return others._replace(unserved=next(fitting, ""))
 

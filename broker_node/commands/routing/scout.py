@@ -15,6 +15,7 @@ from broker_node.commands.routing.need import AgentNeed
 from broker_node.mailbox.routing.pins import Stay
 from broker_node.mailbox.routing.survey import AgentPresence, Load, RerouteQuery, Survey
 from broker_node.registry.fit.query import Fit, FitQuery
+from mq9 import editions
 from mq9.errors import Forbidden
 from mq9.features import REROUTING
 from mq9.limits import ROUTING_COMPARED_MAX
@@ -52,7 +53,9 @@ class RegistryScout:
             if named.fitting:
                 return Survey(named, await self._loads(question, named), is_named=True)
 
-        fit, approved = await succession.find_fit(), None
+        fit, approved = await chooser.find_fit(), None
+        if not editions.has(editions.SAME_JOB, self._broker.settings.edition):
+            return Survey(fit, await self._loads(question, fit), needs_same_job=False)
         # Without the card of the task's agent, any runner-up can look like a certain winner.
         is_doubtful = fit.fitting and fit.match_of(question.agent) is None
         if is_doubtful and self._broker.settings.routing_judge:

@@ -100,7 +100,8 @@ def _load(writer: MessageWriter, mailbox: Mailbox, query: LoadQuery) -> Load:
         refusal=_refusal(writer, mailbox),
         held_ms=held_ms,
         has_groups=bool(summaries),
-        awaits_webhook=not summaries and _has_webhook(mailbox),
+        awaits_webhook=not backlogs and _has_webhook(mailbox),
+        is_watched="" in served or mailbox.waiters.watcher.is_connected,
     )
 
 

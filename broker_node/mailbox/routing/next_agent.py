@@ -52,8 +52,8 @@ def next_mailboxes(
         mailbox: replace(load, backlog=load.backlog + added[mailbox])
         for mailbox, load in survey.loads.items()
     }
-    is_gone = reason is Reason.GONE
-    agents = _successors(choice, survey) if is_gone else _equals(choice, request, survey)
+    find_agents = _successors if reason is Reason.GONE else _equals
+    agents = find_agents(choice, request, survey)
     mailboxes = [
         each
         for each in dict.fromkeys(agent.mailbox for agent in agents)
@@ -66,7 +66,7 @@ def next_mailboxes(
     return sorted(mailboxes, key=lambda each: (not loads[each].has_workers, loads[each].backlog))
 
 
-def _successors(choice: RoutingChoice, survey: Survey) -> list[Candidate]:
+def _successors(choice: RoutingChoice, request: RouteRequest, survey: Survey) -> list[Candidate]:
     """Return the agents that can take a task whose agent is gone."""
     agents = [each for each in survey.fit.fitting if each.is_available]
     # The task stays if an agent with another name has taken over its mailbox.
@@ -75,22 +75,28 @@ def _successors(choice: RoutingChoice, survey: Survey) -> list[Candidate]:
     return [
         each
         for each in agents
-        if each.mailbox not in choice.rejected_by and _may_inherit(choice, survey, each)
+        if each.mailbox not in choice.rejected_by and _may_inherit(choice, request, survey, each)
     ]
 
 
-def _may_inherit(choice: RoutingChoice, survey: Survey, agent: Candidate) -> bool:
+def _may_inherit(
+    choice: RoutingChoice, request: RouteRequest, survey: Survey, agent: Candidate
+) -> bool:
     """Whether an agent that would get a new request has the job of the task's gone agent."""
     if survey.is_named or survey.fit.is_ordered:
         return True
     earlier = {each.agent: each.verdict for each in choice.routing.candidates}.get(agent.name)
+    if not survey.needs_same_job:
+        # A caller that waits for offline agents has declined those that fit less at that time.
+        return not (request.waits_for_offline and earlier == Verdict.LESS_FIT)
     if earlier in _PASSED_OVER:
         return False
     was_equal = earlier not in (None, Verdict.GONE)
-    if was_equal or _has_competed(choice, survey):
-        return True
+    return was_equal or _has_competed(choice, survey) or _has_recorded_job(choice, survey, agent)
 
-    # The agent may fit only because the card of the gone one is missing.
+
+def _has_recorded_job(choice: RoutingChoice, survey: Survey, agent: Candidate) -> bool:
+    """Whether an agent fits the task itself, and not only because the old card is missing."""
     recorded, present = choice.evidence, survey.fit.record_of(agent.name)
     if recorded is not None and present is not None and is_replica(recorded, present):
         return True

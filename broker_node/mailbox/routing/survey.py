@@ -23,7 +23,8 @@ class Load(msgspec.Struct, array_like=True, frozen=True):
     refusal: tuple[str, str] | None = None
     held_ms: int = 0  # A task keeps the idempotency id for at least this much longer.
     has_groups: bool = False  # A worker has read the mailbox, and may be offline now.
-    awaits_webhook: bool = False  # No worker has read the mailbox, but its webhook starts one.
+    awaits_webhook: bool = False  # No worker reads the mailbox now, but its webhook starts one.
+    is_watched: bool = False  # A client reads the mailbox without a group.
 
 
 class RerouteQuery(NamedTuple):
@@ -54,6 +55,7 @@ class Survey(NamedTuple):
     is_named: bool = False  # The agent that fits is the successor that the operator has named.
     # The agents that the judge has chosen, if the task's agent has no card; None without a verdict.
     approved: frozenset[str] | None = None
+    needs_same_job: bool = True  # See `editions.SAME_JOB`.
 
 
 class Scout(Protocol):

@@ -195,14 +195,14 @@ def _cut(query: FitQuery, equal: list[Match]) -> list[Match]:
     """Return at most FITTING_MAX of the equally fit agents.
 
     The best agent always stays, because it sets the bar. Of the others, those that can take a
-    message come first, and a hash with the query's seed decides among them.
+    message come first, then those seen last, and a hash with the query's seed decides among them.
     """
     if len(equal) <= FITTING_MAX:
         return equal
 
-    def place(match: Match) -> tuple[tuple[bool, ...], bytes]:
+    def place(match: Match) -> tuple[tuple[bool, ...], int, bytes]:
         lot = blake2b(f"{query.seed} {match.candidate.name}".encode(), digest_size=8).digest()
-        return _usefulness(match.candidate), lot
+        return _usefulness(match.candidate), -match.candidate.left_ms, lot
 
     return [equal[0], *ranked(sorted(equal[1:], key=place)[: FITTING_MAX - 1])]
 
