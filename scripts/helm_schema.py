@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from meta_service.settings import _RANGES as META_RANGES
 from meta_service.settings import FIELDS as META_FIELDS
+from mq9.editions import EDITIONS
 from mq9.listeners import LISTENERS, METRICS
 from mq9.settings import _RANGES as RANGES
 from mq9.settings import FIELDS, RANGE_DEFAULT, Ranges
@@ -47,6 +48,7 @@ BROKER_MANAGED: Final = frozenset(
         "peers",
         "peer_ca",
         "first_broker",
+        "edition",
     }
 )
 META_MANAGED: Final = frozenset(
@@ -96,6 +98,8 @@ def rewritten(text: str) -> str:
     """`text`, which is the schema file, with the current settings."""
     schema = json.loads(text)
     roles = schema["properties"]
+    # Without quotes, YAML reads an edition as a number.
+    roles["edition"] = {"enum": ["", *EDITIONS, *map(float, EDITIONS)]}
     roles["broker"]["properties"]["settings"] = settings_schema(FIELDS, BROKER_MANAGED, RANGES)
     roles["meta"]["properties"]["settings"] = settings_schema(
         META_FIELDS, META_MANAGED, META_RANGES

@@ -6,6 +6,9 @@ mode: cluster
 # to false only to repair a release.
 upgradeChecks: true
 
+# "0.8" or "0.7": brokers and meta nodes keep the behavior that programs of this release expect (docs/reference/compatibility.md).
+edition: ""
+
 # For the `condition` of a chart that has this one as a dependency. This chart does not read it.
 enabled: true
 

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import click
 
+from mq9 import editions
 from mq9.cli import exits, output
 from mq9.cli.arguments import duration
 from mq9.cli.connection import connection_values, context_option
@@ -116,12 +117,13 @@ class Session:
 
         secrets = (self.password, self.password_file, self.token_file, self.creds, self.tls_cert)
         has_login = self.user or any(secrets)
+        may_be_operator = not has_login and editions.has(editions.OPERATOR_LOGIN)
         return {
             "name": "mq9-cli",
             "user": self.user or None,
             "password": self.password or None,
             "password_file": None if self.password else self.password_file or None,
-            "token": self.token or (None if has_login else token_for_command()),
+            "token": self.token or (token_for_command() if may_be_operator else None),
             "token_file": None if self.token else self.token_file or None,
             "credentials": self.creds or None,
             "tenant": self.tenant or None,

@@ -31,6 +31,7 @@ from tests.deploy.rendering import (
     RejectedError,
     environment,
     of_kind,
+    rendered,
     run,
 )
 
@@ -321,3 +322,13 @@ def test_settings_work_together(values: Manifest) -> None:
 def test_settings_that_contradict_each_other_are_refused(values: Manifest, text: str) -> None:
     with pytest.raises(RejectedError, match=text):
         _render(values)
+
+
+def test_edition_reaches_all_servers() -> None:
+    """Without quotes, it is a number in a values file."""
+    manifests = rendered({"edition": 0.8, "stateless": {"replicas": 1}})
+    servers = [*of_kind(manifests, "StatefulSet"), *of_kind(manifests, "Deployment")]
+    containers = [each["spec"]["template"]["spec"]["containers"][0] for each in servers]
+    assert [environment(each, "pod-0")["MQ9_EDITION"] for each in containers] == ["0.8"] * 3
+    with pytest.raises(RejectedError, match="edition"):
+        rendered({"edition": "0.6"})

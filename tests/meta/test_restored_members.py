@@ -2,38 +2,15 @@
 
 from __future__ import annotations
 
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from meta_service.disk import Disk
-from meta_service.members_file import MEMBERS_FILE, StoredMembers, read_members_file, write_members
+from meta_service.members_file import MEMBERS_FILE, StoredMembers, read_members_file
 from meta_service.restored_members import adopt_restored_members
 from meta_service.roster import Roster
-from meta_service.settings import MetaSettings, parse_nodes
-from mq9.cli.backup_part import LocalPart
-
-NAMES = frozenset("abd")
-ADDRESSES = "a=10.0.0.1,b=10.0.0.2,d=10.0.0.4"
-# A command has replaced the node c with d.
-ROSTER = Roster(
-    wanted=NAMES,
-    addresses=parse_nodes(ADDRESSES.split(",")),
-    former=tuple(parse_nodes(["c=10.0.0.3"]).items()),
-)
-
-
-def _restore(tmp_path: Path, roster: Roster | None, **flags: Any) -> MetaSettings:
-    Disk(tmp_path / "old", sync=False).close()
-    write_members(tmp_path / "old", (NAMES,), roster)
-    with closing(LocalPart(tmp_path / "old", print)) as part:
-        part.hold()
-        part.copy(tmp_path / "new")
-    settings = MetaSettings(data_dir=str(tmp_path / "new"), secret="s" * 32, **flags)
-    adopt_restored_members(settings)
-    return settings
+from tests.meta.restored_node import ADDRESSES, NAMES, ROSTER, restore
 
 
 @pytest.mark.parametrize(
@@ -54,13 +31,13 @@ def _restore(tmp_path: Path, roster: Roster | None, **flags: Any) -> MetaSetting
 def test_members_apply_unless_the_flags_name_other_nodes(
     tmp_path: Path, roster: Roster | None, flags: dict[str, Any], is_adopted: bool
 ) -> None:
-    _restore(tmp_path, roster, **flags)
+    restore(tmp_path, roster, **flags)
     expected = StoredMembers((NAMES,), roster) if is_adopted else StoredMembers()
     assert read_members_file(tmp_path / "new") == expected
 
 
 def test_deleted_members_do_not_return_from_the_backup(tmp_path: Path) -> None:
-    settings = _restore(tmp_path, ROSTER, node="a", raft_host="10.0.0.1")
+    settings = restore(tmp_path, ROSTER, node="a", raft_host="10.0.0.1")
     (tmp_path / "new" / MEMBERS_FILE).unlink()
     adopt_restored_members(settings)
     assert read_members_file(tmp_path / "new") == StoredMembers()

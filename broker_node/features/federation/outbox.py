@@ -40,6 +40,7 @@ from broker_node.features.federation.rows import (
 )
 from broker_node.features.federation.task_queue import TaskQueue
 from broker_node.features.federation.task_wire import Lane, lane_of
+from mq9 import editions
 from mq9.access.policy import ANONYMOUS
 from mq9.bounds import internal_bound
 from mq9.errors import StorageError, error
@@ -274,7 +275,8 @@ class Outbox:
         key = queue_key(slot, transfer.address)
         # The entries of a conversation keep their order, whatever their priorities are.
         may_overtake = transfer.tier == CRITICAL and not has(transfer.header, "mq9-to")
-        if may_overtake and self.partition.feature_level >= SLOW_LINKS:
+        has_rule = editions.has(editions.CRITICAL_FIRST, self.partition.settings.edition)
+        if may_overtake and has_rule and self.partition.feature_level >= SLOW_LINKS:
             key = sibling_key(key)
         if key in self.queues:
             return self.queues[key]

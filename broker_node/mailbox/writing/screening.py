@@ -29,6 +29,7 @@ from broker_node.access.model_queue import (
 )
 from broker_node.base.subjects import STREAM_PREFIX
 from broker_node.mailbox.writing.guarding import Arrival, ask_guards
+from mq9 import editions
 from mq9.access.policy import OPERATOR
 from mq9.access.principal import Author, Principal
 from mq9.errors import Forbidden, Mq9Error, NotLoaded, UnavailableError, error
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
     from broker_node.mailbox.mailboxes import Mailboxes
     from broker_node.mailbox.writing.admission import Offer
     from broker_node.storage.object_rows import ObjectLink
+    from mq9.settings import Settings
 
 _NO_REVIEW: Final = "; a message {} cannot wait for a review"
 _NO_REVIEWER: Final = "; only the operator and the users in unless= can release it"
@@ -67,6 +69,7 @@ _NO_VERDICT: Final = (
 class _Broker(Protocol):
     access: AccessControl
     model_queue: ModelQueue
+    settings: Settings
 
 
 class Request(Protocol):
@@ -361,7 +364,7 @@ def _add_verdicts(
             if isinstance(question, TopicQuestion):
                 findings.extend(check.find_in_verdict(verdicts[question], "the payload"))
         for check in checks:
-            scored = _injection_findings(check, prose, verdicts)
+            scored = _injection_findings(check, prose, verdicts, request.broker.settings.edition)
             findings.extend(_without_rejection(offer, finding) for finding in scored)
         _enforce(request, offer, findings)
 
@@ -390,7 +393,7 @@ def _questions(offer: Offer, checks: list[Check], prose: Prose) -> list[tuple[Ch
 
 
 def _injection_findings(
-    check: Check, prose: Prose, verdicts: dict[Question, Verdict]
+    check: Check, prose: Prose, verdicts: dict[Question, Verdict], edition: str
 ) -> list[Finding]:
     """Return what a line makes of the scores of one message."""
     if INJECTION not in check.actions:
@@ -399,7 +402,9 @@ def _injection_findings(
     findings = check.found(INJECTION) if any(own) else []
     if None in own:
         findings += check.found(UNCHECKED)
-    return findings if prose.is_complete else [*findings, check.unscored_rest()]
+    if not prose.is_complete and editions.has(editions.UNSCORED_TEXT, edition):
+        findings.append(check.unscored_rest())
+    return findings
 
 
 def _without_rejection(offer: Offer, finding: Finding) -> Finding:

@@ -61,7 +61,7 @@ spec:
       imagePullPolicy: {{ .Values.image.pullPolicy }}
       args: [{{ ternary "broker" "server" (eq .Values.mode "cluster") }}]
       env:
-        {{- $own := print (include "mq9.brokerEnv" $role) (include "mq9.settings" (dict "prefix" "MQ9_" "settings" $settings)) }}
+        {{- $own := print (include "mq9.brokerEnv" $role) (include "mq9.editionEnv" .) (include "mq9.settings" (dict "prefix" "MQ9_" "settings" $settings)) }}
         {{- include "mq9.env" (dict "own" $own "extra" $values.extraEnv) | nindent 8 }}
       ports:
         - name: client
