@@ -98,8 +98,8 @@ def rewritten(text: str) -> str:
     """`text`, which is the schema file, with the current settings."""
     schema = json.loads(text)
     roles = schema["properties"]
-    # Without quotes, YAML reads an edition as a number.
-    roles["edition"] = {"enum": ["", *EDITIONS, *map(float, EDITIONS)]}
+    # Without quotes, YAML reads an edition as a number. Helm refuses both forms in one `enum`.
+    roles["edition"] = {"anyOf": [{"enum": ["", *EDITIONS]}, {"enum": [*map(float, EDITIONS)]}]}
     roles["broker"]["properties"]["settings"] = settings_schema(FIELDS, BROKER_MANAGED, RANGES)
     roles["meta"]["properties"]["settings"] = settings_schema(
         META_FIELDS, META_MANAGED, META_RANGES
