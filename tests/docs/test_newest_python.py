@@ -66,6 +66,7 @@ async def test_installation_works_with_the_newest_python(clone: Path, tmp_path: 
     """One test, because tests in several processes would each need an installation."""
     await check_keyword_search(clone, tmp_path)
     check_lazy_annotations(clone)
+    check_package_wins_over_a_folder_of_its_name(clone, tmp_path)
     check_only_an_unusable_environment_is_replaced(clone)
     check_wrong_python_leaves_the_environment(clone)
 
@@ -75,6 +76,13 @@ def test_environment_of_the_user_is_never_removed(tmp_path: Path) -> None:
     before = sorted(tmp_path.rglob("*"))
     assert "Remove it" in run(ROOT, "scripts/venv", str(tmp_path / "mine"), code=1, PYTHON=NEWEST)
     assert sorted(tmp_path.rglob("*")) == before
+
+
+def check_package_wins_over_a_folder_of_its_name(clone: Path, tmp_path: Path) -> None:
+    (tmp_path / "mq9").mkdir()
+    (tmp_path / "hello.py").write_text("import mq9\nprint(mq9.__file__)")
+    printed = run(tmp_path, str(clone / ".venv" / "bin" / "python"), "hello.py")
+    assert printed.strip() == str(clone / "mq9" / "__init__.py")
 
 
 async def check_keyword_search(clone: Path, tmp_path: Path) -> None:
