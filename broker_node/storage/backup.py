@@ -34,6 +34,7 @@ from mq9.extras import install_command
 from mq9.features import FEATURE_LEVEL
 from mq9.file_systems import OF_FILE_SYSTEM, own_entries
 from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file
+from mq9.s3_client import code_of
 from mq9.text_files import read_bytes
 
 # The version of the manifest; `restore` rejects newer ones. Data without a feature level still gets
@@ -167,7 +168,10 @@ class S3Target:
         Returns the description of the object, and the level of the data.
         """
         key, estimated_bytes = self._prefix + name, data.estimate_bytes()
-        upload = self._bucket.begin_upload(key, estimated_bytes)
+        try:
+            upload = self._bucket.begin_upload(key, estimated_bytes)
+        except self._failures as failure:
+            raise self._error(failure) from failure
         size, body_crc = data.head_bytes, 0
 
         def write(pages: bytes) -> None:
@@ -264,25 +268,21 @@ class S3Target:
     def _call(self, transfer: Callable[..., None], *arguments: Any) -> bool:
         """Run a transfer, and return False if its file does not exist.
 
-        Raises FORBIDDEN or UNAVAILABLE. boto3 itself repeats failed requests.
+        Raises FORBIDDEN or UNAVAILABLE. The client itself retries failed requests.
         """
         try:
             transfer(*arguments)
         except self._failures as failure:
-            if _code_of(failure) in {"404", "NoSuchKey"}:  # some stores reply only with a status
+            if code_of(failure) in {"404", "NoSuchKey"}:  # some stores reply only with a status
                 return False
             raise self._error(failure) from failure
         return True
 
     def _error(self, failure: Exception) -> Mq9Error:
-        if _code_of(failure) in {"403", "AccessDenied"}:
+        if code_of(failure) in {"403", "AccessDenied"}:
             reason = f"{self._url} does not exist, or the store denies access: {failure}"
             return error("FORBIDDEN", reason=reason)
         return error("UNAVAILABLE", reason=f"{self._url}: {failure}")
-
-
-def _code_of(failure: Exception) -> object:
-    return (getattr(failure, "response", None) or {}).get("Error", {}).get("Code")
 
 
 def check_copy(folder: Path) -> int:

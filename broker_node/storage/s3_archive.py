@@ -14,8 +14,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from importlib.util import find_spec
 from queue import SimpleQueue
-from threading import Lock, Thread
-from typing import Any, Final
+from threading import Thread
+from typing import Final
 
 from broker_node.base.holdings import holds
 from mq9 import s3
@@ -24,6 +24,7 @@ from mq9.clock import Clock
 from mq9.errors import Mq9Error, error
 from mq9.extras import install_command
 from mq9.limits import ARCHIVE_DOWNLOADS_MAX, ARCHIVE_RETRY_S_MAX, ARCHIVE_UPLOADS_WAITING_MAX
+from mq9.s3_client import Patience, S3Client, code_of, is_about_credentials, is_transient, status_of
 
 log = logging.getLogger("mq9.archive")
 
@@ -34,43 +35,11 @@ _READER_CONNECT_S: Final = 3
 _WRITER_CONNECT_S: Final = 20  # also the limit for sending the content
 # The pauses before the attempts to read a new object, which some stores show only later.
 _VISIBLE_AFTER_S: Final = (0.0, 0.2, 1.0, 3.0)
-_RENEW_S: Final = 60.0  # a failed client is replaced at most this often
 _REFUSALS_S: Final = 3600.0  # the log reports refused deletions at most this often
 _READ_BYTES: Final = 1 << 16
-_TOO_MANY_REQUESTS: Final = 429
 
-Job = Callable[[Any], bytes]  # its parameter is the client of boto3
+Job = Callable[[S3Client], bytes]
 OnEnd = Callable[[Mq9Error | None, bytes], None]
-
-
-class _SharedClient:
-    """A client of boto3 that several threads share.
-
-    The first job creates it, because that would delay the start of the broker. A client keeps the
-    credentials that it has read from a file or a variable, so it is replaced after a failure.
-    """
-
-    def __init__(self, clock: Clock, connect_s: float) -> None:
-        self._clock = clock
-        self._connect_s = connect_s
-        self._lock = Lock()
-        self._client: Any = None
-        self._created_s = 0.0
-
-    def get(self) -> Any:
-        with self._lock:
-            if self._client is None:
-                retries = {"total_max_attempts": _ATTEMPTS, "mode": "standard"}
-                self._client = s3.create_client(
-                    connect_timeout=self._connect_s, read_timeout=_READ_S, retries=retries
-                )
-                self._created_s = self._clock.monotonic_s()
-            return self._client
-
-    def on_failure(self) -> None:
-        with self._lock:
-            if self._clock.monotonic_s() >= self._created_s + _RENEW_S:
-                self._client = None
 
 
 class _ThreadPool:
@@ -129,10 +98,8 @@ class S3Objects:
         self._next_report_s = 0.0
         self._next_refusal_s = 0.0
         self._is_closed = False
-        readers, writer = (
-            _SharedClient(clock, _READER_CONNECT_S),
-            _SharedClient(clock, _WRITER_CONNECT_S),
-        )
+        readers = S3Client(Patience(_READER_CONNECT_S, _READ_S, attempts=_ATTEMPTS), clock)
+        writer = S3Client(Patience(_WRITER_CONNECT_S, _READ_S, attempts=_ATTEMPTS), clock)
         self._readers = _ThreadPool(
             "mq9-archive-read", ARCHIVE_DOWNLOADS_MAX, partial(self._run, readers)
         )
@@ -192,17 +159,16 @@ class S3Objects:
         self._readers.close()
         self._writer.close()
 
-    def _run(self, client: _SharedClient, job: Job, done: OnEnd) -> None:
+    def _run(self, client: S3Client, job: Job, done: OnEnd) -> None:
         """Do a job on the present thread."""
         if self._is_closed:
             return
         problem, data = "", b""
         try:
-            data = job(client.get())
+            data = job(client)
         except Exception as failure:  # noqa: BLE001
             # boto3 raises many kinds. The thread must go on, and the request needs a reply.
             problem = f"{type(failure).__name__}: {failure}"
-            client.on_failure()
         if not self._is_closed:
             self._call_soon(partial(self._finish, problem, data, done))
 
@@ -231,14 +197,14 @@ class S3Objects:
 # --- Jobs, which run on the threads ---------------------------------------------------------------
 
 
-def _read(url: str, size: int, client: Any) -> bytes:
+def _read(url: str, size: int, client: S3Client) -> bytes:
     """Return the content of an object that should have `size` bytes, or b"" if it is missing."""
     try:
         data = _download(url, size + s3.FRAMING_BYTES_MAX, client)
-    except client.exceptions.NoSuchKey:
-        return b""
-    except client.exceptions.ClientError as failure:
-        if _status(failure) != 403:
+    except Exception as failure:
+        if code_of(failure) == "NoSuchKey":
+            return b""
+        if status_of(failure) != 403:
             raise
         raise PermissionError(f"{url} is forbidden, or it does not exist: {failure}") from failure
     content = io.BytesIO()
@@ -247,10 +213,10 @@ def _read(url: str, size: int, client: Any) -> bytes:
     return data
 
 
-def _write(url: str, data: bytes, client: Any) -> bytes:
+def _write(url: str, data: bytes, client: S3Client) -> bytes:
     """Upload an object, and raise an error unless the same content can be read back."""
     bucket, key = s3.split(url)
-    client.put_object(Bucket=bucket, Key=key, Body=data)
+    client.call("put_object", Bucket=bucket, Key=key, Body=data)
     problem: Exception | None = None
     for pause_s in _VISIBLE_AFTER_S:
         time.sleep(pause_s)
@@ -258,25 +224,27 @@ def _write(url: str, data: bytes, client: Any) -> bytes:
             if _download(url, len(data) + 1, client) == data:
                 return b""
             problem = OSError(f"{url} has other content than the broker has sent")
-        except client.exceptions.ClientError as failure:
+        except Exception as failure:
             # Without the permission to list, a missing object is reported as forbidden.
-            if _status(failure) not in {403, 404}:
+            if status_of(failure) not in {403, 404}:
                 raise
             problem = failure
     assert problem is not None
     raise problem
 
 
-def _delete(urls: Sequence[str], deleted: set[str], refused: dict[str, str], client: Any) -> bytes:
+def _delete(
+    urls: Sequence[str], deleted: set[str], refused: dict[str, str], client: S3Client
+) -> bytes:
     """Delete objects one by one: not all S3-compatible stores can delete several at once."""
     for url in urls:
         bucket, key = s3.split(url)
         try:
-            client.delete_object(Bucket=bucket, Key=key)
-        except client.exceptions.ClientError as failure:
-            status = _status(failure)
-            may_work_later = status >= 500 or status == _TOO_MANY_REQUESTS
-            if may_work_later or isinstance(failure, client.exceptions.NoSuchBucket):
+            client.call("delete_object", Bucket=bucket, Key=key)
+        except Exception as failure:
+            status = status_of(failure)
+            may_work_later = is_transient(failure) or is_about_credentials(failure)
+            if not status or may_work_later or code_of(failure) == "NoSuchBucket":
                 raise
             if status != 404:  # Some stores reply 404 for an object that is gone already.
                 refused[url] = str(failure)
@@ -285,12 +253,12 @@ def _delete(urls: Sequence[str], deleted: set[str], refused: dict[str, str], cli
     return b""
 
 
-def _download(url: str, size_max: int, client: Any) -> bytes:
+def _download(url: str, size_max: int, client: S3Client) -> bytes:
     """Return the content of an object, or its first `size_max` bytes."""
     bucket, key = s3.split(url)
     end_s = time.monotonic() + _CONTENT_S
     chunks: list[bytes] = []
-    with client.get_object(Bucket=bucket, Key=key)["Body"] as body:
+    with client.call("get_object", Bucket=bucket, Key=key)["Body"] as body:
         # `read1` returns what has arrived so far, but old versions of urllib3 do not have it.
         read = getattr(body, "read1", body.read)
         while size_max > 0 and (chunk := read(min(size_max, _READ_BYTES))):
@@ -299,8 +267,3 @@ def _download(url: str, size_max: int, client: Any) -> bytes:
             chunks.append(chunk)
             size_max -= len(chunk)
     return b"".join(chunks)
-
-
-def _status(failure: Any) -> int:
-    """Return the HTTP status of a ClientError."""
-    return int(failure.response["ResponseMetadata"]["HTTPStatusCode"])

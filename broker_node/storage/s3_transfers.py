@@ -1,7 +1,7 @@
 """Moves the files of a backup to and from a bucket, in bounded memory and time.
 
-Files are uploaded by the transfer manager of boto3, which enlarges the parts of a file that would
-need more than 10,000. It cannot send the beginning of a stream last, so `StreamUpload` does that.
+Uploads do not use the transfer manager of boto3, which keeps one key for a whole file, and cannot
+send the beginning of a stream last.
 Downloads do not use it either, because s3transfer 0.19 deadlocks above 80 MiB if it writes to a
 stream and validates no checksums: the first range keeps its place in a window of ten ranges until
 it has scheduled all others.
@@ -11,42 +11,31 @@ Importing this module raises ImportError without the extra `s3`.
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, suppress
+from functools import partial
 from itertools import cycle
 from pathlib import Path
 from typing import Any, Final
 
 from boto3.exceptions import Boto3Error
-from boto3.s3.transfer import TransferConfig
-from botocore.exceptions import (
-    BotoCoreError,
-    ClientError,
-    IncompleteReadError,
-    ReadTimeoutError,
-    ResponseStreamingError,
-)
+from botocore.exceptions import BotoCoreError, ClientError, IncompleteReadError
 
-from mq9 import s3
+from mq9.s3_client import Patience, S3Client, TransferError, code_of, status_of
 
 _RANGE_BYTES: Final = 8 << 20  # as in boto3
 _RANGES_MAX: Final = 8  # that are requested or in memory at the same time
 _READ_BYTES: Final = 256 << 10  # as in boto3
-_RANGE_ATTEMPTS: Final = 5  # as in boto3
 _PART_BYTES_MIN: Final = 8 << 20  # as in boto3
-_PARTS_PLANNED_MAX: Final = 8000  # S3 permits 10,000, and the size of a stream is an estimate
+_PARTS_OF_S3: Final = 10_000
+_PARTS_OF_ALL_STORES: Final = 1000  # the limit of Scaleway
+_SIZE_MARGIN: Final = 1.25  # The size of a stream is an estimate.
 _PARTS_IN_FLIGHT_MAX: Final = 4
-_DISCARD_TIMEOUT_S: Final = 5.0  # short, because the report of a failed backup waits for it
-_STARTED: Final = "mq9_started_s"  # a key in botocore's context of a request
-_BROKEN_CONTENT: Final = (IncompleteReadError, ReadTimeoutError, ResponseStreamingError)
-
-
-class TransferError(Exception):
-    """The store has stopped answering, or has not sent the requested bytes."""
-
+_BYTES_IN_FLIGHT_MAX: Final = 128 << 20  # but at least one part
+# It is short, because the report of a failed backup waits for the clean-up.
+_FOR_CLEAN_UP: Final = Patience(connect_s=5.0, silence_s=5.0, attempts=1)
 
 FAILURES: Final = (BotoCoreError, ClientError, Boto3Error, TransferError)
 
@@ -57,10 +46,11 @@ class StreamUpload:
     Its first part stays in memory until `finish` gets the bytes with which the object begins.
     """
 
-    def __init__(self, client: Any, bucket: str, key: str, estimated_bytes: int) -> None:
+    def __init__(self, client: S3Client, bucket: str, key: str, part_bytes: int) -> None:
         self._client = client
         self._object = {"Bucket": bucket, "Key": key}
-        self._part_bytes = max(_PART_BYTES_MIN, estimated_bytes // _PARTS_PLANNED_MAX)
+        self._part_bytes = part_bytes
+        self._in_flight_max = min(_PARTS_IN_FLIGHT_MAX, max(1, _BYTES_IN_FLIGHT_MAX // part_bytes))
         self._upload_id = ""  # of an unfinished upload; an object with one part needs none
         self._first_part = self._part = bytearray()
         self._parts: list[Future[dict[str, Any]]] = []  # from the second one on
@@ -79,13 +69,21 @@ class StreamUpload:
         """Replace the first bytes with `head`, and create the object."""
         self._first_part[: len(head)] = head
         if not self._upload_id:
-            self._client.put_object(**self._object, Body=self._first_part)
+            self._client.call("put_object", **self._object, Body=self._first_part)
             return
         self._end_part()
         parts = [self._send(1, self._first_part), *(part.result() for part in self._parts)]
-        self._client.complete_multipart_upload(
-            **self._object, UploadId=self._upload_id, MultipartUpload={"Parts": parts}
-        )
+        try:
+            self._client.call(
+                "complete_multipart_upload",
+                **self._object,
+                UploadId=self._upload_id,
+                MultipartUpload={"Parts": parts},
+            )
+        except ClientError as failure:
+            # An attempt without a reply can have succeeded. The caller reads the object back.
+            if code_of(failure) != "NoSuchUpload":
+                raise
         self._upload_id = ""
 
     def close(self) -> None:
@@ -94,33 +92,28 @@ class StreamUpload:
         self._first_part = self._part = bytearray()
         if self._upload_id:
             with suppress(*FAILURES):
-                _impatient_client().abort_multipart_upload(**self._object, UploadId=self._upload_id)
+                S3Client(_FOR_CLEAN_UP).call(
+                    "abort_multipart_upload", **self._object, UploadId=self._upload_id
+                )
 
     def _end_part(self) -> None:
         if self._part is self._first_part:
-            self._upload_id = self._client.create_multipart_upload(**self._object)["UploadId"]
+            self._upload_id = self._client.call("create_multipart_upload", **self._object)[
+                "UploadId"
+            ]
         else:
-            if len(self._parts) >= _PARTS_IN_FLIGHT_MAX:
-                self._parts[-_PARTS_IN_FLIGHT_MAX].result()
+            if len(self._parts) >= self._in_flight_max:
+                self._parts[-self._in_flight_max].result()
             # Copies of one size reuse the same memory, whereas grown bytearrays fragment the heap.
             content = bytes(self._part)
             self._parts.append(self._threads.submit(self._send, len(self._parts) + 2, content))
         self._part = bytearray()
 
     def _send(self, number: int, content: bytes | bytearray) -> dict[str, Any]:
-        reply = self._client.upload_part(
-            **self._object, UploadId=self._upload_id, PartNumber=number, Body=content
+        reply = self._client.call(
+            "upload_part", **self._object, UploadId=self._upload_id, PartNumber=number, Body=content
         )
         return {"PartNumber": number, "ETag": reply["ETag"]}
-
-
-def _impatient_client() -> Any:
-    """Return a client for cleaning up after a failure."""
-    return s3.create_client(
-        connect_timeout=_DISCARD_TIMEOUT_S,
-        read_timeout=_DISCARD_TIMEOUT_S,
-        retries={"total_max_attempts": 1},
-    )
 
 
 def _fill(content: memoryview, body: Any) -> None:
@@ -137,26 +130,46 @@ def _fill(content: memoryview, body: Any) -> None:
 class Bucket:
     """The objects of one bucket. The methods raise one of FAILURES, or OSError for a local file.
 
-    An attempt ends after `silence_s` without a byte. A request is repeated once after that, and
-    more often only after errors that come quickly.
+    An attempt ends after `silence_s` without a byte. A request is retried for twice that time.
     """
 
     def __init__(self, name: str, silence_s: float) -> None:
         self._name = name
-        self._silence_s = silence_s
-        self._is_stalled = False
-        self._client = s3.create_client(connect_timeout=silence_s, read_timeout=silence_s)
-        self._client.meta.events.register("before-call.s3", self._on_request)
-        self._client.meta.events.register_first("needs-retry.s3", self._on_attempt_ended)
+        self._client = S3Client(Patience(silence_s, silence_s, outage_s=2 * silence_s))
 
-    def upload(self, path: Path, key: str, advance: Callable[[int], None] | None = None) -> None:
-        """Store a file. After a failure, boto3 asks the store to drop the parts that it has."""
-        # On some machines, boto3 prefers the AWS Common Runtime, which ignores our timeouts.
-        config = TransferConfig(preferred_transfer_client="classic")
-        self._client.upload_file(str(path), self._name, key, Config=config, Callback=advance)
+    def upload(self, path: Path, key: str, advance: Callable[[int], None] = lambda _: None) -> None:
+        """Store a file. After a failure, ask the store to drop the parts that it has."""
+        with (
+            path.open("rb") as file,
+            closing(self.begin_upload(key, path.stat().st_size)) as upload,
+        ):
+            while data := file.read(_READ_BYTES):
+                upload.write(data)
+                advance(len(data))
+            upload.finish(b"")
 
     def begin_upload(self, key: str, estimated_bytes: int) -> StreamUpload:
-        return StreamUpload(self._client, self._name, key, estimated_bytes)
+        return StreamUpload(self._client, self._name, key, self.part_bytes(key, estimated_bytes))
+
+    def part_bytes(self, key: str, estimated_bytes: int) -> int:
+        """Return the smallest size of parts that the store permits, because they are in memory."""
+        planned_bytes = int(estimated_bytes * _SIZE_MARGIN)
+        if planned_bytes <= _PART_BYTES_MIN * _PARTS_OF_ALL_STORES:
+            return _PART_BYTES_MIN
+        return max(_PART_BYTES_MIN, planned_bytes // self._parts_max(key))
+
+    def _parts_max(self, key: str) -> int:
+        """Try the highest part number of S3 in an upload of its own: no request tells the limit."""
+        upload = {"Bucket": self._name, "Key": key}
+        upload["UploadId"] = self._client.call("create_multipart_upload", **upload)["UploadId"]
+        try:
+            self._client.call("upload_part", **upload, PartNumber=_PARTS_OF_S3, Body=b"\0")
+        except ClientError:
+            return _PARTS_OF_ALL_STORES
+        finally:
+            with suppress(*FAILURES):
+                self._client.call("abort_multipart_upload", **upload)
+        return _PARTS_OF_S3
 
     def download(self, key: str, write: Callable[[bytes], object]) -> None:
         """Pass the content of an object to `write`, in order.
@@ -180,9 +193,12 @@ class Bucket:
 
     def folders(self, prefix: str) -> list[str]:
         """Return the names that follow `prefix` in keys, up to the next slash."""
-        pages = self._client.get_paginator("list_objects_v2").paginate(
-            Bucket=self._name, Prefix=prefix, Delimiter="/"
-        )
+
+        def read_pages(client: Any) -> list[dict[str, Any]]:
+            paginator = client.get_paginator("list_objects_v2")
+            return list(paginator.paginate(Bucket=self._name, Prefix=prefix, Delimiter="/"))
+
+        pages = self._client.run(read_pages)
         return [
             folder["Prefix"].removeprefix(prefix).rstrip("/")
             for page in pages
@@ -192,39 +208,35 @@ class Bucket:
     def discard(self, keys: Iterable[str], unless_exists: str | None = None) -> None:
         """Delete objects in order, until the store refuses one or is silent. Raises nothing."""
         with suppress(*FAILURES):
-            client = _impatient_client()
+            client = S3Client(_FOR_CLEAN_UP)
             if unless_exists is not None and self._may_exist(client, unless_exists):
                 return
             for key in keys:
-                with suppress(client.exceptions.NoSuchKey):
-                    client.delete_object(Bucket=self._name, Key=key)
+                client.run(partial(self._delete, key))
 
-    def _may_exist(self, client: Any, key: str) -> bool:
+    def _delete(self, key: str, client: Any) -> None:
+        with suppress(client.exceptions.NoSuchKey):
+            client.delete_object(Bucket=self._name, Key=key)
+
+    def _may_exist(self, client: S3Client, key: str) -> bool:
         try:
-            client.head_object(Bucket=self._name, Key=key)
+            client.call("head_object", Bucket=self._name, Key=key)
         except ClientError as failure:
             # Without the permission to list, a missing object is reported as forbidden.
-            return failure.response["ResponseMetadata"]["HTTPStatusCode"] not in {403, 404}
+            return status_of(failure) not in {403, 404}
         return True
 
     def _read_range(self, key: str, start: int, buffer: bytearray) -> tuple[memoryview, int]:
-        """Read the range at `start` into `buffer`. Return its content, and the size of the reply.
+        """Read the range at `start` into `buffer`. Return its content and the size of the reply."""
+        return self._client.run(partial(self._request_range, key, start, buffer))
 
-        boto3 repeats a request only until the headers of the reply have arrived.
-        """
-        started_s = time.monotonic()
-        for attempts in range(1, _RANGE_ATTEMPTS):
-            try:
-                return self._request_range(key, start, buffer)
-            except _BROKEN_CONTENT as failure:
-                self._check_progress(started_s, attempts, failure)
-        return self._request_range(key, start, buffer)
-
-    def _request_range(self, key: str, start: int, buffer: bytearray) -> tuple[memoryview, int]:
+    def _request_range(
+        self, key: str, start: int, buffer: bytearray, client: Any
+    ) -> tuple[memoryview, int]:
         # The first request names no range, which would be an error for an empty object. So the
         # size of its reply is that of the object.
         span = {"Range": f"bytes={start}-{start + _RANGE_BYTES - 1}"} if start else {}
-        reply = self._client.get_object(Bucket=self._name, Key=key, **span)
+        reply = client.get_object(Bucket=self._name, Key=key, **span)
         with closing(reply["Body"]) as body:
             size = reply.get("ContentLength")
             if size is None:  # A proxy may pass the content on in chunks, without its length.
@@ -238,28 +250,9 @@ class Bucket:
         return content, size
 
     def _size_of(self, key: str) -> int:
-        size: int | None = self._client.head_object(Bucket=self._name, Key=key).get("ContentLength")
+        size: int | None = self._client.call("head_object", Bucket=self._name, Key=key).get(
+            "ContentLength"
+        )
         if size is None:
             raise TransferError(f"the store does not report the size of {key}")
         return size
-
-    def _on_request(self, context: dict[str, Any], **_: Any) -> None:
-        context[_STARTED] = time.monotonic()
-
-    def _on_attempt_ended(
-        self,
-        request_dict: dict[str, Any],
-        attempts: int,
-        caught_exception: Exception | None,
-        **_: Any,
-    ) -> None:
-        if caught_exception is not None:
-            self._check_progress(request_dict["context"][_STARTED], attempts, caught_exception)
-
-    def _check_progress(self, started_s: float, attempts: int, failure: Exception) -> None:
-        """Raise TransferError if a failed request has had its time. No other is then repeated."""
-        limit_s = 2 * self._silence_s
-        if attempts > 1 and time.monotonic() - started_s >= limit_s:
-            self._is_stalled = True
-        if self._is_stalled:
-            raise TransferError(f"the transfer has made no progress for {limit_s:g} s: {failure}")

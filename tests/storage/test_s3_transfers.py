@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import random
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -15,6 +15,7 @@ from broker_node.storage.held_data import HeldData
 from broker_node.storage.interface import Table
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.records import seal
+from broker_node.storage.s3_transfers import Bucket
 from broker_node.storage.verify_child import check_directory
 from mq9.backups import MANIFEST, File
 from mq9.errors import Mq9Error
@@ -61,15 +62,45 @@ def test_files_of_each_size_are_restored(tmp_path: Path) -> None:
     assert {path.name for path in restored if path.read_bytes() == files[path.name]} == set(files)
 
 
-def test_file_of_100_gib_needs_at_most_10000_parts(store: AwkwardStore, tmp_path: Path) -> None:
-    """The file is sparse, and the store refuses its first parts."""
-    size = 100 << 30
-    (tmp_path / "data").touch()
-    os.truncate(tmp_path / "data", size)
-    store.fail("PUT", 403, "AccessDenied", times=20_000)
-    with pytest.raises(Mq9Error, match="AccessDenied"):
-        S3Target(URL, tmp_path).publish("data", File(size, ""))
-    assert size / store.largest_body_bytes <= 10_000
+@pytest.mark.parametrize("parts_max", [1000, 10_000])
+def test_parts_of_100_gib_fit_the_store(store: AwkwardStore, parts_max: int) -> None:
+    size, store.parts_max = 100 << 30, parts_max
+    parts = size / Bucket(BUCKET, 60).part_bytes("data", size)
+    assert parts_max / 2 < parts <= parts_max
+    assert (store.objects, store.parts) == ({}, {})
+
+
+@pytest.mark.parametrize(("method", "status"), [("PUT", 503), ("POST", 502), ("GET", 429)])
+def test_backup_outlasts_an_outage(store: AwkwardStore, method: str, status: int) -> None:
+    store.fail(method, status, times=5)  # No version of boto3 makes a sixth attempt by default.
+    _back_up(data=_content(PART_BYTES + 1))
+    assert f"{BUCKET}/daily/{MANIFEST}" in store.objects
+
+
+def test_wrong_key_fails_at_once(store: AwkwardStore) -> None:
+    store.access_keys = set()
+    with pytest.raises(Mq9Error, match="InvalidAccessKeyId"):
+        _back_up(data=b"monday")
+    assert len(store.requests) == 1
+
+
+def test_upload_continues_with_a_renewed_key(
+    store: AwkwardStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def rotate(key: str) -> None:
+        file.write_text(f"[default]\naws_access_key_id = {key}\naws_secret_access_key = x\n")
+        store.access_keys = {key}
+
+    file = tmp_path / "credentials"
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(file))
+    rotate("old")
+    with closing(Bucket(BUCKET, 60).begin_upload("data", 0)) as upload:
+        upload.write(_content(PART_BYTES + 1))
+        rotate("renewed")
+        upload.finish(b"")
+    assert len(store.objects[f"{BUCKET}/data"]) == PART_BYTES + 1
 
 
 def test_all_pages_of_a_listing_are_read(store: AwkwardStore, tmp_path: Path) -> None:

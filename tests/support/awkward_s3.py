@@ -35,7 +35,7 @@ class AwkwardStore:
     def __init__(self) -> None:
         self.objects: dict[str, bytes] = {}  # by "BUCKET/KEY"
         self.requests: list[str] = []  # "METHOD BUCKET/KEY"
-        self.largest_body_bytes = 0
+        self.parts_max = 10_000
         self.may_list = True  # otherwise, a missing object is as forbidden as a secret one
         self.access_keys = {CREDENTIALS["AWS_ACCESS_KEY_ID"]}  # all others are rejected
         self.has_object_lock = False  # uploads need a checksum, and nothing can be deleted
@@ -82,7 +82,6 @@ class _Handler(BaseHTTPRequestHandler):
         self._query = parse_qs(url.query, keep_blank_values=True)
         body = self._body()
         self.store.requests.append(f"{self.command} {self._name}")
-        self.store.largest_body_bytes = max(self.store.largest_body_bytes, len(body))
         fault = self.store.next_fault(self.command)
         self._fault = PASS if fault is None else fault[0]
         if self._fault == HANG:
@@ -135,6 +134,8 @@ class _Handler(BaseHTTPRequestHandler):
             self._error(400, "InvalidRequest")
         elif self.headers.get("Content-MD5", digest) != digest:
             self._error(400, "BadDigest")
+        elif int(self._query.get("partNumber", ["1"])[0]) > self.store.parts_max:
+            self._error(400, "InvalidArgument")
         else:
             if "partNumber" in self._query:
                 self.store.parts[self._name][int(self._query["partNumber"][0])] = body

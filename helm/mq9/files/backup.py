@@ -45,9 +45,9 @@ exec mq9-entrypoint backup "$data" "$target" ${directory:+"--stage-dir=$director
 """
 FINISH: Final = """
 import sys
-from mq9 import s3
+from mq9 import s3, s3_client
 bucket, key = s3.split(sys.argv[1])
-s3.create_client().put_object(Bucket=bucket, Key=key, Body=sys.argv[2].encode())
+s3_client.S3Client().call("put_object", Bucket=bucket, Key=key, Body=sys.argv[2].encode())
 """
 
 

@@ -161,8 +161,16 @@ def test_new_credentials_in_the_file_are_used(
     store.access_keys = {"new"}
     file.write_text("[default]\naws_access_key_id = new\naws_secret_access_key = x\n")
     objects.clock.advance(60)
-    assert objects.write("b") is not None
     assert objects.write("b") is None
+
+
+def test_deletion_with_an_expired_key_is_not_refused(store: AwkwardStore, objects: Objects) -> None:
+    store.objects = {f"{NAME}/a": DATA}
+    keys, store.access_keys = store.access_keys, set()
+    assert objects.delete("a") == (set(), set())
+    assert "InvalidAccessKeyId" in objects.s3.problem
+    store.access_keys = keys
+    assert objects.delete("a") == ({"a"}, set())
 
 
 @pytest.mark.slow  # 20 s, but no processor time
