@@ -234,7 +234,8 @@ networkPolicy:
   clientFrom: []
   monitorFrom: []
   # The pods can connect only to DNS and to each other. With `broker.settings.archive` or `backup`, they can also connect
-  # to the port of AWS_ENDPOINT_URL in their extraEnv, or to port 443. extraEgress is a list of additional NetworkPolicy egress rules
+  # to the port of AWS_ENDPOINT_URL in their extraEnv, or to port 443, and to the agent of EKS Pod Identity.
+  # extraEgress is a list of additional NetworkPolicy egress rules
   # for brokers: `settings.embedding: http` needs one for its embedding service, `settings.oauth_keys` one for the URL of
   # the keys, and a store in this Kubernetes cluster one for the port of its pods, if this differs from that of its Service.
   # Webhooks need one for their receivers, for example [{ports: [{port: 443}]}].

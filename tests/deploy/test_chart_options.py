@@ -185,7 +185,9 @@ def test_archive_can_reach_its_store(endpoint: str, port: int) -> None:
     env = [{"name": "AWS_ENDPOINT_URL", "value": endpoint}] if endpoint else []
     egress = _rules(rendered({"broker": {"settings": ARCHIVE, "extraEnv": env}}), "egress")
     assert egress[-1] == {"ports": [{"port": port}]}
-    assert egress[:-1] == _rules(rendered({}), "egress")
+    agent = [{"ipBlock": {"cidr": cidr}} for cidr in ("169.254.170.23/32", "fd00:ec2::23/128")]
+    assert egress[-2] == {"ports": [{"port": 80}], "to": agent}, "for EKS Pod Identity"
+    assert egress[:-2] == _rules(rendered({}), "egress")
 
 
 def test_service_has_only_the_fields_of_its_type() -> None:

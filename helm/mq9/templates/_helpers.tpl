@@ -340,6 +340,16 @@ volumeClaimTemplates:
     - { port: 53, protocol: TCP }
 {{- end }}
 
+{{/* For pods that use an S3 store. */}}
+{{- define "mq9.egressPodIdentity" -}}
+# The agent of EKS Pod Identity, which has these addresses on each node.
+- ports:
+    - port: 80
+  to:
+    - ipBlock: { cidr: 169.254.170.23/32 }
+    - ipBlock: { cidr: "fd00:ec2::23/128" }
+{{- end }}
+
 {{/* The enabled ports for clients of other protocols, as a YAML list. With --reuse-values, a section can be missing. */}}
 {{- define "mq9.optionalPorts" -}}
 {{- range $key := list "websocket" "kafka" "mqtt" "mqttWebsocket" "amqp" "http" }}

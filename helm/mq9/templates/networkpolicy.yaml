@@ -64,6 +64,7 @@ spec:
               {{- include "mq9.selector" $meta | nindent 14 }}
     {{- end }}
     {{- if or .Values.broker.settings.archive .Values.backup.enabled (dig "restore" "from" "" .Values.AsMap) }}
+    {{- include "mq9.egressPodIdentity" . | nindent 4 }}
     # The S3-compatible store can have any address.
     - ports:
         - port: {{ include "mq9.storePort" .Values.broker.extraEnv }}
@@ -131,6 +132,7 @@ spec:
             matchLabels:
               {{- include "mq9.selector" $meta | nindent 14 }}
     {{- if .Values.backup.enabled }}
+    {{- include "mq9.egressPodIdentity" . | nindent 4 }}
     - ports:
         - port: {{ include "mq9.storePort" .Values.meta.extraEnv }}
     {{- end }}
