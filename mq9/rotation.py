@@ -37,4 +37,7 @@ def accepted_values(secret: str, alternate: str) -> tuple[str, ...]:
 
 def has_bearer_token(authorization: bytes, tokens: Iterable[str]) -> bool:
     """Whether the value of an `authorization` header contains one of these tokens."""
-    return any(hmac.compare_digest(authorization, f"Bearer {token}".encode()) for token in tokens)
+    # A token from a file can end with a space, which only one side may have kept.
+    sent = authorization.rstrip()
+    expected = (f"Bearer {token}".encode().rstrip() for token in tokens)
+    return any(hmac.compare_digest(sent, each) for each in expected)

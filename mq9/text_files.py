@@ -152,6 +152,14 @@ def without_line_break(secret: str) -> str:
     return secret.rstrip("\r\n") or secret
 
 
+def bare_token(token: str) -> str:
+    """A token without the white space around it, which clients and HTTP proxies may drop.
+
+    It never becomes empty, which would mean "no token".
+    """
+    return token.strip(" \t\r\n") or token
+
+
 def mark_of_copy(variable: str, secret: str) -> dict[str, str]:
     """Return the variable which says that `variable` has this secret only as a copy of its file.
 

@@ -25,7 +25,7 @@ from mq9.access.principal import Credentials, Identity
 from mq9.limits import AUTH_ERROR_INTERVAL_S, AUTH_ERROR_NETWORKS_MAX
 from mq9.rotation import has_alternate
 from mq9.settings import Settings
-from mq9.text_files import without_line_break
+from mq9.text_files import bare_token, without_line_break
 
 log = logging.getLogger(__name__)
 
@@ -65,11 +65,11 @@ class Authenticator:
         self._user = self._digest(settings.user)
         self._secrets = _Digests(
             password=self._digest(settings.password) if has_user else None,
-            token=self._digest(settings.token) if settings.token else None,
+            token=self._digest(bare_token(settings.token)) if settings.token else None,
         )
         self._alternates = _Digests(
             password=self._alternate_digest(settings.password_alternate),
-            token=self._alternate_digest(settings.token_alternate),
+            token=self._alternate_digest(bare_token(settings.token_alternate)),
         )
         self._has_reported_alternate = False
 
@@ -123,9 +123,12 @@ class Authenticator:
         # Always compute and compare everything, so that the time of the check reveals nothing.
         is_user = self._has_digest(options.user, self._user)
         is_password = self._has_digest(options.password, expected.password)
-        is_token = self._has_digest(options.auth_token, expected.token)
+        is_token = self._has_digest(bare_token(options.auth_token or ""), expected.token)
         # The URL nats://TOKEN@host sends the token as the user.
-        is_token_as_user = self._has_digest(options.user, expected.token) and not options.password
+        is_token_as_user = (
+            self._has_digest(bare_token(options.user or ""), expected.token)
+            and not options.password
+        )
         return (is_user and is_password) or is_token or is_token_as_user
 
     def _has_digest(self, sent: str | None, digest: bytes | None) -> bool:

@@ -32,6 +32,8 @@ GOOD = [
     # a Secret from a file that ends with a line break
     ({"token": "t0ken\n"}, {"auth_token": "t0ken"}),
     ({"token": "t0ken\n"}, {"auth_token": "t0ken\n"}),
+    ({"token": "t0ken \r\n"}, {"auth_token": "t0ken"}),
+    ({"token": "t0ken \r\n"}, {"auth_token": "t0ken "}),
     ({"user": "agent\n", "password": "s3cret\r\n"}, {"user": "agent", "pass": "s3cret"}),
     (USER, {"user": "agent", "pass": "s3cret"}),
     (TOKEN, {"auth_token": "t0ken"}),
@@ -54,6 +56,7 @@ BAD = [
     (TOKEN | {"token_alternate": "\n"}, {"auth_token": "\n"}),
     (USER | {"password_alternate": " "}, {"user": "agent", "pass": " "}),
     ({"token": "\n"}, {}),
+    ({"token": " "}, {}),
     ({"password": "\n"}, {}),
     (USER, {}),
     (USER, {"user": None, "pass": None}),
