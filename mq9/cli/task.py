@@ -249,7 +249,10 @@ async def submit_many(
 
 
 def _read_lines(file: str, kind: str | None) -> list[Any]:
-    """Return one payload for each line of a file, except for empty lines at its end."""
+    """Return one payload for each line of a file, except for empty lines at its end.
+
+    A blank line is a text, but no JSON value: with that type, it is skipped wherever it is.
+    """
     name = "standard input" if file == "-" else file
     if file == "-" and sys.stdin.isatty():
         output.note("reading one input from each line of the terminal; press Ctrl-D at the end")
@@ -262,14 +265,16 @@ def _read_lines(file: str, kind: str | None) -> list[Any]:
         raise error("INVALID_REQUEST", reason=f"cannot read {name}: {failure}") from None
     while lines and not lines[-1]:
         lines.pop()
-    if not lines:
-        raise error("INVALID_REQUEST", reason=f"{name} has no lines")
     values = []
     for number, line in enumerate(lines, 1):
+        if kind == "json" and not line.strip():
+            continue
         try:
             values.append(typed(line.encode(), kind))
         except click.UsageError as failure:
             raise click.UsageError(f"line {number} of {name}: {failure.message}") from None
+    if not values:
+        raise error("INVALID_REQUEST", reason=f"{name} has no lines")
     return values
 
 

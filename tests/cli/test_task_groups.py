@@ -50,6 +50,9 @@ def test_group_is_canceled(cli: Cli, box: str) -> None:
         "line 2 of standard input"
         in cli("task", "submit-many", box, "--type", "json", stdin="1\n{\n").err
     )
+    other, as_json = cli.ok("mailbox", "create").out.strip(), ("--type", "json", "--json")
+    blank_lines = "1\r\n  \r\n\r\n2\r\n\t \r\n"
+    assert cli.ok("task", "submit-many", other, *as_json, stdin=blank_lines).json["count"] == 2
     group = cli.ok("task", "submit-many", box, stdin="a\n").out.strip()
     cli.ok("task", "group", "cancel", group, "--reason", "too late")
     [end] = cli("task", "group", "wait", group, "--json").json_lines
