@@ -113,6 +113,8 @@ TEXT_FILE_BYTES_MAX: Final = 64 * 1024 * 1024
 INPUT_BYTES_MAX: Final = 1024 * 1024 * 1024
 #: of a file with a token, a password or NATS credentials: the longest CONNECT fits in any encoding
 SECRET_FILE_BYTES_MAX: Final = 64 * 1024
+# an unused link to the console expires; that of a start in the morning lasts for the day
+LOGIN_CODE_S: Final = 12 * 3600
 #: credentials of users; the broker reads all of them in 0.2 s
 IDENTITIES_MAX: Final = 10_000
 # one credential with the groups of its user

@@ -7,6 +7,7 @@ import hmac
 from pathlib import Path
 from typing import Final
 
+from mq9.access import login_codes
 from mq9.access.operator_key import FILE, PREFIX, Binding, proof_of
 from mq9.access.policy import LOCAL_OPERATOR
 from mq9.access.principal import Identity
@@ -56,6 +57,14 @@ class OperatorLogins:
         if not (token.isascii() and hmac.compare_digest(token, proof_of(key, binding))):
             return None
         return self.admit(key.decode(errors="replace"))
+
+    def key_for_code(self, code: str, now_s: float) -> str | None:
+        """Use up the code of a link. Return the key, or None if the code is not valid."""
+        try:
+            key = self._read_key().decode(errors="replace")
+        except OSError:
+            return None
+        return key if login_codes.redeem(self._file.parent, key, code, now_s) else None
 
     def _read_key(self) -> bytes:
         with self._file.open("rb") as file:

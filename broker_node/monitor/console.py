@@ -57,6 +57,17 @@ def routes(server: Server, cluster: ClusterPages) -> list[web.RouteDef]:
         await _hand_over(request, server.clients)
         return web.Response()  # aiohttp does not send it, because it has no connection any more
 
+    async def login(request: web.Request) -> web.Response:
+        """Exchange the code of a link for the operator key."""
+        if reason := refusal(request, server):
+            return json_page({"error": reason}, status=403)
+        code, now_s = request.headers.get("Mq9-Code", ""), server.broker.clock.real_ms() / 1000
+        key = server.broker.access.operator_logins.key_for_code(code, now_s)
+        if key is None:
+            reason = "This link was used already, or has expired. Run “mq9 console” for a new one."
+            return json_page({"error": reason}, status=403)
+        return json_page({"key": key})
+
     async def offsets(request: web.Request) -> web.Response:
         """/offsetz for the user of a tenant."""
         if reason := refusal(request, server):
@@ -77,6 +88,7 @@ def routes(server: Server, cluster: ClusterPages) -> list[web.RouteDef]:
     return [
         web.get("/console/", _file),
         web.get("/console/connect", connect),
+        web.post("/console/login", login),
         web.get("/console/offsets", offsets),
         web.get("/console/{name:[a-z]+[.][a-z]+}", _file),
     ]

@@ -15,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from mq9.access import login_codes
 from mq9.backups import check_no_backup
 from mq9.limits import SECRET_FILE_BYTES_MAX
 from mq9.settings import WILDCARDS
@@ -74,6 +75,12 @@ def _create(path: Path) -> None:
         draft.unlink(missing_ok=True)
 
 
+def login_link(data_dir: Path, monitor: str, key: str) -> str:
+    """Return a link that logs in at the console with the URL `monitor`. Raises OSError."""
+    secret = login_codes.issue(data_dir, key) if login_codes.are_accepted(data_dir) else key
+    return f"{monitor}/console/#key={secret}"
+
+
 def print_login_link(data_dir: Path) -> None:
     """Print the link to the console of a broker that has just started, but only to a terminal."""
     if sys.stdout is None or not sys.stdout.isatty():
@@ -81,10 +88,8 @@ def print_login_link(data_dir: Path) -> None:
     text = "For the web console, run `mq9 console`, and open its link."
     if not _is_container_log():
         with suppress(OSError):
-            link = f"{monitor_of(data_dir)}/console/#key={read_or_create(data_dir)}"
-            text = (
-                f"Open the web console. This link gives full access, so keep it secret:\n  {link}"
-            )
+            link = login_link(data_dir, monitor_of(data_dir), read_or_create(data_dir))
+            text = f"Open the web console. This link logs in once, with full access:\n  {link}"
     print(f"\n{text}\n", flush=True)  # noqa: T201  # a log must not get it
 
 
@@ -101,6 +106,7 @@ def save_monitor(data_dir: Path, host: str, port: int) -> None:
     Raises OSError.
     """
     address = "127.0.0.1" if host in WILDCARDS else f"[{host}]" if ":" in host else host
+    login_codes.announce(data_dir)
     (data_dir / MONITOR_FILE).write_text(f"http://{address}:{port}\n")
 
 

@@ -1,7 +1,7 @@
 """`mq9 console`: prints the link to the web console, for the operator of this machine.
 
-The link contains the operator key from the broker's data directory. It has no key if it leads to
-another broker, or to a program that has taken the port of a stopped broker.
+The link has a code for the operator key in the broker's data directory. Unless --data-dir asks for
+it, the command prints neither a code nor the key if the options or variables name another server.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ app = click.Group()
 
 TIMEOUT_S: Final = 5.0
 _DIRECTORY: Final = Path("mq9-data")
+_DEFAULT_MONITOR: Final = "http://127.0.0.1:8222"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,38 +56,61 @@ def console(
     ] = False,
 ) -> None:
     """Print a link to the web console.
-    With the data directory, it contains the operator key: keep it secret.
+    With the data directory, it logs in as the operator, once.
     """
     root = Path(session.data_dir or _running_cluster() or _running_elsewhere(session) or _DIRECTORY)
     # In a local cluster, the first worker serves the monitoring pages.
     data_dir = root / "broker1" if (root / "cluster.json").exists() else root
     if key:
         secret = _operator_key(data_dir)
+        if session.server and not session.data_dir:
+            _check_own_servers(session.server, root)
         output.result({"key": secret}, secret, as_json=session.json)
         return
     link = _link(session, root, data_dir)
     output.result({"url": link}, link, as_json=session.json)
 
 
+def _check_own_servers(servers: str, root: Path) -> None:
+    """Raise INVALID_REQUEST if a command with these URLs could send the key to another server."""
+    from mq9.cli.other_ports import endpoints  # noqa: PLC0415  # --help needs neither
+    from mq9.cli.own_brokers import is_foreign  # noqa: PLC0415
+
+    for endpoint in endpoints(servers):
+        if is_foreign(endpoint, root, TIMEOUT_S):
+            reason = f"{endpoint} is not the broker of {root}; name its directory with --data-dir"
+            raise error("INVALID_REQUEST", reason=reason)
+
+
 def _link(session: ConsoleSession, root: Path, data_dir: Path) -> str:
     """Return the link to the console. `data_dir` is `root`, or its first broker in a cluster."""
-    from mq9.access.operator_key import monitor_of  # noqa: PLC0415  # --help does not need it
+    from mq9.access.operator_key import login_link, monitor_of  # noqa: PLC0415  # for --help
+    from mq9.cli.own_brokers import directory_at  # noqa: PLC0415
 
-    if session.server and not session.data_dir:
-        monitor = _monitor_of_server(session)
-        # Workers share their client port, so any of them can have replied.
-        cluster = root.parent if (root.parent / "cluster.json").exists() else root
-        own_monitors = map(monitor_of, (root, *cluster.glob("broker*")))
-        if monitor and monitor not in own_monitors:
-            output.note(
-                "the link has no key: log in, or name the data directory of this broker with --data-dir"
-            )
-            return f"{monitor}/console/"
-    if not session.monitor and _has_lost_its_port(data_dir, monitor_of(data_dir)):
-        output.note(f"the link has no key: the broker of {data_dir} has stopped; see --data-dir")
-        return f"{monitor_of(data_dir)}/console/"
-    monitor = session.monitor or monitor_of(data_dir) or "http://127.0.0.1:8222"
-    return f"{monitor.rstrip('/')}/console/#key={_operator_key(data_dir)}"
+    given = session.monitor.partition(",")[0].rstrip("/")
+    monitor = given or monitor_of(data_dir) or _DEFAULT_MONITOR
+    if not session.data_dir:
+        if not (given or session.server):
+            _check_data_directory(data_dir)
+        named = given or _monitor_of_server(session) or monitor
+        owner = directory_at(named, root, TIMEOUT_S)
+        if owner is None:
+            advice = "log in, or name the data directory of this broker with --data-dir"
+            return _link_without_key(named, advice)
+        if given:
+            data_dir = owner
+    is_demanded = bool(given and session.data_dir)
+    if not is_demanded and _has_lost_its_port(data_dir, monitor_of(data_dir)):
+        return _link_without_key(monitor, f"the broker of {data_dir} has stopped; see --data-dir")
+    try:
+        return login_link(data_dir, monitor, _operator_key(data_dir))
+    except OSError as failure:
+        return _link_without_key(monitor, f"{failure}; log in with that of `mq9 console --key`")
+
+
+def _link_without_key(monitor: str, reason: str) -> str:
+    output.note(f"the link has no key: {reason}")
+    return f"{monitor}/console/"
 
 
 def _running_cluster() -> str:
@@ -131,21 +155,24 @@ def _has_lost_its_port(data_dir: Path, monitor: str) -> bool:
 
 
 def _monitor_of_server(session: ConsoleSession) -> str:
-    """Return the first URL of --monitor, or else the monitoring URL of the first server."""
+    """Return the monitoring URL of the first server; empty without --server."""
     from mq9.cli.other_ports import endpoints  # noqa: PLC0415  # --help does not need it
 
-    given = session.monitor.partition(",")[0].rstrip("/")
-    return given or endpoints(session.server)[0].monitor(TIMEOUT_S)
+    return endpoints(session.server)[0].monitor(TIMEOUT_S) if session.server else ""
 
 
-def _operator_key(data_dir: Path) -> str:
-    from mq9.access.operator_key import read_or_create  # noqa: PLC0415  # --help does not need it
-
+def _check_data_directory(data_dir: Path) -> None:
     if not (data_dir / "data.mdb").exists():
         raise error(
             "INVALID_REQUEST",
             reason=f"{data_dir} is not the data directory of a broker; see --data-dir",
         )
+
+
+def _operator_key(data_dir: Path) -> str:
+    from mq9.access.operator_key import read_or_create  # noqa: PLC0415  # --help does not need it
+
+    _check_data_directory(data_dir)
     try:
         return read_or_create(data_dir)
     except OSError as failure:

@@ -10,7 +10,7 @@ import os
 import socket
 import ssl
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
 from mq9.client.transport.servers import DEFAULT_PORTS, server_list
@@ -19,6 +19,11 @@ from mq9.nats.tls_first import GREETING_WAIT_S, is_clear_text
 
 _MONITOR_PORT: Final = 8222
 _INFO_BYTES_MAX: Final = 65_536
+_UPGRADE: Final = (
+    "GET / HTTP/1.1\r\nHost: {host}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
+    "Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
+)
+_UPGRADE_LINES_MAX: Final = 100
 
 
 class Endpoint(NamedTuple):
@@ -46,7 +51,11 @@ class Endpoint(NamedTuple):
         Raises UNAVAILABLE.
         """
         try:
-            port = _MONITOR_PORT if self.scheme.startswith("ws") else self._monitor_port(timeout_s)
+            port = (
+                _MONITOR_PORT
+                if self.scheme.startswith("ws")
+                else int(self.info(timeout_s)["monitor_port"])
+            )
         except (OSError, ValueError, KeyError, TypeError) as failure:
             if self.port != DEFAULT_PORTS["nats"]:
                 problem = failure if isinstance(failure, OSError) else "it names none"
@@ -56,20 +65,25 @@ class Endpoint(NamedTuple):
             port = _MONITOR_PORT  # The broker is of an earlier release, or is still starting.
         return f"http://{self.at(port)}"
 
-    def _monitor_port(self, timeout_s: float) -> int:
-        """Read the monitoring port, whether the broker greets before or after the TLS handshake."""
+    def info(self, timeout_s: float) -> dict[str, Any]:
+        """Read INFO, whether the broker greets before or after the TLS handshake.
+
+        Raises OSError, ValueError or TypeError.
+        """
+        if self.scheme.startswith("ws"):
+            return self._read_info(timeout_s, is_tls_first=self.scheme == "wss")
         if not self.needs_tls:
-            return self._read_port(timeout_s)
+            return self._read_info(timeout_s)
         with suppress(TimeoutError):
-            return self._read_port(GREETING_WAIT_S)
+            return self._read_info(GREETING_WAIT_S)
         try:
-            return self._read_port(timeout_s, is_tls_first=True)
+            return self._read_info(timeout_s, is_tls_first=True)
         except ssl.SSLError as failure:
             if not is_clear_text(failure):
                 raise
-        return self._read_port(timeout_s)  # The broker was only slow.
+        return self._read_info(timeout_s)  # The broker was only slow.
 
-    def _read_port(self, timeout_s: float, *, is_tls_first: bool = False) -> int:
+    def _read_info(self, timeout_s: float, *, is_tls_first: bool = False) -> dict[str, Any]:
         connection = socket.create_connection((self.host, self.port), timeout_s)
         if is_tls_first:
             # These commands have no trusted certificates. They send nothing, and other brokers name
@@ -79,8 +93,14 @@ class Endpoint(NamedTuple):
             context.verify_mode = ssl.CERT_NONE
             connection = context.wrap_socket(connection, server_hostname=self.host)
         with connection, connection.makefile("rb") as lines:
-            info = json.loads(lines.readline(_INFO_BYTES_MAX).removeprefix(b"INFO"))
-        return int(info["monitor_port"])
+            if not self.scheme.startswith("ws"):
+                return dict(json.loads(lines.readline(_INFO_BYTES_MAX).removeprefix(b"INFO")))
+            connection.sendall(_UPGRADE.format(host=self.at(self.port)).encode())
+            # The greeting follows the headers of the reply, and that of its frame.
+            for _ in range(_UPGRADE_LINES_MAX):
+                if greeting := lines.readline(_INFO_BYTES_MAX).partition(b"INFO ")[2]:
+                    return dict(json.loads(greeting))
+        raise ValueError("the server sent no greeting")
 
 
 def endpoints(servers: str) -> list[Endpoint]:

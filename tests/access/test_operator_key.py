@@ -7,7 +7,8 @@ import json
 import pytest
 
 from broker_node.access.operator_logins import OperatorLogins, identity_for_relay
-from mq9.access import operator_key
+from mq9.access import login_codes, operator_key
+from mq9.limits import LOGIN_CODE_S
 from tests.broker.socketless import SocketlessConnection
 
 
@@ -82,3 +83,20 @@ def test_running_broker_notices_the_deletion(server):
     client = server.raw(auth_token=operator_key.read_or_create(server.data_dir))
     (server.data_dir / operator_key.FILE).unlink()
     client.expect_closed()
+
+
+def test_code_ends_with_its_use_its_time_or_its_key(tmp_path) -> None:
+    key, logins = operator_key.read_or_create(tmp_path), OperatorLogins(tmp_path)
+    used, late, revoked = (login_codes.issue(tmp_path, key) for _ in range(3))
+    now_s = tmp_path.stat().st_mtime
+    assert logins.admit(used) is None, "it is no token"
+    assert logins.key_for_code(used, now_s) == key
+    assert OperatorLogins(tmp_path).key_for_code(used, now_s) is None
+    assert logins.key_for_code(late, now_s + 2 * LOGIN_CODE_S) is None
+    (tmp_path / operator_key.FILE).unlink()
+    operator_key.read_or_create(tmp_path)
+    assert logins.key_for_code(revoked, now_s) is None
+
+
+def test_link_for_an_older_broker_has_the_key(tmp_path) -> None:
+    assert operator_key.login_link(tmp_path, "http://b", "k") == "http://b/console/#key=k"

@@ -113,7 +113,7 @@ def test_several_processes_admit_their_operator(tmp_path: Path, command: str) ->
         for _ in range(8):  # Any worker can reply, and each has its own key and monitoring port.
             assert task in cli.ok("task", "ls").out
             with chdir(tmp_path):  # The command would prefer the data of `make run`.
-                assert cli.ok("console").lines == [link]
+                assert cli.ok("console").out.startswith(link.partition("=")[0])
 
 
 def test_commands_find_the_key_and_keep_their_identity(tmp_path: Path) -> None:
@@ -186,3 +186,38 @@ def test_script_deletes_nothing_private(tmp_path: Path) -> None:
             subprocess.run(
                 command, stdin=terminal, stdout=terminal, env=cli.env, timeout=TIMEOUT_S, check=True
             )
+
+
+def test_key_is_printed_only_for_its_own_server(tmp_path: Path, server: ServerProcess) -> None:
+    (home := tmp_path / "home").mkdir()
+    with own_server(home, monitor_port=0, ws_port=0) as own, chdir(home):
+        (home / "mq9-data").symlink_to(own.data_dir)
+        key = operator_key.read_or_create(own.data_dir)
+        for url in (own.url, f"ws://localhost:{own.values['ws_port']}"):
+            assert owner(url, home).ok("console", "--key").lines == [key]
+        for url in (server.url, f"{own.url},{server.url}"):
+            refused = owner(url, home)("console", "--key")
+            assert (refused.out, "--data-dir" in refused.err) == ("", True)
+        assert Cli(server.url).ok("console", "--key", "--data-dir", "mq9-data").lines == [key]
+
+        other_name = f"http://localhost:{own.ready.monitor_port}"
+        assert "#key=" in Cli(None).ok("console", "--monitor", other_name).out
+        other_server = f"http://127.0.0.1:{server.port}"
+        assert Cli(None)("console", MQ9_MONITOR=other_server).lines == [f"{other_server}/console/"]
+
+
+def test_link_logs_in_once(chromium: Browser, tmp_path: Path) -> None:
+    is_operator = "document.querySelector('#user').innerText === 'Log out operator'"
+    with own_server(tmp_path, monitor_port=0, token="t" * 32) as server:
+        link = Cli(None).ok("console", "--data-dir", str(server.data_dir)).out.strip()
+        key = operator_key.read_or_create(server.data_dir)
+        assert key not in link
+        for url, expected in (
+            (link, is_operator),
+            (link, "document.querySelector('#notice').textContent.includes('used already')"),
+            (f"{server.monitor_url}/console/#key={key}", is_operator),
+        ):
+            chromium.open(url)
+            chromium.wait_for(expected)
+            chromium.run("sessionStorage.clear()")
+            chromium.open("about:blank")

@@ -7,7 +7,7 @@ import { flows } from "./flows.js";
 import { devices, mailbox, mailboxes, schedules, search, streams } from "./mailboxes.js";
 import { offsets } from "./offsets.js";
 import { overview } from "./overview.js";
-import { askLogin, client, logout, page } from "./session.js";
+import { askLogin, client, loginByLink, logout, notify, page } from "./session.js";
 import { task } from "./task.js";
 import { tasks } from "./tasks.js";
 import { ownState } from "./tenant.js";
@@ -149,7 +149,7 @@ userButton.onclick = () => {
 const key = /^#key=([\w-]+)$/.exec(location.hash)?.[1]; // from `mq9 console`
 if (key) {
   history.replaceState(null, "", "#/");
-  await client.login({ auth_token: key }).catch(() => {});
+  await loginByLink(key).catch((failure) => notify(failure.message));
 }
 addEventListener("hashchange", async ({ oldURL }) => {
   if (location.hash.startsWith("#key=")) return location.reload(); // pasted into an open console

@@ -182,6 +182,19 @@ export function askLogin(onLogin) {
   });
 }
 
+/** Log in with the secret of a link: a code that works once, or a key. */
+export async function loginByLink(secret) {
+  if (!secret.startsWith("mq9code_")) return client.login({ auth_token: secret });
+  const response = await fetch("login", {
+    method: "POST",
+    headers: { "Mq9-Code": secret },
+    signal: AbortSignal.timeout(PAGE_TIMEOUT_MS),
+  });
+  const { key, error } = await response.json();
+  if (error) throw new Error(error);
+  return client.login({ auth_token: key });
+}
+
 export function logout() {
   client.logout();
   names.clear();
