@@ -187,6 +187,8 @@ begins.
 11. The level of release 0.10.
     REMOTE_STATES: the report for a peer has its time, a proxy records that its input has left, and
       a probe can ask for a report. Brokers of level 10 would drop these fields.
+    RECORDED_REPLIES: a slot stores the reply to a change with a request id. Brokers of level 10
+      would run a repeated change again, and never delete the row.
 """
 
 from __future__ import annotations
@@ -296,3 +298,4 @@ REMOVAL_NOTICES: Final = 10
 HISTORY_CENSUS: Final = 10
 FULL_BROKERS: Final = 10
 REMOTE_STATES: Final = 11
+RECORDED_REPLIES: Final = 11

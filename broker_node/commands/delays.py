@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import re
-from functools import partial
 from typing import Final
 
 import msgspec
 
-from broker_node.base.callbacks import Done
 from broker_node.commands.request import Request, id_in
 from mq9.clock import shown_ms, stored_ms
 from mq9.errors import error
@@ -38,8 +36,8 @@ def delay_id_in(request: Request) -> int:
     return int(text, 16)
 
 
-def parse_move(request: Request) -> tuple[int, Done]:
-    """Return the new due time, and a callback that replies with it. Raises INVALID_REQUEST.
+def parse_move(request: Request) -> tuple[int, bytes]:
+    """Return the new due time, and the reply that names it. Raises INVALID_REQUEST.
 
     A time in the past means now.
     """
@@ -57,5 +55,4 @@ def parse_move(request: Request) -> tuple[int, Done]:
             "INVALID_REQUEST", reason=f"the new time must be 0 to {DELAY_S_MAX} seconds from now"
         )
     due_ms = now_ms + wait_ms
-    reply = success(due_ms=shown_ms(clock, due_ms))
-    return due_ms, partial(request.finish, reply=reply)
+    return due_ms, success(due_ms=shown_ms(clock, due_ms))

@@ -79,6 +79,15 @@ def lease_fields(request: Request, body: AgentBody, client: Registrant) -> dict[
     return {"leased": True}
 
 
+def record_if_named(request: Request) -> None:
+    """Record the success of a REPORT or UNREGISTER that the registry has accepted.
+
+    Without a name, other brokers may still be searching for the agent, so the outcome is open.
+    """
+    if request.execution is not None and parse_agent(request.payload, name_only=True).has_name:
+        request.record()
+
+
 def registrant_of(request: Request) -> Registrant:
     """Describe the client for the registry. It may be connected to another broker."""
     control, author = request.broker.access, request.author

@@ -6,13 +6,56 @@ less than a stored one, and these messages share one error reply without a `Requ
 
 from __future__ import annotations
 
-from broker_node.commands.request import Permission, Route, id_owner
+from broker_node.commands.request import Permission, RequestBurst, Route, id_owner
 from broker_node.mailbox.model import Mailbox
 from broker_node.partitions.partition import Partition
 from broker_node.pubsub.client import Client
-from mq9.errors import CapacityError, Forbidden, Mq9Error, NotFound
+from mq9.errors import (
+    CapacityError,
+    Forbidden,
+    InternalError,
+    Mq9Error,
+    NotFound,
+    StorageError,
+    UnavailableError,
+)
+from mq9.limits import INTAKE_MESSAGE_BYTES
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import plain_idempotency_id
+
+
+def is_refusal(failure: Mq9Error) -> bool:
+    """Return whether an error may describe the stored state, and not a problem of the broker."""
+    is_of_broker = isinstance(failure, (UnavailableError, StorageError, InternalError))
+    return not is_of_broker and failure.code != "STORAGE_FULL"
+
+
+def reject_together(
+    requests: RequestBurst, partition: Partition, burst: list[Publish], failure: Mq9Error
+) -> None:
+    """Reply with one error to all messages, once the state that it describes is committed."""
+    broker, commit = requests.broker, partition.durable.commit
+    # FORBIDDEN comes from the gate, which reads nothing of the partition.
+    if commit.is_settled or isinstance(failure, Forbidden) or not is_refusal(failure):
+        _reply_to_all(requests, burst, failure)
+        return
+    size = sum([len(each.payload) for each in burst]) + INTAKE_MESSAGE_BYTES * len(burst)
+
+    def on_settled(commit_failure: Mq9Error | None) -> None:
+        broker.held_bytes -= size
+        _reply_to_all(requests, burst, commit_failure or failure)
+
+    broker.held_bytes += size
+    commit.when_settled(on_settled)
+
+
+def _reply_to_all(requests: RequestBurst, burst: list[Publish], failure: Mq9Error) -> None:
+    singles = requests.requests(burst)
+    if requests.broker.audit is None:
+        requests.client.reply_to_sends(burst, next(singles).error_reply(failure))
+        return
+    for request in singles:  # The audit log needs a request for each message.
+        request.reply_error(failure)
 
 
 def count_same_rejections(

@@ -4,8 +4,9 @@ dispatch/broker.py resolves the subject to a `Command`, lets the gate check the 
 the partition, and calls the handler with a `Request`.
 
 A handler rejects the request by raising an Mq9Error or, from a callback, by calling `fail`.
-Otherwise it replies once: immediately, or after the commit that the reply depends on. A handler
-never sees a socket, a frame or a transaction.
+Otherwise it replies once: immediately, or after the commit of its change. A handler never sees a
+socket, a frame or a transaction. It may read uncommitted state, because the reply then waits until
+that state is committed: see `Effect`.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from broker_node.commands.routing.judge import Judge
 from broker_node.mailbox.audit_log import AuditEvent, trace_id_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.delivery import NO_CONNECTION
+from broker_node.mailbox.recorded_replies import Execution
 from broker_node.partitions.partition import Partition
 from broker_node.partitions.partition_part import Parts
 from broker_node.pubsub.client import Client
@@ -45,14 +47,20 @@ from broker_node.v1.directory import PublicDirectory
 from mq9.access.principal import NO_ACCOUNT, Actor, Author, Principal
 from mq9.access.tenants import NO_TENANT, Names
 from mq9.clock import Clock
-from mq9.errors import Mq9Error, error
-from mq9.limits import HEADERS_BYTES_MAX
+from mq9.errors import Mq9Error, UnavailableError, error
+from mq9.limits import (
+    HEADERS_BYTES_MAX,
+    INTAKE_MESSAGE_BYTES,
+    MSG_ID_HEADER_BYTES_MAX,
+    REQUEST_ID_BYTES_MIN,
+)
 from mq9.nats.frames import Publish
-from mq9.protocol.headers import parse_send_headers
+from mq9.protocol.headers import parse_send_headers, value
 from mq9.protocol.message import Fetched
 from mq9.protocol.options import NO_OPTIONS
 from mq9.protocol.priority import WORDS
 from mq9.protocol.replies import OK, stream_parts
+from mq9.protocol.request_ids import REQUEST_ID
 from mq9.settings import Settings
 
 # This prefix keeps the idempotency ids of other requests apart from those of messages.
@@ -89,11 +97,28 @@ class Permission(StrEnum):
 
 
 class Repeat(Enum):
-    """Whether a broker may run a command again after it lost the reply of another broker."""
+    """Whether a broker may run a command again after it lost the reply of another broker.
+
+    For `Effect.RECORDED`, this applies only until all brokers record replies. Then it always may.
+    """
 
     NEVER = auto()
     ALWAYS = auto()  # A second run has no further effect.
     WITH_ID = auto()  # A second run is safe only if the request has an idempotency id.
+
+
+class Effect(Enum):
+    """What a command does to the state of its partition (docs/design/replies.md).
+
+    A *read* is a reply that waits until the partition has committed all that it has staged. Each
+    refusal is one. So is a success that a change reports at once, as it has found nothing to do.
+    """
+
+    READ = auto()  # Every reply is a read.
+    # The handler makes sure that a success shows only committed state, so that need not wait.
+    COMMITTED = auto()
+    CHANGE = auto()  # The handler recognises a repetition, or `Repeat` forbids it.
+    RECORDED = auto()  # A change whose reply is stored for a repetition: see request_ids.py.
 
 
 class Command(NamedTuple):
@@ -116,6 +141,9 @@ class Command(NamedTuple):
     burst: type[RequestBurst] | None = None  # This class processes consecutive requests together.
     # This function replaces the JSON error reply, for commands with another form of errors.
     reject: Callable[[Request, Mq9Error], None] | None = None
+    effect: Effect = Effect.CHANGE
+    # This function replaces `respond` for a recorded reply, to add what was not recorded.
+    reply_again: Callable[[Request, bytes], None] | None = None
 
 
 class Route(NamedTuple):
@@ -179,6 +207,7 @@ class Broker(Protocol):
     registry: Registry
     run_id: str
     is_closed: bool
+    held_bytes: int
 
     @property
     def agents(self) -> Agents: ...
@@ -227,10 +256,13 @@ class Request:
         "command",
         "deadline_s",
         "event",
+        "execution",
         "guard_ticket",
         "header",
         "is_authorized",
         "is_forwarded",
+        "is_identified",
+        "is_read",
         "is_v1",
         "may_reply",
         "owner_hash",
@@ -241,6 +273,7 @@ class Request:
         "span",
         "started_s",
         "subject",
+        "was_undone",
     )
 
     partition: Partition  # It is set before the handler runs, except for Scope.BROKER.
@@ -278,6 +311,12 @@ class Request:
         self.span: RequestSpan | None = None  # Only a traced request has a span.
         self.event: AuditEvent | None = None  # It is None again once the audit log has it.
         self.guard_ticket: GuardTicket | None = None  # Only a guarded request has one.
+        self.is_read = False  # The next reply must wait until the state that it shows is committed.
+        self.was_undone = (
+            False  # A failed commit has undone the state that an earlier run has read.
+        )
+        self.is_identified = False  # Each leader recognises a repetition by its request id.
+        self.execution: Execution | None = None  # It exists while a change with an id runs here.
         self.is_v1 = False  # True if the reply must be in the v1 dialect.
         # For a long poll, the gate sets a function that tells whether the grant still exists.
         self.may_reply: Callable[[], bool] | None = None
@@ -341,7 +380,17 @@ class Request:
 
     def request_id(self) -> bytes:
         """Return the stored form of the idempotency id, or empty. A SEND does not use this."""
-        return self.owned_id(parse_send_headers(self.header).idempotency_id) if self.header else b""
+        if not self.header:
+            return b""
+        return self.owned_id(parse_send_headers(self.header).idempotency_id or self.given_id())
+
+    def given_id(self) -> bytes:
+        """Return the value of mq9-request-id, or empty. Raises INVALID_HEADER."""
+        given = value(self.header, REQUEST_ID)
+        if given and not REQUEST_ID_BYTES_MIN <= len(given) <= MSG_ID_HEADER_BYTES_MAX:
+            reason = f"needs {REQUEST_ID_BYTES_MIN} to {MSG_ID_HEADER_BYTES_MAX} random characters"
+            raise error("INVALID_HEADER", name=REQUEST_ID, reason=reason)
+        return given
 
     def owned_id(self, idempotency_id: bytes) -> bytes:
         """Return the stored form of an idempotency id that this client has given to a request."""
@@ -351,7 +400,80 @@ class Request:
 
     # --- Replies ----------------------------------------------------------------------------------
 
+    def record(self, reply: bytes = OK, mailbox: Mailbox | None = None) -> None:
+        """Store the reply for a repetition, in the atomic block that has staged the change.
+
+        The handler itself runs in such a block. If the change is lost with a mailbox in memory, so
+        is the reply. Pass that `mailbox` if the subject does not name it.
+        """
+        if self.execution is None:
+            return
+        partition = self.partition
+        address = address_in(self.command.scope, self.argument)
+        mailbox = mailbox or partition.mailboxes.active.get(address)
+        backend = partition.durable if mailbox is None else mailbox.backend
+        partition.replies.stage(self.execution, reply, backend)
+
+    def end_execution(self) -> None:
+        """Let a repetition proceed: it finds what `record` has stored, or else runs again."""
+        if self.execution is not None:
+            del self.partition.replies.running[self.execution.key]
+            self.execution = None
+
     def respond(self, payload: bytes, header: bytes = b"") -> None:
+        """Send a reply as soon as no failure can make it untrue."""
+        if self.is_read:
+            self.end_execution()
+            self.after_read(len(payload), self.send_reply, payload, header)
+        elif self.execution is None:
+            self.send_reply(payload, header)
+        elif self.execution.is_recorded:
+            self.end_execution()
+            self.send_reply(payload, header)
+        else:
+            # The reply was not known before the change was committed, so it needs another commit.
+            # It is true even if that one fails.
+            self.record(payload)
+            self.end_execution()
+            self.partition.durable.commit.then(lambda _: self.send_reply(payload, header))
+
+    def after_read(self, size: int, reply: Callable[..., None], *args: object) -> None:
+        """Call `reply(*args)` when the present state of the partition is committed.
+
+        Meanwhile, the request and `size` more bytes count for backpressure.
+        """
+        commit = self.partition.durable.commit
+        if commit.is_settled or not self.reply_to:
+            reply(*args)
+            return
+        size += self.size + INTAKE_MESSAGE_BYTES
+        self.broker.held_bytes += size
+        commit.when_settled(self._on_settled, size, reply, args)
+
+    def _on_settled(
+        self,
+        failure: Mq9Error | None,
+        size: int,
+        reply: Callable[..., None],
+        args: tuple[object, ...],
+    ) -> None:
+        self.broker.held_bytes -= size
+        if failure is None:
+            reply(*args)
+        else:
+            self.on_undone(failure)
+
+    def on_undone(self, failure: Mq9Error) -> None:
+        """Drop a reply that shows the state of a failed commit, and try to find the true one."""
+        # After UNAVAILABLE, `fail` takes the request to the next leader.
+        may_run_here = not (isinstance(failure, UnavailableError) or self.was_undone)
+        if may_run_here and self.is_repeatable:
+            self.was_undone = True
+            self.broker.process(self)
+        else:
+            self.fail(failure)
+
+    def send_reply(self, payload: bytes, header: bytes) -> None:
         """Send a reply to the client, and record it in the audit log, the trace and the metrics."""
         if self.arrival_s < self.broker.latency.slow_before_s:
             self.report_slow()
@@ -438,6 +560,8 @@ class Request:
 
     def reply_error(self, failure: Mq9Error) -> None:
         """Reply with the error. Handlers call `fail` instead, which follows a moved mailbox."""
+        self.is_read = False
+        self.end_execution()
         if self.broker.audit is not None:
             self.event = self.event or self.new_event()
             self.event.result = failure.code
@@ -530,7 +654,7 @@ class Request:
     def is_repeatable(self) -> bool:
         """Whether a second run has no further effect."""
         if self.command.repeat is not Repeat.WITH_ID:
-            return self.command.repeat is Repeat.ALWAYS
+            return self.command.repeat is Repeat.ALWAYS or self.is_identified
         try:
             options = parse_send_headers(self.header) if self.header else NO_OPTIONS
             # A SEND can carry a signal, which may have no idempotency id of its own.

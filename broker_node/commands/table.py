@@ -81,7 +81,7 @@ from broker_node.commands.handlers import (
     tenant_state,
     wait_end,
 )
-from broker_node.commands.request import Command, Permission, Repeat, Request, Route, Scope
+from broker_node.commands.request import Command, Effect, Permission, Repeat, Request, Route, Scope
 from mq9.errors import error
 from mq9.protocol.address import hash_token, split_token
 
@@ -96,12 +96,22 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
         grant_object=b"$mailboxes",
         dialect=Dialect.V2,
         error_fields={"mail_address": ""},
+        effect=Effect.RECORDED,
     ),
     (b"MAILBOX", b"INFO"): Command(
-        mailbox_info.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS
+        mailbox_info.handle,
+        Scope.ADDRESS,
+        Permission.MANAGE,
+        repeat=Repeat.ALWAYS,
+        effect=Effect.READ,
     ),
     (b"MAILBOX", b"UPDATE"): Command(
-        mailbox_update.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS
+        mailbox_update.handle,
+        Scope.ADDRESS,
+        Permission.MANAGE,
+        repeat=Repeat.ALWAYS,
+        effect=Effect.RECORDED,
+        reply_again=mailbox_update.reply_again,
     ),
     (b"MAILBOX", b"LS"): Command(
         mailbox_ls.handle,
@@ -109,6 +119,7 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
         Permission.RECEIVE,
         grant_object=b"$mailboxes",
         repeat=Repeat.ALWAYS,
+        effect=Effect.READ,
     ),
     (b"MAILBOX", b"WATCH"): Command(
         mailbox_watch.handle,
@@ -117,12 +128,21 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
         grant_object=b"$mailboxes",
         repeat=Repeat.ALWAYS,
         is_long_poll=True,
+        effect=Effect.READ,
     ),
     # The handler returns only the mailboxes from which the client may receive.
-    (b"MAILBOX", b"MATCH"): Command(mailbox_match.handle, Scope.BROKER, None, repeat=Repeat.ALWAYS),
-    (b"MAILBOX", b"REMOVE"): Command(mailbox_remove.handle, Scope.ADDRESS, Permission.MANAGE),
-    (b"MAILBOX", b"PURGE"): Command(mailbox_purge.handle, Scope.ADDRESS, Permission.MANAGE),
-    (b"GROUP", b"REMOVE"): Command(group_remove.handle, Scope.ADDRESS, Permission.RECEIVE),
+    (b"MAILBOX", b"MATCH"): Command(
+        mailbox_match.handle, Scope.BROKER, None, repeat=Repeat.ALWAYS, effect=Effect.READ
+    ),
+    (b"MAILBOX", b"REMOVE"): Command(
+        mailbox_remove.handle, Scope.ADDRESS, Permission.MANAGE, effect=Effect.RECORDED
+    ),
+    (b"MAILBOX", b"PURGE"): Command(
+        mailbox_purge.handle, Scope.ADDRESS, Permission.MANAGE, effect=Effect.RECORDED
+    ),
+    (b"GROUP", b"REMOVE"): Command(
+        group_remove.handle, Scope.ADDRESS, Permission.RECEIVE, effect=Effect.RECORDED
+    ),
     (b"MSG", b"SEND"): Command(
         msg_send.handle,
         Scope.ADDRESS,
@@ -138,6 +158,7 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
         repeat=Repeat.ALWAYS,
         is_long_poll=True,
         durations="fetch_seconds",
+        effect=Effect.COMMITTED,
     ),
     (b"MSG", b"ACK"): Command(
         msg_ack.handle,
@@ -151,19 +172,39 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
         msg_done.handle, Scope.ADDRESS_AND_ID, Permission.RECEIVE, repeat=Repeat.ALWAYS
     ),
     (b"MSG", b"QUERY"): Command(
-        msg_query.handle, Scope.ADDRESS, Permission.RECEIVE, repeat=Repeat.ALWAYS
+        msg_query.handle,
+        Scope.ADDRESS,
+        Permission.RECEIVE,
+        repeat=Repeat.ALWAYS,
+        effect=Effect.READ,
     ),
     (b"MSG", b"DELETE"): Command(
-        msg_delete.handle, Scope.ADDRESS_AND_ID, Permission.RECEIVE, error_fields={"deleted": False}
+        msg_delete.handle,
+        Scope.ADDRESS_AND_ID,
+        Permission.RECEIVE,
+        error_fields={"deleted": False},
+        effect=Effect.RECORDED,
     ),
     (b"MSG", b"CANCEL"): Command(
-        msg_cancel.handle, Scope.ADDRESS_AND_ID, Permission.SEND, repeat=Repeat.ALWAYS
+        msg_cancel.handle,
+        Scope.ADDRESS_AND_ID,
+        Permission.SEND,
+        repeat=Repeat.ALWAYS,
+        effect=Effect.RECORDED,
     ),
     (b"MSG", b"MOVE"): Command(
-        msg_move.handle, Scope.ADDRESS_AND_ID, Permission.SEND, repeat=Repeat.ALWAYS
+        msg_move.handle,
+        Scope.ADDRESS_AND_ID,
+        Permission.SEND,
+        repeat=Repeat.ALWAYS,
+        effect=Effect.RECORDED,
     ),
     (b"MSG", b"DELAYED"): Command(
-        msg_delayed.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS
+        msg_delayed.handle,
+        Scope.ADDRESS,
+        Permission.MANAGE,
+        repeat=Repeat.ALWAYS,
+        effect=Effect.READ,
     ),
     (b"TASK", b"GET"): Command(
         task_get.handle,
@@ -172,9 +213,14 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
         repeat=Repeat.ALWAYS,
         is_for_receivers=True,
         is_long_poll=True,
+        effect=Effect.COMMITTED,
     ),
     (b"TASK", b"CANCEL"): Command(
-        task_cancel.handle, Scope.ADDRESS_AND_ID, Permission.SEND, repeat=Repeat.ALWAYS
+        task_cancel.handle,
+        Scope.ADDRESS_AND_ID,
+        Permission.SEND,
+        repeat=Repeat.ALWAYS,
+        effect=Effect.RECORDED,
     ),
     (b"TASK", b"UPDATE"): Command(
         task_update.handle,
@@ -184,7 +230,11 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
         has_sends=True,
     ),
     (b"TASK", b"EMIT"): Command(
-        task_emit.handle, Scope.ADDRESS_AND_ID, Permission.RECEIVE, repeat=Repeat.ALWAYS
+        task_emit.handle,
+        Scope.ADDRESS_AND_ID,
+        Permission.RECEIVE,
+        repeat=Repeat.ALWAYS,
+        effect=Effect.COMMITTED,
     ),
     (b"TASK", b"HISTORY"): Command(
         task_history.handle, Scope.ADDRESS_AND_ID, Permission.RECEIVE, repeat=Repeat.WITH_ID
@@ -199,6 +249,7 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
         repeat=Repeat.ALWAYS,
         is_for_receivers=True,
         is_long_poll=True,
+        effect=Effect.COMMITTED,
     ),
     (b"TASK", b"SUBMIT"): Command(
         task_submit.handle,
@@ -213,6 +264,7 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
         Permission.SEND,
         repeat=Repeat.ALWAYS,
         is_for_receivers=True,
+        effect=Effect.READ,
     ),
     (b"TASK", b"ANSWER"): Command(
         task_answer.handle, Scope.ADDRESS_AND_ID, Permission.SEND, repeat=Repeat.WITH_ID
@@ -223,6 +275,7 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
         Permission.SEND,
         repeat=Repeat.ALWAYS,
         is_for_receivers=True,
+        effect=Effect.READ,
     ),
     (b"TASK", b"SIGNAL"): Command(
         task_signal.handle, Scope.ADDRESS_AND_ID, Permission.SEND, repeat=Repeat.WITH_ID
@@ -234,12 +287,17 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
         repeat=Repeat.ALWAYS,
         is_for_receivers=True,
         is_long_poll=True,
+        effect=Effect.READ,
     ),
     (b"TASK", b"RETRY"): Command(
         task_retry.handle, Scope.ADDRESS_AND_ID, Permission.SEND, repeat=Repeat.WITH_ID
     ),
     (b"TASK", b"RESUME"): Command(
-        task_resume.handle, Scope.ADDRESS_AND_ID, Permission.SEND, repeat=Repeat.ALWAYS
+        task_resume.handle,
+        Scope.ADDRESS_AND_ID,
+        Permission.SEND,
+        repeat=Repeat.ALWAYS,
+        effect=Effect.RECORDED,
     ),
     (b"TASK", b"CORRECT"): Command(
         task_correct.handle, Scope.ADDRESS_AND_ID, Permission.SEND, repeat=Repeat.WITH_ID
@@ -248,17 +306,33 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
         task_decide.handle, Scope.ADDRESS_AND_ID, Permission.MANAGE, repeat=Repeat.WITH_ID
     ),
     (b"TASK", b"MOVE"): Command(
-        task_move.handle, Scope.ADDRESS_AND_ID, Permission.SEND, repeat=Repeat.ALWAYS
+        task_move.handle,
+        Scope.ADDRESS_AND_ID,
+        Permission.SEND,
+        repeat=Repeat.ALWAYS,
+        effect=Effect.RECORDED,
     ),
     (b"TASK", b"LIST"): Command(
-        task_list.handle, Scope.ADDRESS, Permission.RECEIVE, repeat=Repeat.ALWAYS
+        task_list.handle,
+        Scope.ADDRESS,
+        Permission.RECEIVE,
+        repeat=Repeat.ALWAYS,
+        effect=Effect.READ,
     ),
     (b"TASK", b"COUNT"): Command(
-        task_count.handle, Scope.ADDRESS, Permission.RECEIVE, repeat=Repeat.ALWAYS
+        task_count.handle,
+        Scope.ADDRESS,
+        Permission.RECEIVE,
+        repeat=Repeat.ALWAYS,
+        effect=Effect.READ,
     ),
     # The handler also requires the grant for the chosen action.
     (b"TASK", b"BULK"): Command(
-        task_bulk.handle, Scope.ADDRESS, Permission.RECEIVE, repeat=Repeat.ALWAYS
+        task_bulk.handle,
+        Scope.ADDRESS,
+        Permission.RECEIVE,
+        repeat=Repeat.ALWAYS,
+        effect=Effect.RECORDED,
     ),
     (b"TASK", b"FIND"): Command(
         task_find.handle,
@@ -266,6 +340,7 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
         Permission.RECEIVE,
         grant_object=b"$mailboxes",
         repeat=Repeat.ALWAYS,
+        effect=Effect.READ,
     ),
     (b"TASK", b"FLOWS"): Command(
         task_flows.handle,
@@ -273,6 +348,7 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
         Permission.RECEIVE,
         grant_object=b"$mailboxes",
         repeat=Repeat.ALWAYS,
+        effect=Effect.READ,
     ),
     (b"TASK", b"DELETE"): Command(
         task_delete.handle, Scope.ADDRESS_AND_ID, Permission.MANAGE, repeat=Repeat.WITH_ID
@@ -286,12 +362,19 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
         Permission.SEND,
         repeat=Repeat.ALWAYS,
         is_long_poll=True,
+        effect=Effect.READ,
     ),
     (b"TASKGROUP", b"CANCEL"): Command(
-        taskgroup_cancel.handle, Scope.ADDRESS_AND_ID, Permission.SEND, repeat=Repeat.ALWAYS
+        taskgroup_cancel.handle,
+        Scope.ADDRESS_AND_ID,
+        Permission.SEND,
+        repeat=Repeat.ALWAYS,
+        effect=Effect.RECORDED,
     ),
     # A client can end only the waits of its own connection, so it needs no grant.
-    (b"WAIT", b"END"): Command(wait_end.handle, Scope.ADDRESS, None, repeat=Repeat.ALWAYS),
+    (b"WAIT", b"END"): Command(
+        wait_end.handle, Scope.ADDRESS, None, repeat=Repeat.ALWAYS, effect=Effect.COMMITTED
+    ),
     (b"OBJECT", b"PUT"): Command(
         object_put.handle,
         Scope.ADDRESS,
@@ -300,13 +383,17 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
         is_for_receivers=True,
     ),
     # The random id of the object is the permission.
-    (b"OBJECT", b"GET"): Command(object_get.handle, Scope.ADDRESS, None, repeat=Repeat.ALWAYS),
+    (b"OBJECT", b"GET"): Command(
+        object_get.handle, Scope.ADDRESS, None, repeat=Repeat.ALWAYS, effect=Effect.READ
+    ),
     (b"AGENT", b"REGISTER"): Command(
         agent_register.handle,
         Scope.AGENT,
         Permission.MANAGE,
         grant_object=b"$agents",
         repeat=Repeat.ALWAYS,
+        effect=Effect.RECORDED,
+        reply_again=agent_register.reply_again,
     ),
     (b"AGENT", b"REPORT"): Command(
         agent_report.handle,
@@ -314,13 +401,18 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
         Permission.MANAGE,
         grant_object=b"$agents",
         repeat=Repeat.ALWAYS,
+        effect=Effect.RECORDED,
     ),
     # The leaders of the agents check the permission for each agent in the lease.
     (b"AGENT", b"KEEPALIVE"): Command(
         agent_keepalive.handle, Scope.BROKER, None, repeat=Repeat.ALWAYS
     ),
     (b"AGENT", b"UNREGISTER"): Command(
-        agent_unregister.handle, Scope.AGENT, Permission.MANAGE, grant_object=b"$agents"
+        agent_unregister.handle,
+        Scope.AGENT,
+        Permission.MANAGE,
+        grant_object=b"$agents",
+        effect=Effect.RECORDED,
     ),
     (b"AGENT", b"EXCLUDE"): Command(
         agent_exclude.handle,
@@ -328,6 +420,7 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
         Permission.MANAGE,
         grant_object=b"$agents",
         repeat=Repeat.ALWAYS,
+        effect=Effect.RECORDED,
     ),
     (b"AGENT", b"DISCOVER"): Command(
         agent_discover.handle,
@@ -336,6 +429,7 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
         grant_object=b"$agents",
         repeat=Repeat.ALWAYS,
         error_fields={"agents": [], "total": 0},
+        effect=Effect.READ,
     ),
     (b"AGENT", b"WATCH"): Command(
         agent_watch.handle,
@@ -344,9 +438,12 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
         grant_object=b"$agents",
         repeat=Repeat.ALWAYS,
         is_long_poll=True,
+        effect=Effect.READ,
     ),
     # The handler checks the grants, because they depend on the address that it finds.
-    (b"AGENT", b"RESOLVE"): Command(agent_resolve.handle, Scope.BROKER, None, repeat=Repeat.ALWAYS),
+    (b"AGENT", b"RESOLVE"): Command(
+        agent_resolve.handle, Scope.BROKER, None, repeat=Repeat.ALWAYS, effect=Effect.READ
+    ),
     (b"AGENT", b"ROUTE"): Command(
         agent_route.handle,
         Scope.BROKER,
@@ -357,9 +454,13 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
     (b"AGENT", b"SEND"): Command(
         agent_send.handle, Scope.BROKER, Permission.RECEIVE, grant_object=b"$agents"
     ),
-    (b"ACCESS", b"CHECK"): Command(access_check.handle, Scope.BROKER, None),
+    (b"ACCESS", b"CHECK"): Command(access_check.handle, Scope.BROKER, None, effect=Effect.READ),
     (b"ACCESS", b"GET"): Command(
-        access_get.handle, Scope.BROKER, Permission.MANAGE, grant_object=b"$access"
+        access_get.handle,
+        Scope.BROKER,
+        Permission.MANAGE,
+        grant_object=b"$access",
+        effect=Effect.READ,
     ),
     (b"ACCESS", b"SET"): Command(
         access_set.handle, Scope.BROKER, Permission.MANAGE, grant_object=b"$access"
@@ -377,6 +478,7 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
         Permission.RECEIVE,
         grant_object=b"$audit",
         repeat=Repeat.ALWAYS,
+        effect=Effect.READ,
     ),
     # Only the v1 dialect has the remaining commands.
     (b"MAILBOX", b"MSG"): Command(
@@ -392,9 +494,14 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
         Permission.RECEIVE,
         repeat=Repeat.ALWAYS,
         dialect=Dialect.V1,
+        effect=Effect.READ,
     ),
     (b"MAILBOX", b"DELETE"): Command(
-        mailbox_delete.handle, Scope.ADDRESS_AND_ID, Permission.RECEIVE, dialect=Dialect.V1
+        mailbox_delete.handle,
+        Scope.ADDRESS_AND_ID,
+        Permission.RECEIVE,
+        dialect=Dialect.V1,
+        effect=Effect.RECORDED,
     ),
 }
 

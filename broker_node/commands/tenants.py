@@ -10,9 +10,11 @@ grants keep tenants apart. An invalid body stays as it is, so that its handler r
 from __future__ import annotations
 
 import re
+from base64 import b32encode
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
+from hashlib import blake2b
 from typing import Any, Final
 
 import msgspec
@@ -26,12 +28,13 @@ from broker_node.registry.requests import URI_PREFIX, address_in_card
 from mq9.access.tenants import Names, inbox_prefix
 from mq9.errors import Mq9Error
 from mq9.json_depth import shallow
-from mq9.limits import AGENT_RECORD_BYTES_MAX, HEADERS_BYTES_MAX
+from mq9.limits import AGENT_RECORD_BYTES_MAX, GENERATED_ADDRESS_CHARS, HEADERS_BYTES_MAX
 from mq9.nats.frames import Publish
 from mq9.protocol.address import check_address, new_secret
-from mq9.protocol.headers import with_lines, with_values
+from mq9.protocol.headers import values, with_lines, with_values
 from mq9.protocol.message import Fetched
 from mq9.protocol.options import Trait, headers_with
+from mq9.protocol.request_ids import REQUEST_ID
 from mq9.protocol.requests import sends_decoder
 
 Fields = dict[str, Raw]  # A JSON object. Values that contain no address keep their bytes.
@@ -111,6 +114,8 @@ class Tenant:
             with suppress(msgspec.MsgspecError, UnicodeError):
                 fields = _objects.decode(shallow(payload.strip() or b"{}"))
                 new_values = translate(self, fields)
+                if translate is Tenant.in_create:
+                    new_values |= self._generated_name(fields, header)
                 changes = {name: value for name, value in new_values.items() if value}
                 if changes:
                     payload = _encode(fields | changes)
@@ -221,10 +226,18 @@ class Tenant:
         changes = self.in_addresses(fields) | {
             "agent": self.names.full(_text(fields, "agent").strip())
         }
-        if _texts.decode(fields.get("name", b"null")) is None:
-            # Without a name, the broker would choose an address outside the tenant.
-            return changes | {"name": self.prefix + new_secret().decode(), "private": True}
         return changes | {"name": self._address(_text(fields, "name"))}
+
+    def _generated_name(self, fields: Fields, header: bytes) -> dict[str, Any]:
+        """Name a new mailbox, for which the broker would choose an address outside the tenant.
+
+        The name derives from the request id, so that a repetition is the same request.
+        """
+        if _texts.decode(fields.get("name", b"null")) is not None:
+            return {}
+        seed = values(header, REQUEST_ID).get(REQUEST_ID.encode()) or new_secret()
+        name = b32encode(blake2b(seed).digest())[:GENERATED_ADDRESS_CHARS].lower()
+        return {"name": self.prefix + name.decode(), "private": True}
 
     def in_agent(self, fields: Fields) -> dict[str, Any]:
         mailbox = _text(fields, "mailbox").strip() or self._mailbox_in_card(_encode(fields))
@@ -299,13 +312,13 @@ class _TenantRequest(Request):
 
     __slots__ = ("names",)
 
-    def respond(self, payload: bytes, header: bytes = b"") -> None:
+    def send_reply(self, payload: bytes, header: bytes) -> None:
         # JSON can spell the field `having` with escapes, so any backslash counts as that field.
         is_list = self.command.name == "MAILBOX.LS"
         if is_list and b"having" not in self.payload and b"\\" not in self.payload:
-            super().respond(self._short_list(payload), header)
+            super().send_reply(self._short_list(payload), header)
         else:
-            super().respond(bytes(self._shown(Raw(payload), _SHOWN)), header)
+            super().send_reply(bytes(self._shown(Raw(payload), _SHOWN)), header)
 
     def _short_list(self, payload: bytes) -> bytes:
         """Shorten the addresses in a list of mailboxes, without parsing it.
@@ -360,11 +373,11 @@ class _Download(Request):
 
     __slots__ = ("names",)
 
-    def respond(self, payload: bytes, header: bytes = b"") -> None:
+    def send_reply(self, payload: bytes, header: bytes) -> None:
         start, prefix = b"$mq9.AI.OBJECT.GET.", self.prefix.encode()
         has_prefix_twice = self.subject.startswith(start + 2 * prefix)
         if not (has_prefix_twice and _is_not_found(payload)):
-            super().respond(payload, header)
+            super().send_reply(payload, header)
             return
         self.end()
         route = self.broker.route(start + self.subject.removeprefix(start + prefix))

@@ -50,6 +50,7 @@ from broker_node.commands.quarantine import admit_or_hold, admit_then
 from broker_node.commands.request import Broker as CommandHost
 from broker_node.commands.request import (
     Command,
+    Effect,
     Permission,
     Repeat,
     Request,
@@ -137,7 +138,7 @@ from broker_node.mailbox.writing.admission import (
 )
 from broker_node.mailbox.writing.dead_letters import MOVES
 from broker_node.mailbox.writing.screening import find as find_in_offers
-from broker_node.mailbox.writing.sends import AtomicSends, ReplyDone
+from broker_node.mailbox.writing.sends import AtomicSends
 from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
 from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter, stage_plain
 from broker_node.monitor.pages import Page, Query, Server
@@ -253,6 +254,7 @@ __all__ = [  # noqa: RUF022  # by topic
     "NO_SLOT",
     "Permission",
     "Repeat",
+    "Effect",
     "Request",
     "Route",
     "Scope",
@@ -402,7 +404,6 @@ __all__ = [  # noqa: RUF022  # by topic
     "Obstacle",
     "Progress",
     "HIDDEN_PREFIX",
-    "ReplyDone",
     "AtomicSends",
     "SlotAudit",
     "StorageBackend",

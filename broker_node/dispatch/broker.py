@@ -45,6 +45,7 @@ from broker_node.access.guards import Guards
 from broker_node.access.model_queue import ModelQueue
 from broker_node.base import observers
 from broker_node.base.counters import Counters
+from broker_node.base.holdings import holds
 from broker_node.base.intake import Intake
 from broker_node.base.loop_hooks import Cancellable, LoopHooks
 from broker_node.base.memory import available_bytes
@@ -58,8 +59,9 @@ from broker_node.commands.content import count_clean
 from broker_node.commands.gate import authorize, remember_sends
 from broker_node.commands.handlers import msg_send
 from broker_node.commands.names import release_unused_names
-from broker_node.commands.rejections import count_same_rejections
-from broker_node.commands.request import Permission, Request, RequestBurst, Route, Scope
+from broker_node.commands.rejections import count_same_rejections, is_refusal, reject_together
+from broker_node.commands.request import Effect, Permission, Request, RequestBurst, Route, Scope
+from broker_node.commands.request_ids import run_once
 from broker_node.commands.routing.judge import Judge
 from broker_node.commands.routing.scout import RegistryScout
 from broker_node.commands.table import COMMANDS, Commands, resolve
@@ -121,6 +123,7 @@ _subject_of: Final = attrgetter("subject")
 _ROUTES_MAX: Final = internal_bound("dispatch.broker.routes", 65_536)
 # Each request tests its scope, and a global is faster to look up than a member of an enum.
 _ADDRESS_AND_ID, _BROKER = Scope.ADDRESS_AND_ID, Scope.BROKER
+_READ, _COMMITTED, _RECORDED = Effect.READ, Effect.COMMITTED, Effect.RECORDED
 _NO_SLOT: Final = -1  # for a burst whose messages belong to different slots
 
 
@@ -173,6 +176,7 @@ def open_disk_store(settings: Settings) -> LmdbStore:
     return store
 
 
+@holds(for_requests="held_bytes")
 class Broker:
     """The core of one broker process. Everything runs on the thread of the event loop.
 
@@ -213,6 +217,7 @@ class Broker:
         # The state of this class itself.
         self.run_id = token_hex(8)  # differs between brokers, and between the starts of one
         self.is_closed = False
+        self.held_bytes = 0  # of the requests whose replies wait for the changes of other requests
         self.routes: dict[bytes, Route] = {}  # by subject: the cache of `route`
         self._last_rejection: _Rejection | None = None  # for `_reject_repeats`
         self._tick_timer: Cancellable | None = None
@@ -552,21 +557,13 @@ class Broker:
             return 0  # The rejection belongs to another request.
 
         route = self.route(first.subject)
-        _, partition = self.cluster.find_partition(route.argument)
+        slot, partition = self.cluster.find_partition(route.argument)
         if partition is None:
             return 0
         count = count_same_rejections(partition, client, route, burst, failure)
-        repeats = burst[1 : 1 + count]
-        if repeats and self.audit is None:
-            shared_reply = Request(self, client, route, b"", b"", b"").error_reply(failure)
-            client.reply_to_sends(repeats, shared_reply)
-        else:
-            # The audit log needs a request for each message.
-            for message in repeats:
-                request = Request(
-                    self, client, route, message.reply, message.header, message.payload
-                )
-                request.reply_error(failure)
+        if count:
+            requests = msg_send.SendBurst(self, client, route, slot, 0.0)
+            reject_together(requests, partition, burst[1 : 1 + count], failure)
         self.counters.commands += count
         self.counters.refused += count
         return count
@@ -666,15 +663,24 @@ class Broker:
         try:
             if not request.is_authorized:
                 raise RuntimeError("a request has not passed the gate")
-            if request.command.scope is not _BROKER:
+            command = request.command
+            effect = command.effect
+            if command.scope is not _BROKER:
+                request.is_read = False  # It may have run before, and may now be forwarded.
+                if request.execution is not None:
+                    request.end_execution()
                 partition = self.cluster.only_partition or self.cluster.locate(request)
                 if partition is None:
                     return  # The cluster forwards the request, or keeps it until there is a leader.
                 request.partition = partition
+                request.is_read = effect is not _COMMITTED
+            handler = run_once if effect is _RECORDED else command.handler
             if self.audit is None:
-                request.command.handler(request)
+                handler(request)
             else:
-                self._run_audited(request)
+                self._run_audited(request, handler)
+            if effect is not _READ:
+                request.is_read = False  # A later reply follows the commit of its change.
         except Mq9Error as failure:
             self.on_failure(request, failure)
         except Exception:  # a bug in one command must end neither its connection nor the event loop
@@ -683,14 +689,14 @@ class Broker:
             self.counters.errors += 1
             self.on_failure(request, error("INTERNAL"))
 
-    def _run_audited(self, request: Request) -> None:
+    def _run_audited(self, request: Request, handler: Callable[[Request], None]) -> None:
         """Run the handler, so that its changes and its audit event are in the same commit."""
         request.event = request.event or request.new_event()
         audit_log = None if request.command.scope is Scope.BROKER else request.partition.audit
         if audit_log is None:
-            request.command.handler(request)
+            handler(request)
         else:
-            audit_log.run(request, request.command.handler, request)
+            audit_log.run(request, handler, request)
 
     def on_failure(self, request: Request, failure: Mq9Error) -> None:
         """Handle the error of a request: remove its cause and retry, or else reject it.
@@ -702,6 +708,8 @@ class Broker:
         - MAILBOX_NOT_FOUND for the mailbox of an agent, which `create_missing` creates.
         - An error because the slot has moved. The request follows it: see `_reject`.
         """
+        request.is_read = False
+        request.end_execution()
         if isinstance(failure, NotLoaded):
 
             def on_loaded(load_failure: Mq9Error | None) -> None:
@@ -736,7 +744,10 @@ class Broker:
         self.counters.refused += 1
         # The traceback is dropped, because its frames would keep the client in memory.
         self._last_rejection = request.subject, request.reply_to, failure.with_traceback(None)
-        request.reply_error(failure)
+        if is_refusal(failure) and hasattr(request, "partition"):
+            request.after_read(0, request.reply_error, failure)
+        else:
+            request.reply_error(failure)
 
     # --- Clients ----------------------------------------------------------------------------------
 
@@ -790,13 +801,13 @@ class Broker:
 
     def _load_bytes(self) -> float:
         """Return the size of the work in progress, or infinity if the intake must stop."""
-        in_extensions = 0
+        waiting = self.held_bytes
         for waiting_bytes in self.extensions.waiting_bytes:
-            in_extensions += waiting_bytes()
+            waiting += waiting_bytes()
         cluster = self.cluster
-        if cluster.staged_bytes + in_extensions > STAGED_BYTES_MAX:
+        if cluster.staged_bytes + waiting > STAGED_BYTES_MAX:
             return math.inf
-        return cluster.load_bytes + in_extensions
+        return cluster.load_bytes + waiting
 
     # --- Start, periodic work and shutdown --------------------------------------------------------
 

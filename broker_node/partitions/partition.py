@@ -41,6 +41,7 @@ from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.reading.hand_over import HandOver
 from broker_node.mailbox.reading.reader import MessageReader
+from broker_node.mailbox.recorded_replies import RecordedReplies
 from broker_node.mailbox.reports.description import describe, describing_rows, summarize
 from broker_node.mailbox.reports.listing import Page
 from broker_node.mailbox.reports.waiting import Obstacle
@@ -184,6 +185,7 @@ class Partition:
             self.writer, self.delay_queue, self._owner, self.on_task_received, self.on_note
         )
         self._id_mover = IdMover(self.mailboxes)
+        self.replies = RecordedReplies(self.mailboxes)
 
         # mailbox/tasks/ and mailbox/context/, and the changes that can concern a task.
         self.pins = Pins(self.writer, self.transfers)

@@ -427,8 +427,8 @@ class Registry:
 
     # --- Commands ---------------------------------------------------------------------------------
 
-    def register(self, payload: bytes, done: OnRegistered, client: Registrant = NOBODY) -> None:
-        """Add or replace an agent. Raises if the request is wrong; later errors go to `done`."""
+    def register(self, payload: bytes, done: OnRegistered, client: Registrant = NOBODY) -> str:
+        """Add or replace an agent, and return its address. Errors of the commit go to `done`."""
         body = parse_agent(payload, names=client.names)
         if has_excess_skill_texts(body.fields):
             log.warning(
@@ -489,6 +489,7 @@ class Registry:
             self._settle(change)
         else:
             self._settle_then(change, lambda failure: done(failure, registration.mailbox))
+        return registration.mailbox
 
     def _stage(
         self,

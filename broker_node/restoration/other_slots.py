@@ -155,7 +155,7 @@ class _NewKeys:
         time_ms, kind, target = unpack_expiry_key(key)
         if not is_of_slot(target):
             target = self._with_new_id(target)
-        if kind in (ExpiryKind.PIN, ExpiryKind.FORMER_SETTINGS):
+        if kind in (ExpiryKind.PIN, ExpiryKind.FORMER_SETTINGS, ExpiryKind.REPLY):
             target = _of_pin(target)
         if kind == ExpiryKind.MAILBOX:
             target = target[:8] + mailbox_key(target[10:])

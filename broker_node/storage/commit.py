@@ -75,6 +75,16 @@ class Commit(Protocol):
     def then(self, done: Callable[..., None], *args: Any) -> None:
         """Run `done(error_or_None, *args)` once everything staged so far is durable, or failed."""
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether everything that has been staged is committed, so that no failure can undo it."""
+
+    def when_settled(self, done: Callable[..., None], *args: Any) -> None:
+        """Like `then`, for a reader, if not `is_settled`.
+
+        It causes no commit of its own. It seals no batch, so it is safe in the middle of a change.
+        """
+
     def atomic(self) -> AbstractContextManager[None]:
         """Return a context in which all staged rows are one change, of any size. It can nest."""
 
@@ -249,6 +259,7 @@ class GroupCommit:
         self._is_auto = mode == "auto"
         self._waiting: list[Completion] = []  # the completions of the open batch
         self._queue: deque[_SealedBatch] = deque()  # oldest first
+        self._last_queued: list[Completion] = []  # of the newest batch in `_queued_bytes`
         self._queued_bytes = 0  # of the queue and of the running commit
         self._seal_above_bytes = _IDLE
         self.atomic_blocks = 0  # how many are open
@@ -281,6 +292,20 @@ class GroupCommit:
     def staged_bytes(self) -> int:
         """Bytes that are not durable yet. Above STAGED_BYTES_MAX, senders should not be read."""
         return self._queued_bytes + self.batch.bytes_staged
+
+    @property
+    def is_settled(self) -> bool:
+        """See `Commit.is_settled`. Some rows are staged only at the end, so a completion counts."""
+        return not (self._waiting or self._queued_bytes or self.batch.bytes_staged)
+
+    def when_settled(self, done: Callable[..., None], *args: Any) -> None:
+        """See `Commit.when_settled`."""
+        if self._queued_bytes and not (self._waiting or self.batch.bytes_staged):
+            self._last_queued.append((done, args))
+        elif self._seal_above_bytes == _IDLE:
+            self.then(done, *args)
+        else:
+            self._waiting.append((done, args))
 
     def atomic(self) -> AbstractContextManager[None]:
         """See `Commit.atomic`. No commit starts in the block, as nothing else runs on the loop."""
@@ -329,6 +354,7 @@ class GroupCommit:
 
     def _queue_batch(self) -> None:
         self._queue.append(_SealedBatch(self.batch, self._waiting))
+        self._last_queued = self._waiting
         self._queued_bytes += self.batch.bytes_staged
         self.batch = Batch()
         self._waiting = []
@@ -398,6 +424,8 @@ class GroupCommit:
         """
         batch = sealed.batch
         self._queued_bytes -= batch.bytes_staged
+        if sealed.waiting is self._last_queued:
+            self._last_queued = []
         # Read the times before the next commit starts, because the writer thread overwrites them.
         sync_s, commit_s = self._store.sync_s, self._commit_s
         # A quick commit without rows is an idle tick, and explains no delay.
@@ -466,6 +494,7 @@ class GroupCommit:
         self._queue_batch()
         later = list(self._queue)
         self._queue.clear()
+        self._last_queued = []
         self._queued_bytes = 0
         self._reset_memory(failure)
         complete(waiting, failure)

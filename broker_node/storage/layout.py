@@ -125,6 +125,7 @@ class ExpiryKind(IntEnum):
     IDENTITY = 18  # the STEP key
     SWEEP = 19  # the STEP key
     FORMER_SETTINGS = 22  # the STEP key
+    REPLY = 23  # the STEP key
 
 
 class TaskRow(IntEnum):
@@ -177,6 +178,7 @@ class StepRow(IntEnum):
     HELD = 15  # see mailbox/reading/held_places.py
     OPEN_TURNS = 20  # see mailbox/tasks/turn_queue.py
     FORMER_SETTINGS = 22  # of a slot, like PIN: see mailbox/former_settings.py
+    REPLY = 23  # of a slot too: see mailbox/recorded_replies.py
 
 
 class Direction(IntEnum):

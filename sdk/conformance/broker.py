@@ -34,6 +34,7 @@ class ScriptedBroker:
         self.requests: list[dict[str, Any]] = []
         self.received = asyncio.Event()
         self.ids: list[str] = []  # the idempotency keys of the requests
+        self.request_ids: list[str] = []  # of each request; empty if it has none
         self.reply_subjects: list[str] = []  # of the requests
         # the subject and the payload of each WAIT.END
         self.ended_waits: asyncio.Queue[tuple[str, str]] = asyncio.Queue()
@@ -49,6 +50,7 @@ class ScriptedBroker:
             )
             return
         headers = dict(msg.headers or {})
+        self.request_ids.append(headers.pop("mq9-request-id", ""))
         if "mq9-msg-id" in headers:
             self.ids.append(headers["mq9-msg-id"])
             if GENERATED_ID.fullmatch(headers["mq9-msg-id"]):

@@ -185,8 +185,7 @@ async def test_lost_responses(proxy: Proxy, behind: Any, client: Any) -> None:
     receipt = await sending
     assert (receipt.msg_id, receipt.duplicate) == (2, True)
     await deleting
-    async with failure("AlreadyExists", "may have created the mailbox"):
-        await creating
+    assert (await creating).is_new
     async with failure("NotFound"):
         await behind.delete(box, first)
     await client.mailbox_remove(f"lost.create.{client.driver.language}")

@@ -15,6 +15,7 @@ from tests.mailbox.tasks.conftest import desk  # noqa: F401  # a fixture
 from tests.mailbox.tasks.journals import REFUND, cleanup_of
 from tests.mailbox.tasks.task_mailboxes import TaskMailboxes
 from tests.support.later import BrokersWithUsers
+from tests.support.stored_keys import data_keys
 
 # ruff: noqa: F811  # the tests use the fixture
 
@@ -165,4 +166,4 @@ def test_cluster_stores_nothing_that_an_older_broker_misreads() -> None:
             older.call("EMIT", run, "boss", fence=run["fence"], number=2, parts=[], first=2),
         ]
         assert {each["code"] for each in replies} == {"UNAVAILABLE"}
-        assert not older.host.broker.store.keys(Table.STEP, b"", b"\xff" * 9, 1)
+        assert not data_keys(older.host.broker.store, Table.STEP)

@@ -147,26 +147,24 @@ async def test_delete_succeeds_if_a_lost_attempt_deleted_the_message(
             pass
         proxy.lose_replies = False
         proxy.cut()
-        await deleting  # the second attempt gets "message not found", which means success
+        await deleting
         with pytest.raises(mq9.NotFound):
             await client.delete(mailbox, msg_id)
         await client.mailbox_remove(mailbox)
 
 
-async def test_create_notes_that_a_lost_attempt_may_have_succeeded(
+async def test_create_gets_the_reply_that_was_lost(
     shared_server: ServerProcess,
 ) -> None:
-    """The client cannot know who created the mailbox.
-    If it reported success, the mailbox could get two owners."""
     async with _through_proxy(shared_server.port) as (proxy, client, observer):
         proxy.lose_replies = True
         making = asyncio.create_task(client.mailbox_create("client.lost.create"))
         await _exists(observer, "client.lost.create")
         proxy.lose_replies = False
         proxy.cut()
-        with pytest.raises(mq9.AlreadyExists) as caught:
-            await making
-        assert "may have created the mailbox" in caught.value.__notes__[0]
+        assert (await making).is_new
+        with pytest.raises(mq9.AlreadyExists):
+            await client.mailbox_create("client.lost.create")
         await client.mailbox_remove("client.lost.create")
 
 

@@ -18,6 +18,7 @@ from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
 from tests.cluster.in_process_steps import fetch
 from tests.cluster.shard_layouts import ALL, HALVES, SINGLE
 from tests.mailbox.writing.large_files import File
+from tests.support.stored_keys import data_keys
 
 BOXES = [f"box{number}" for number in range(8)]
 
@@ -89,7 +90,7 @@ def test_rows_are_in_their_slots_and_expire(
         Table.OBJECT,
         Table.TRASH,
     ):
-        assert not keys(cluster, table)
+        assert not data_keys(cluster.store, table)
     assert counted(cluster, "a") == counted(cluster, "b") == (0, 0)
 
 

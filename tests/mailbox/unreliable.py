@@ -11,6 +11,7 @@ from broker_node.storage.memory_store import MemoryStore
 from mq9.errors import error
 from mq9.testing.broker import InProcessBroker
 from tests.cluster.several_brokers import SeveralBrokers
+from tests.support.stored_keys import data_keys
 
 
 class Disk(MemoryStore):
@@ -63,4 +64,4 @@ UnreliableSystem = OneBroker | Cluster
 
 def rows(world: UnreliableSystem, *tables: Table) -> int:
     """How many rows these tables have."""
-    return sum(len(world.store.keys(table, b"", b"\xff" * 64, 1 << 30)) for table in tables)
+    return sum(len(data_keys(world.store, table)) for table in tables)

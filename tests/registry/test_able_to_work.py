@@ -9,6 +9,7 @@ from mq9.features import REROUTING
 from mq9.limits import AGENT_GONE_S, AGENT_RECONNECT_S
 from mq9.testing.broker import InProcessClient, header_block
 from tests.registry.brokers_with_registry import BrokersWithRegistry, Reply, open_site
+from tests.support.stored_keys import data_keys
 from tests.support.tenants import enter, tenant_lines
 
 LEASE = "a" * 16
@@ -235,4 +236,4 @@ def test_former_settings_need_an_agent_of_that_time(site: BrokersWithRegistry) -
     site.register("ada")
     assert settings_of(site) == (0, "")
     site.advance(2)
-    assert not site.host.broker.store.keys(Table.STEP, b"", b"\xff", 10)
+    assert not data_keys(site.host.broker.store, Table.STEP)

@@ -69,6 +69,21 @@ class ShardCommit:
             leader.host.schedule_seal(leader)
 
     @property
+    def is_settled(self) -> bool:
+        """See `Commit.is_settled`. After the end, the next leader decides what is committed."""
+        is_staging = self._waiting or self.batch.bytes_staged
+        return not (is_staging or self._leader.pending or self.is_ended)
+
+    def when_settled(self, done: Callable[..., None], *args: Any) -> None:
+        """See `Commit.when_settled`."""
+        if self._is_scheduled:
+            self._waiting.append((done, args))
+        elif self.batch.bytes_staged or self.is_ended:
+            self.then(done, *args)
+        else:
+            self._leader.pending[-1].waiting.append((done, args))
+
+    @property
     def is_idle(self) -> bool:
         """Whether nothing waits for the next entry."""
         return not self._waiting

@@ -31,10 +31,10 @@ from broker_node.clients.session_state import state_of
 from broker_node.clients.socket_passing import SocketPasser, UnixSockets
 from broker_node.clients.tally import ROUND, RequestTally
 from broker_node.cluster.routing.mailbox_router import MailboxRouter
-from broker_node.cluster.routing.request_slots import slot_of_mailbox
 from broker_node.cluster.view import ClusterView
 from broker_node.commands.forwardable import InternalRequest
 from broker_node.commands.request import Request, Scope, address_in
+from broker_node.commands.request_slots import slot_of_mailbox
 from mq9.errors import Mq9Error
 from mq9.features import CONNECTION_MOVES
 from mq9.json_depth import shallow

@@ -45,14 +45,15 @@ from broker_node.cluster.routing.remote_requests import (
     RemoteRequestHandler,
     client_error,
 )
-from broker_node.cluster.routing.request_slots import slot_for, slot_of_mailbox
 from broker_node.cluster.routing.watched_agents import AGENTS_CHANGED, READ_AGENTS, WatchedAgents
 from broker_node.cluster.view import ClusterView, PeerLink
 from broker_node.commands.all_brokers import Agents, OnUses, Uses
 from broker_node.commands.forwardable import Forwardable, InternalRequest
 from broker_node.commands.handlers.msg_send import MixedSendBurst, SendBurst
 from broker_node.commands.names import LOOK_UP, uses_of
-from broker_node.commands.request import Request, Scope
+from broker_node.commands.request import Effect, Request, Scope
+from broker_node.commands.request_ids import identify
+from broker_node.commands.request_slots import slot_for, slot_of_mailbox
 from broker_node.commands.routing.in_flight import RoutedInFlight
 from broker_node.mailbox.context import context, entries
 from broker_node.mailbox.reports.flows import READ_FLOWS, FlowReport, OnFlows, total_flows
@@ -75,6 +76,7 @@ if TYPE_CHECKING:
     from broker_node.dispatch.broker import Broker
 
 
+_RECORDED: Final = Effect.RECORDED  # Reading a member of an enum is slow.
 OLD_DEAD_LETTER: Final = b"$mq9.IN.DEAD.LETTER"  # from a broker of feature level 1
 
 # Stores a new access document in the meta service, see `Cluster.change_access`.
@@ -209,6 +211,8 @@ class MailboxRouter:
         if request.client.id not in self.holders.clients and not request.is_remote:
             self.holders.on_local_client(request.client)
         if request.slot < 0:  # The slot has not been computed yet.
+            if request.command.effect is _RECORDED:
+                identify(request)
             request.slot = slot_for(request, self._view.slots)
             if request.command.scope is Scope.AGENT:
                 self.departures.on_agent_request(request)

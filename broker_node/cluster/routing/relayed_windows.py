@@ -215,12 +215,12 @@ class RelayedWindow(Request):
         body.pop("force_deliver", None)
         self.payload, self._has_begun = msgspec.json.encode(body), True
 
-    def respond(self, payload: bytes, header: bytes = b"") -> None:
+    def send_reply(self, payload: bytes, header: bytes) -> None:
         """Continue the window if only one part of it has ended, or pass its last reply on."""
         if header.startswith(b"NATS/1.0 204") and header != END:
             self._continue(self)
         else:
-            super().respond(payload, header)
+            super().send_reply(payload, header)
 
     def on_ended_elsewhere(self, result: bytes) -> None:
         """Tell the client that the window has ended: it has no timeout, and would wait for ever."""

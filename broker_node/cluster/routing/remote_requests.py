@@ -47,6 +47,7 @@ from broker_node.cluster.routing.envelopes import (
 from broker_node.cluster.view import ClusterView, PeerLink
 from broker_node.commands.forwardable import NO_SLOT, InternalRequest, NullClient
 from broker_node.commands.handlers.msg_send import SendBurst
+from broker_node.commands.rejections import is_refusal
 from broker_node.commands.request import Request, id_owner
 from broker_node.commands.table import COMMANDS
 from broker_node.commands.windows import acknowledge
@@ -77,9 +78,10 @@ _ACKS_WAIT_S: Final = 0.05
 FIRST_REMOTE_ID: Final = 1 << 48
 remote_ids = count(FIRST_REMOTE_ID)
 
+_OnReply = Callable[[Mq9Error | None, bytes], None]
 # The handler of a request between brokers. It gets the slot, the payload and a function for the
 # reply, and may raise an Mq9Error instead of calling that function.
-InternalHandler = Callable[[int, bytes, Callable[[Mq9Error | None, bytes], None]], None]
+InternalHandler = Callable[[int, bytes, _OnReply], None]
 # The link, the number and the slot of each request that has ended without a reply.
 _Dropped = deque[tuple[PeerLink, int, int]]
 
@@ -153,7 +155,7 @@ class RemoteRequest(Request):
         # `client.account` may already be that of a later request.
         return self._account
 
-    def respond(self, payload: bytes, header: bytes = b"") -> None:
+    def send_reply(self, payload: bytes, header: bytes) -> None:
         """Send the reply to the broker of the client, which passes it on."""
         if self.arrival_s < self.broker.latency.slow_before_s:
             self.report_slow()
@@ -564,17 +566,30 @@ class RemoteRequestHandler:
                 reply.header, reply.payload = failure.code.encode(), failure.text.encode()
             link.send_row("replies", reply, reply.size)
 
+        self._call(handler, forward.slot, forward.payload, on_done)
+
+    def _call(self, handler: InternalHandler, slot: int, payload: bytes, done: _OnReply) -> None:
+        """Run an internal handler. Its refusal is a read, because it may reach a client."""
+        partition = self._partitions.get(slot)
+
+        def on_done(failure: Mq9Error | None, reply: bytes) -> None:
+            is_read = failure is not None and is_refusal(failure)
+            if is_read and partition is not None and not partition.durable.commit.is_settled:
+                partition.durable.commit.when_settled(lambda undone: done(undone or failure, reply))
+            else:
+                done(failure, reply)
+
         try:
-            handler(forward.slot, forward.payload, on_done)
+            handler(slot, payload, on_done)
         except Mq9Error as failure:
-            on_done(failure, b"")
+            shown = (
+                failure if slot == NO_SLOT else client_error(self._partitions.get(slot), failure)
+            )
+            on_done(shown, b"")
 
     def run_local(self, request: InternalRequest) -> None:
         """Run a request of this broker to itself, because it serves the slot."""
-        try:
-            self._internal[request.subject](request.slot, request.payload, request.done)
-        except Mq9Error as failure:
-            request.done(client_error(self._partitions.get(request.slot), failure), b"")
+        self._call(self._internal[request.subject], request.slot, request.payload, request.done)
 
     def on_gone(self, link: PeerLink, gone: Iterable[peer.ClientGone]) -> None:
         """Release remote clients whose connections have closed, after their last requests."""

@@ -52,18 +52,17 @@ def handle(request: Request) -> None:
     new = (
         None if kind == _NONE else Exclusion(body.name, kind, user, request.account.name, successor)
     )
+    reply = success(known=is_known) if successor else success()
 
     def on_stored(failure: Mq9Error | None) -> None:
-        if failure is None and successor:
-            request.respond(success(known=is_known))
-        else:
-            request.finish(failure)
+        request.finish(failure, reply)
         agent = registry.table.by_name.get(body.name)
         if failure is None and new is not None and agent is not None:
             with suppress(Mq9Error):  # The periodic checks of the tasks move them too.
                 evacuate(request.broker, agent.mailbox.encode(), agent.name)
 
     registry.exclude(body.name, new, on_stored)
+    request.record(reply)
 
 
 def _successor_in(request: Request, body: AgentBody) -> str:

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import Final
 
+import msgspec
+
 from broker_node.access.trust import Verification
 from broker_node.commands.cards import check_addresses, screened
 from broker_node.commands.names import release_if_unused
@@ -33,6 +35,14 @@ def handle(request: Request) -> None:
     payload = screened(request)
     if not _verify_and_register(request, payload, may_wait=True):
         _wait_for_keys(request, payload)
+
+
+def reply_again(request: Request, recorded: bytes) -> None:
+    """Reply to a repetition. Leases are in memory, so it gets the present instances and lease."""
+    body = parse_agent(request.payload, names=names_of(request))
+    instances = request.broker.registry.instances.summary(body)
+    lease = lease_fields(request, body, registrant_of(request))
+    request.respond(msgspec.json.encode(msgspec.json.decode(recorded) | instances | lease))
 
 
 def _presenter(request: Request) -> str:
@@ -134,21 +144,26 @@ def _register(request: Request, payload: bytes, body: AgentBody, result: Verific
         "signer": broker.access.trust.signer_of(result.proofs),
         "not_verified": result.problem,
     }
+    fields = {key: text for key, text in signature.items() if text}
 
     def on_registered(failure: Mq9Error | None, mailbox: str) -> None:
         if failure is None:
             broker.counters.agents_registered += 1
-        fields = {key: text for key, text in signature.items() if text}
         instances = broker.registry.instances.summary(body)
         lease = lease_fields(request, body, client)
         request.finish(failure, success(mailbox=mailbox, **(fields | instances), **lease))
+
+    def stage() -> None:
+        with request.partition.durable.commit.atomic():
+            mailbox = broker.agents.register(payload, on_registered, client)
+            request.record(success(mailbox=mailbox, **fields))
 
     def register(failure: Mq9Error | None) -> None:
         try:
             if failure is not None:
                 raise failure
             request.partition.check_open()
-            broker.agents.register(payload, on_registered, client)
+            stage()
         except Mq9Error as raised:
             request.fail(raised)
 
@@ -160,6 +175,6 @@ def _register(request: Request, payload: bytes, body: AgentBody, result: Verific
         raise request.partition.durable.refuse()
     hold, audit = broker.registry.obstacle(body, client), request.partition.audit
     if hold is None:
-        broker.agents.register(payload, on_registered, client)
+        stage()
     else:
         release_if_unused(broker, hold, register if audit is None else audit.bind(register))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from broker_node.commands.cards import check_addresses, screened
-from broker_node.commands.registrants import lease_fields, registrant_of
+from broker_node.commands.registrants import lease_fields, record_if_named, registrant_of
 from broker_node.commands.request import Request
 from broker_node.registry.requests import parse_agent
 from mq9.errors import Mq9Error
@@ -26,3 +26,4 @@ def handle(request: Request) -> None:
         request.finish(failure, success(**fields))
 
     request.broker.agents.report(screened(request, is_report=True), on_reported, client=client)
+    record_if_named(request)

@@ -127,7 +127,7 @@ class _RoutedSend(Request):
         else:
             self.broker.process(self)
 
-    def respond(self, payload: bytes, header: bytes = b"") -> None:
+    def send_reply(self, payload: bytes, header: bytes) -> None:
         self.end()
         reply = payload or self.error_reply(
             error("UNAVAILABLE", reason="it is not known whether the message was stored, retry")

@@ -23,3 +23,4 @@ def handle(request: Request) -> None:
     if request.event is not None:
         request.event.group = body.group_name
     partition.fetcher.leases.remove_group(mailbox, body.group_name, request.finish)
+    request.record()

@@ -94,13 +94,15 @@ def _create(
         assert mailbox is not None
         request.finish(failure, _reply(request, mailbox, token, is_new=is_new))
 
-    if mailbox is None:
-        account = request.account if partition.has_accounts() else NO_ACCOUNT
-        mailbox = partition.mailboxes.create(address, definition(), on_durable, account)
-    elif is_new:
-        partition.mailboxes.redefine(mailbox, definition(), on_durable)
-    else:
-        _open_existing(request, body, mailbox, on_durable)
+    with partition.durable.commit.atomic():
+        if mailbox is None:
+            account = request.account if partition.has_accounts() else NO_ACCOUNT
+            mailbox = partition.mailboxes.create(address, definition(), on_durable, account)
+        elif is_new:
+            partition.mailboxes.redefine(mailbox, definition(), on_durable)
+        else:
+            _open_existing(request, body, mailbox, on_durable)
+        request.record(_reply(request, mailbox, token, is_new=is_new), mailbox)
 
 
 def _check_owner(request: Request, address: bytes, present_hash: bytes, owner_hash: bytes) -> None:

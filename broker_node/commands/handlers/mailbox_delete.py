@@ -9,11 +9,13 @@ from mq9.errors import Mq9Error, NotFound
 
 def handle(request: Request) -> None:
     """Reply: `{"deleted": true}`, or false when the message does not exist."""
+    reply = b'{"deleted":true}'
 
     def on_deleted(failure: Mq9Error | None) -> None:
-        if failure is None or isinstance(failure, NotFound):
-            request.respond(b'{"deleted":%b}' % (b"true" if failure is None else b"false"))
+        if isinstance(failure, NotFound):
+            request.is_read = True
+            request.respond(b'{"deleted":false}')
         else:
-            request.fail(failure)
+            request.finish(failure, reply)
 
-    delete(request, on_deleted)
+    delete(request, reply, on_deleted)

@@ -51,25 +51,32 @@ def reply(request: Request, mailbox: Mailbox, lag_limit: int = 0) -> None:
     partition = request.partition
 
     def scan() -> Scan:
-        # Everybody knows the address of a public mailbox, so there only the token proves anything.
-        is_owner = bool(request.owner_hash) or not mailbox.definition.public
-        fields = describe(mailbox, partition.groups, partition.clock, for_owner=is_owner)
-        fields |= partition.fields_of(mailbox)
-        has_grant = request.owner_hash is None
-        may_see_users = is_owner or has_grant
-        if unused := _unused(mailbox, with_names=may_see_users):
-            fields["unused"] = unused
-        if may_see_users and (stopped := partition.mailboxes.stops.describe(mailbox.address)):
-            fields["stopped"] = stopped
-        address = request.address if mailbox.address == request.argument else mailbox.name
+        fields = description(request, mailbox)
         if lag_limit:
             fields["lag_limit"] = lag_limit
             for summary in fields["groups"]:
                 yield from _count_further(request, mailbox, summary, lag_limit)
-        request.respond(success(**{**fields, "mail_address": address}))
+        request.respond(success(**fields))
         yield describing_rows(mailbox)
 
     partition.run_scan(request, mailbox, scan())
+
+
+def description(request: Request, mailbox: Mailbox) -> dict[str, Any]:
+    """Return the fields of the mailbox that this client may see."""
+    partition = request.partition
+    # Everybody knows the address of a public mailbox, so there only the token proves anything.
+    is_owner = bool(request.owner_hash) or not mailbox.definition.public
+    fields = describe(mailbox, partition.groups, partition.clock, for_owner=is_owner)
+    fields |= partition.fields_of(mailbox)
+    has_grant = request.owner_hash is None
+    may_see_users = is_owner or has_grant
+    if unused := _unused(mailbox, with_names=may_see_users):
+        fields["unused"] = unused
+    if may_see_users and (stopped := partition.mailboxes.stops.describe(mailbox.address)):
+        fields["stopped"] = stopped
+    address = request.address if mailbox.address == request.argument else mailbox.name
+    return fields | {"mail_address": address}
 
 
 def _count_further(request: Request, mailbox: Mailbox, summary: dict[str, Any], limit: int) -> Scan:

@@ -50,6 +50,17 @@ class PurgeRequest(msgspec.Struct):
     after: str | None = None
 
 
+class _Removals:
+    """How many removals a request has staged, and the first failure of their commits."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.failure: Mq9Error | None = None
+
+    def on_committed(self, failure: Mq9Error | None) -> None:
+        self.failure = self.failure or failure
+
+
 class _Kind(NamedTuple):
     """Where the items of one kind are stored, and how to remove one.
 
@@ -195,7 +206,7 @@ def _purge_missing(request: Request, start: bytes, *, with_unreachable: bool) ->
     first, stop = prefix + max(start, b"\0"), prefix + bytes((TIERS,))
     keys = mailbox.backend.store.keys(Table.ARCHIVE, first, stop, 1)
     if not keys or mailbox.archive is None:
-        _reply(request, mailbox, [], b"")
+        _reply(request, mailbox, _Removals(), b"")
         return
     key, contents = keys[0], mailbox.archive.contents
     block = archiver.find_block(mailbox, key) or Block()
@@ -211,43 +222,44 @@ def _purge_missing(request: Request, start: bytes, *, with_unreachable: bool) ->
         yield NotLoaded(
             lambda done, account: contents.examine(key, block, partial(on_examined, done), account)
         )
-    results: list[Mq9Error | None] = []
+    removals = _Removals()
     _, tier, _ = unpack_message_key(key)
     for msg_id in lost_ids:
         yield _ROWS_PER_REMOVAL + len(lost_ids) // 10  # Each removal rewrites the ids of the block.
         mailbox = request.mailbox()
         if msg_id in (archiver.find_block(mailbox, key) or ()):
-            request.partition.deleter.delete_archived(mailbox, tier, msg_id, results.append)
+            request.partition.deleter.delete_archived(mailbox, tier, msg_id, removals.on_committed)
+            removals.count += 1
     if lost_ids:
         log.warning("%d messages of the missing object %s are purged", len(lost_ids), block.object)
         contents.missing.by_key.pop(key, None)
-    _reply(request, request.mailbox(), results, key.removeprefix(prefix) + b"\1")
+    _reply(request, request.mailbox(), removals, key.removeprefix(prefix) + b"\1")
 
 
 def _purge(request: Request, mailbox: Mailbox, kind: _Kind, start: bytes, user: str | None) -> Scan:
-    results: list[Mq9Error | None] = []  # Each removal adds the result of its commit.
+    removals = _Removals()
     for _ in range(_PAGE):
         yield _ROWS_PER_REMOVAL
         # Between two turns, the mailbox can be removed, or dropped from memory.
         mailbox = request.mailbox()
         try:
-            start = _purge_next(request.partition, mailbox, kind, start, user, results.append)
+            start = _purge_next(request.partition, mailbox, kind, start, user, removals)
         except NotLoaded as missing:
             yield missing
             continue
         if not start:
             break
-    _reply(request, mailbox, results, start)
+    _reply(request, mailbox, removals, start)
 
 
-def _reply(
-    request: Request, mailbox: Mailbox, results: list[Mq9Error | None], start: bytes
-) -> None:
+def _reply(request: Request, mailbox: Mailbox, removals: _Removals, start: bytes) -> None:
     """Reply when all removals are durable. The next request continues at `start`."""
+    reply = success(removed=removals.count, next=start.hex())
+    if removals.failure is None:
+        request.record(reply)
 
     def on_durable(failure: Mq9Error | None) -> None:
-        first_failure = next(filter(None, results), failure)
-        request.finish(first_failure, success(removed=len(results), next=start.hex()))
+        request.finish(removals.failure or failure, reply)
 
     mailbox.backend.commit.then(on_durable)
 
@@ -258,7 +270,7 @@ def _purge_next(
     kind: _Kind,
     start: bytes,
     user: str | None,
-    removed: Done,
+    removals: _Removals,
 ) -> bytes:
     """Examine the first item from `start` on. Returns the position after it; empty at the end."""
     key = next(_first_keys(mailbox, kind, start), None)
@@ -267,7 +279,8 @@ def _purge_next(
     position = key.removeprefix(pack_u64(mailbox.id))
     with mailbox.backend.commit.atomic():
         if kind.remove(partition, mailbox, position[kind.id_bytes], user):
-            mailbox.backend.commit.then(removed)
+            mailbox.backend.commit.then(removals.on_committed)
+            removals.count += 1
     return position[: kind.id_bytes.stop] + b"\1"  # This follows all rows with this id.
 
 

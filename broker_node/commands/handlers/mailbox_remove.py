@@ -17,6 +17,7 @@ from mq9.errors import error
 def handle(request: Request) -> None:
     """Reply: `{error:""}`, once the removal is durable."""
     request.partition.mailboxes.remove(find(request), request.finish)
+    request.record()
 
 
 def find(request: Request) -> Mailbox:

@@ -5,8 +5,10 @@ This command is not in the published protocol.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
 from broker_node.commands.delivery_options import with_options
@@ -15,8 +17,9 @@ from broker_node.commands.handlers.mailbox_create import check_retention, parse_
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Definition, Mailbox
 from broker_node.mailbox.tasks.keep_changes import begin_keep_change
-from mq9.errors import Mq9Error, error
+from mq9.errors import Mq9Error, NotFound, error
 from mq9.features import EVICTED_TASKS
+from mq9.protocol.replies import success
 from mq9.protocol.requests import UpdateRequest, decode, update_decoder
 
 # This `task_keep` restores the default. 0 changes nothing, as many clients send it for no value.
@@ -54,6 +57,17 @@ def handle(request: Request) -> None:
         partition.mailboxes.update(mailbox, definition, on_durable)
         if has_new_keep:
             begin_keep_change(mailbox, partition.clock.wall_ms())
+        if request.execution is not None:
+            # Recorded replies count for no quota, so they must not grow with the number of groups.
+            request.record(success(**mailbox_info.description(request, mailbox) | {"groups": []}))
+
+
+def reply_again(request: Request, recorded: bytes) -> None:
+    """Reply to a repetition with the first description, and with the present groups."""
+    fields = msgspec.json.decode(recorded)
+    with suppress(NotFound):
+        fields["groups"] = request.partition.groups.summaries(request.mailbox())
+    request.respond(msgspec.json.encode(fields))
 
 
 def _with_retention(request: Request, mailbox: Mailbox, body: UpdateRequest) -> Definition:

@@ -17,3 +17,4 @@ def handle(request: Request) -> None:
         partition.tasks.cancel_delayed(mailbox, task, request.finish)
     else:
         partition.delay_queue.cancel(mailbox, delay_id, request.finish)
+    request.record()

@@ -15,13 +15,14 @@ _DIGITS_MAX: Final = 19  # of an id below 2**63
 
 def handle(request: Request) -> None:
     """The body is ignored. Reply: `{error:"", deleted:true}`, once the deletion is durable."""
-    delete(request, partial(request.finish, reply=success(deleted=True)))
+    reply = success(deleted=True)
+    delete(request, reply, partial(request.finish, reply=reply))
 
 
-def delete(request: Request, done: Done) -> None:
+def delete(request: Request, reply: bytes, done: Done) -> None:
     """Delete the message that the subject names, once all earlier messages are visible.
 
-    Raises INVALID_REQUEST or MAILBOX_NOT_FOUND.
+    `reply` is recorded with the deletion. Raises INVALID_REQUEST or MAILBOX_NOT_FOUND.
     """
     address, _, last = request.argument.rpartition(b".")
     if not address or not last.isdigit() or len(last) > _DIGITS_MAX:
@@ -42,5 +43,6 @@ def delete(request: Request, done: Done) -> None:
         with mailbox.backend.commit.atomic():
             header = partition.deleter.delete(mailbox, int(last), done)
             partition.tasks.reviews.report_deletion(mailbox, header)
+            request.record(reply)
 
     partition.run_when_visible(mailbox, stage, fail)

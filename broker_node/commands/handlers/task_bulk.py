@@ -193,6 +193,10 @@ class _Batch:
             pause_ms=round(1000 * (cursor.done - done_before) / body.rate) if body.rate else 0,
             **more,
         )
+        if cursor.done > done_before and not any(self._commit_results):
+            self._request.record(reply)
+        else:
+            self._request.end_execution()
         self._request.mailbox().backend.commit.then(self._on_durable, reply)
 
     def _on_durable(self, failure: Mq9Error | None, reply: bytes) -> None:

@@ -20,3 +20,4 @@ def handle(request: Request) -> None:
     mailbox = request.mailbox()
     reason = screen_reason(request, mailbox, short_reason(body.reason or ""), [task])
     request.partition.tasks.cancel(mailbox, task, reason, request.finish)
+    request.record()

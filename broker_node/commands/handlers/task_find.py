@@ -148,6 +148,6 @@ class _ListRequest(Request):
             return
         self.broker.process(self)
 
-    def respond(self, payload: bytes, header: bytes = b"") -> None:
+    def send_reply(self, payload: bytes, header: bytes) -> None:
         self.end()
         self._done(payload)

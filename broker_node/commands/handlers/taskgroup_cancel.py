@@ -19,3 +19,4 @@ def handle(request: Request) -> None:
     request.partition.check_level(TASK_GROUPS, "task groups")
     reason = screen_reason(request, mailbox, short_reason(body.reason or ""))
     request.partition.tasks.groups.cancel(mailbox, group, reason, request.finish)
+    request.record()

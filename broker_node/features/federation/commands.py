@@ -64,6 +64,7 @@ SEND: Final = "MSG.SEND"
 # The only headers of other commands than SEND that cross a link.
 CALL_HEADERS: Final = (
     "mq9-msg-id", "mq9-type", "mq9-sealed", "mq9-object", "mq9-files", "mq9-part", "mq9-retry",
+    "mq9-request-id",
 )  # fmt: skip
 
 # The field of the body that the content policy reads.

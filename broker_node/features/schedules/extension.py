@@ -7,6 +7,7 @@ from typing import ClassVar, Final
 from broker_node.core import (
     Broker,
     Command,
+    Effect,
     Extension,
     KeyRules,
     Partition,
@@ -33,18 +34,36 @@ class ScheduleExtension(Extension):
 
     commands: ClassVar = {
         (b"SCHEDULE", b"SET"): Command(
-            schedule_set.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS
+            schedule_set.handle,
+            Scope.ADDRESS,
+            Permission.MANAGE,
+            repeat=Repeat.ALWAYS,
+            effect=Effect.RECORDED,
         ),
         (b"SCHEDULE", b"LIST"): Command(
-            schedule_list.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS
+            schedule_list.handle,
+            Scope.ADDRESS,
+            Permission.MANAGE,
+            repeat=Repeat.ALWAYS,
+            effect=Effect.READ,
         ),
         (b"SCHEDULE", b"PAUSE"): Command(
-            schedule_pause.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS
+            schedule_pause.handle,
+            Scope.ADDRESS,
+            Permission.MANAGE,
+            repeat=Repeat.ALWAYS,
+            effect=Effect.RECORDED,
         ),
         (b"SCHEDULE", b"REMOVE"): Command(
-            schedule_remove.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS
+            schedule_remove.handle,
+            Scope.ADDRESS,
+            Permission.MANAGE,
+            repeat=Repeat.ALWAYS,
+            effect=Effect.RECORDED,
         ),
-        (b"SCHEDULE", b"RUN"): Command(schedule_run.handle, Scope.ADDRESS, Permission.MANAGE),
+        (b"SCHEDULE", b"RUN"): Command(
+            schedule_run.handle, Scope.ADDRESS, Permission.MANAGE, effect=Effect.RECORDED
+        ),
     }
     counters: ClassVar = {
         "schedule_failures": "Scheduled runs that could not send their message.",

@@ -34,4 +34,5 @@ def handle(request: Request) -> None:
     if request.event is not None:
         request.event.detail += "; paused" if schedule.is_paused else "; resumed"
     reply = success(schedule=describe(name, schedule, request.partition.clock))
+    request.record(reply)
     mailbox.backend.commit.then(partial(request.finish, reply=reply))

@@ -13,3 +13,4 @@ def handle(request: Request) -> None:
     mailbox = find_mailbox(request)
     request.partition.parts[Schedules].remove(mailbox, name)
     mailbox.backend.commit.then(request.finish)
+    request.record()

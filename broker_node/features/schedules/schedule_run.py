@@ -7,7 +7,6 @@ from typing import Any
 from broker_node.core import GuardTicket, Request
 from broker_node.features.schedules.requests import find_mailbox, name_in_body
 from broker_node.features.schedules.schedules import Schedules
-from mq9.errors import Mq9Error
 from mq9.protocol.replies import success
 
 
@@ -17,15 +16,20 @@ def handle(request: Request) -> None:
     mailbox = find_mailbox(request)
     # A request that has waited for a guard comes here again, with the same ticket.
     request.guard_ticket = request.guard_ticket or GuardTicket()
-
-    def on_sent(failure: Mq9Error | None, fields: dict[str, Any]) -> None:
-        request.finish(failure, success(**fields | {"mail_address": mailbox.name}))
-
-    request.partition.parts[Schedules].run_now(
+    message = request.partition.parts[Schedules].message_for_now(
         mailbox,
         name,
         request.author,
-        on_sent,
         is_owner=bool(request.owner_hash),
         ticket=request.guard_ticket,
+    )
+
+    def reply_with(fields: dict[str, Any]) -> bytes:
+        return success(**fields | {"mail_address": mailbox.name})
+
+    request.partition.sends.send(
+        mailbox,
+        message,
+        lambda failure, fields: request.finish(failure, reply_with(fields)),
+        on_staged=lambda fields: request.record(reply_with(fields)),
     )

@@ -113,6 +113,7 @@ def handle(request: Request) -> None:
     reply = success(
         schedule=describe(name, schedule, clock), is_new=is_new, upcoming=_upcoming(schedule, clock)
     )
+    request.record(reply)
     mailbox.backend.commit.then(partial(request.finish, reply=reply))
 
 

@@ -29,10 +29,10 @@ from broker_node.core import (
     Mailbox,
     Mailboxes,
     MessageWriter,
+    NewMessage,
     Offer,
     Origin,
     PartitionPart,
-    ReplyDone,
     Scan,
     StorageBackend,
     Table,
@@ -246,23 +246,19 @@ class Schedules(PartitionPart):
         self.store.change(mailbox, name, self._find(mailbox, name), None)
         self._mailboxes.stops.forget(RUNS, mailbox.address, name.decode())
 
-    def run_now(
+    def message_for_now(
         self,
         mailbox: Mailbox,
         name: bytes,
         author: Author | None,
-        done: ReplyDone,
         *,
         is_owner: bool,
         ticket: GuardTicket,
-    ) -> None:
-        """Stage one more message, with the rights of the client that asks for it.
-
-        Raises an Mq9Error before any change.
-        """
+    ) -> NewMessage:
+        """Admit one more message, with the rights of the client that asks for it."""
         self._find(mailbox, name)
         message = replace(self.store.message(mailbox, name), author=author, is_owner=is_owner)
-        self._send(mailbox, name, message, self._clock.real_ms(), ticket, done)
+        return self._admit(mailbox, name, message, self._clock.real_ms(), ticket)
 
     def _find(self, mailbox: Mailbox, name: bytes) -> Schedule:
         schedule = self.store.find(mailbox, name)
@@ -609,22 +605,20 @@ class Schedules(PartitionPart):
             ):
                 raise error("FORBIDDEN", reason=stops.reason(RUNS, mailbox.address, name.decode()))
         results: list[Mq9Error | None] = []  # A rejection arrives at once.
-        self._send(
-            mailbox, name, message, due_ms, ticket, lambda failure, _: results.append(failure)
-        )
+        admitted = self._admit(mailbox, name, message, due_ms, ticket)
+        self._sends.send(mailbox, admitted, lambda failure, _: results.append(failure))
         if results and results[0] is not None:
             raise results[0]
 
-    def _send(
+    def _admit(
         self,
         mailbox: Mailbox,
         name: bytes,
         message: ScheduledMessage,
         due_ms: int,
         ticket: GuardTicket,
-        done: ReplyDone,
-    ) -> None:
-        """Admit the message, add the headers of its run, and stage it."""
+    ) -> NewMessage:
+        """Admit the message, and add the headers of its run."""
         header = message.header
         # Without a key, its runs would overlap.
         if mailbox.definition.hold_key and not value(header, "mq9-fair-key"):
@@ -645,7 +639,7 @@ class Schedules(PartitionPart):
             new.header,
             b"mq9-schedule: %b\r\nmq9-due: %d\r\nmq9-scheduled: true\r\n" % (name, due_ms),
         )
-        self._sends.send(mailbox, replace(new, header=header), done)
+        return replace(new, header=header)
 
     def _resume(self, address: bytes, name: bytes) -> None:
         """End a schedule's pause before its next attempt, as its author has the rights again."""

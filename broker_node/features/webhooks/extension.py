@@ -4,7 +4,16 @@ from __future__ import annotations
 
 from typing import ClassVar, Final
 
-from broker_node.core import Broker, Command, Extension, Partition, Permission, Repeat, Scope
+from broker_node.core import (
+    Broker,
+    Command,
+    Effect,
+    Extension,
+    Partition,
+    Permission,
+    Repeat,
+    Scope,
+)
 from broker_node.features.webhooks import webhook_get, webhook_remove, webhook_set
 from broker_node.features.webhooks.calls import WebhookCalls
 from broker_node.features.webhooks.sender import HttpSender
@@ -20,13 +29,25 @@ class WebhookExtension(Extension):
 
     commands: ClassVar = {
         (b"WEBHOOK", b"SET"): Command(
-            webhook_set.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS
+            webhook_set.handle,
+            Scope.ADDRESS,
+            Permission.MANAGE,
+            repeat=Repeat.ALWAYS,
+            effect=Effect.RECORDED,
         ),
         (b"WEBHOOK", b"GET"): Command(
-            webhook_get.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS
+            webhook_get.handle,
+            Scope.ADDRESS,
+            Permission.MANAGE,
+            repeat=Repeat.ALWAYS,
+            effect=Effect.READ,
         ),
         (b"WEBHOOK", b"REMOVE"): Command(
-            webhook_remove.handle, Scope.ADDRESS, Permission.MANAGE, repeat=Repeat.ALWAYS
+            webhook_remove.handle,
+            Scope.ADDRESS,
+            Permission.MANAGE,
+            repeat=Repeat.ALWAYS,
+            effect=Effect.RECORDED,
         ),
     }
     counters: ClassVar = {

@@ -12,3 +12,4 @@ from broker_node.features.webhooks.webhooks import Webhooks
 def handle(request: Request) -> None:
     """Reply: `{error:""}`, once the removal is durable."""
     request.partition.parts[Webhooks].remove(request.mailbox(), request.finish)
+    request.record()

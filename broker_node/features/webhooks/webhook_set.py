@@ -47,4 +47,5 @@ def handle(request: Request) -> None:
     is_by_owner = bool(request.owner_hash)
     webhooks.set(mailbox, Webhook(url, key, request.account.name, request.author, is_by_owner))
     reply = success(webhook=webhooks.describe(mailbox))
+    request.record(reply)
     mailbox.backend.commit.then(partial(request.finish, reply=reply))

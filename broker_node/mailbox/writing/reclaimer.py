@@ -325,6 +325,8 @@ class Reclaimer:
                 return self._expire_in(mailbox, kind, key)
         elif kind == ExpiryKind.PIN:
             self.pins.expire(key)
+        elif kind == ExpiryKind.REPLY:
+            backend.commit.batch.delete(Table.STEP, key)
         elif kind == ExpiryKind.FORMER_SETTINGS:
             check_settings(self.mailboxes, key, lambda: self.is_closed)
         elif kind == ExpiryKind.PARTS:

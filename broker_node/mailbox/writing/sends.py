@@ -82,6 +82,8 @@ is_simple_task: Final = has_only_trait(Trait.SIMPLE_TASK)  # what `AtomicSends.o
 
 # Called with an error, or with the fields of the reply.
 ReplyDone = Callable[[Mq9Error | None, dict[str, object]], None]
+# Called with the fields of the future reply, in the atomic block that stages a message.
+OnStaged = Callable[[dict[str, object]], None]
 # Called with an error, or with the encoded reply.
 TaskDone = Callable[[Mq9Error | None, bytes], None]
 
@@ -96,6 +98,8 @@ class _Send:
     context: bytes = b""  # the selected context, as JSON
     refusal: str = ""  # if set, a member of a task group is rejected for this reason
     signal: Signal | None = None  # for a new task
+    on_staged: OnStaged | None = None
+    msg_id: int = 0  # once the message is staged
 
     @property
     def turn_key(self) -> TurnKey:
@@ -131,6 +135,7 @@ class AtomicSends:
         done: ReplyDone,
         *,
         signal: Signal | None = None,
+        on_staged: OnStaged | None = None,
     ) -> None:
         """Store a message that belongs to a task or a session.
 
@@ -139,7 +144,7 @@ class AtomicSends:
         options = message.options
         if options.delay_ms:
             message = replace(message, header=without_delay(message.header))
-        send = _Send(mailbox, message, done, signal=signal)
+        send = _Send(mailbox, message, done, signal=signal, on_staged=on_staged)
         if not options.session and message.letter is None:
             self._store(send, None)
         elif options.context_bytes or send.turn_key in self._turns:
@@ -315,6 +320,8 @@ class AtomicSends:
             if failure is None:
                 with send.mailbox.backend.commit.atomic():
                     self._stage(send, partial(self._on_stored, send, fields), fields)
+                    if send.on_staged is not None and send.msg_id:
+                        send.on_staged(fields | delay_fields(send.msg_id))
         except Mq9Error as raised:
             failure = failure or raised
         if failure is not None:
@@ -404,7 +411,7 @@ class AtomicSends:
         if task_id:
             header = with_task(header, task_id)
         stored = replace(message, header=header)
-        msg_id = self._stage_message(send, stored, task, on_stored)
+        msg_id = send.msg_id = self._stage_message(send, stored, task, on_stored)
         if not msg_id:
             return  # The mailbox has the same message under the same key.
         if stored.letter is not None:  # The session gets its copy at the release.

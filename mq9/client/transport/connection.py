@@ -52,6 +52,7 @@ from mq9.limits import HEADERS_BYTES_MAX, PAYLOAD_BYTES_MAX
 from mq9.nats.replies import Delivery, header_block, publish, read_headers
 from mq9.protocol.address import hide_owner_tokens
 from mq9.protocol.moves import LEAVE
+from mq9.protocol.request_ids import REQUEST_ID, needs_request_id, new_request_id
 
 __all__ = [
     "CONNECT_TIMEOUT_S",
@@ -459,6 +460,8 @@ class Connection:
         directly to the exchange, whose shared timer enforces the deadline. This saves a timer and
         several coroutines for each request. All other attempts go through `Attempts.run`.
         """
+        if needs_request_id(subject):
+            headers = {**(headers or {}), REQUEST_ID: new_request_id()}
         if self._is_ready(attempts):
             exchange = self.exchange
             header = header_block(headers) if headers else b""

@@ -11,9 +11,9 @@ The deadline moves by the time for which the link is congested: see monitoring/c
 No retry begins just before the deadline: its reply would be late, and TIMEOUT would hide why the
 earlier attempts have failed.
 
-Retries are safe: SEND has an `mq9-msg-id`, and repeating another command changes nothing.
-`Attempts.responses_lost` marks the cases in which the caller cannot know the effect of an earlier
-attempt.
+Retries are safe: SEND has an `mq9-msg-id`, and other changes have an `mq9-request-id`. Brokers
+before 0.10 ignore the latter, so `Attempts.responses_lost` marks the cases in which the caller
+cannot know the effect of an earlier attempt.
 """
 
 from __future__ import annotations
@@ -172,7 +172,9 @@ class Attempts:
             raise failure
         self._last_failure = failure
         self.has_failed = True
-        if isinstance(failure, ResponseLost):
+        # Earlier releases have no code for a reply that was lost between two brokers.
+        is_lost_by_broker = "it is not known whether" in failure.text
+        if isinstance(failure, ResponseLost) or is_lost_by_broker:
             self.responses_lost += 1
         self.is_suspect = isinstance(failure, LinkRejected)
 

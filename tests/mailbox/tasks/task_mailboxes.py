@@ -10,6 +10,7 @@ from mq9.testing.broker import header_block
 from tests.mailbox.leaps import leap
 from tests.mailbox.mailbox_with_users import MailboxWithUsers, good
 from tests.mailbox.tasks.commands import fetch, get, send
+from tests.support.stored_keys import data_keys
 
 Reply = dict[str, Any]
 BOXES = ("box", "talk", "other")  # in a cluster, they are in different shards
@@ -134,7 +135,7 @@ class TaskMailboxes(MailboxWithUsers):
             assert self.info(box).get("code") or self.info(box)["bytes"] == 0
         self.wait(4)
         for table in (Table.TASK, Table.TASK_ORDER, Table.OBJECT, Table.STEP):
-            assert not self.host.broker.store.keys(table, b"", b"\xff" * 64, 1), table
+            assert not data_keys(self.host.broker.store, table), table
 
 
 def payloads(runs: list[Reply]) -> list[str]:

@@ -15,6 +15,7 @@ from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.task_mailboxes import Reply, TaskMailboxes
 from tests.mailbox.unreliable import OneBroker
 from tests.mailbox.writing.large_files import File
+from tests.support.stored_keys import data_keys
 
 
 def names(desk: TaskMailboxes, task: Reply, **body: Any) -> list[str]:
@@ -215,7 +216,7 @@ def test_long_list_has_even_costs_and_leaves_in_short_turns() -> None:
             good(desk.update(desk.take(), "completed"))
             good(desk.call("DELETE", run, "boss"))
             desk.host.loop.advance(60)
-        assert not desk.host.broker.store.keys(Table.STEP, b"", b"\xff" * 9, 1)
+        assert not data_keys(desk.host.broker.store, Table.STEP)
         desk.check_nothing_stays()
 
 

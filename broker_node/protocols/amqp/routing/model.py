@@ -394,3 +394,8 @@ def check_copies(count: int, size: int) -> None:
             f"a message may go to {limits.AMQP_COPIES_MAX} queues, "
             f"with {limits.AMQP_COPIES_BYTES_MAX} bytes together"
         )
+
+
+def success_with(result: object) -> bytes:
+    """Return the reply that `call` decodes as this result."""
+    return msgspec.msgpack.encode((SUCCESS, result))

@@ -463,8 +463,9 @@ class Queues(PartitionPart):
                 examined += 1
                 if queue.discard(delivery, "purged"):
                     removed += 1
-        await self._commit(mailbox)
         next_until_id = until_id if examined == STEP else 0
+        request.record(model.success_with((removed, next_until_id)))
+        await self._commit(mailbox)
         return removed, next_until_id
 
     async def delete(self, request: Request, ask: Ask) -> int:
@@ -479,8 +480,10 @@ class Queues(PartitionPart):
             raise refused(f"queue '{ask.name}' in use")
         if "if_empty" in conditions and count:
             raise refused(f"queue '{ask.name}' not empty")
-        if not mailbox.is_removed:
-            self.partition.mailboxes.retire(mailbox)
+        with mailbox.backend.commit.atomic():
+            if not mailbox.is_removed:
+                self.partition.mailboxes.retire(mailbox)
+            request.record(model.success_with(count))
         await self._commit(mailbox)
         return count
 

@@ -19,6 +19,7 @@ from broker_node.core import (
     Broker,
     ClusterExtension,
     Command,
+    Effect,
     InternalRequest,
     Partition,
     Port,
@@ -35,10 +36,10 @@ from broker_node.protocols.amqp.routing.exchanges import Exchanges
 from broker_node.protocols.amqp.routing.model import (
     EXCHANGES,
     REQUESTS,
-    SUCCESS,
     Ask,
     Binding,
     call,
+    success_with,
 )
 from broker_node.protocols.amqp.routing.queues import Queues
 from mq9.errors import Mq9Error, NotFound, error
@@ -82,9 +83,10 @@ def _reply(request: Request, result: object) -> None:
         if request.broker.audit is not None:
             request.event = request.event or request.new_event()
             request.event.result = Code(result.code).name
+        request.is_read = True
         request.respond(msgspec.msgpack.encode((result.code, result.text)))
     else:
-        request.respond(msgspec.msgpack.encode((SUCCESS, result)))
+        request.respond(success_with(result))
 
 
 def _node_of(connection: str) -> str:
@@ -110,6 +112,13 @@ _HANDLERS: Final[dict[str, _Handler]] = {
     "BIND_EXCHANGE": Exchanges.bind,
     "UNBIND_EXCHANGE": Exchanges.unbind,
     "SCALE": Queues.prepare,
+}
+_EFFECTS: Final = {
+    # A second run of these requests could undo the change of another client.
+    **dict.fromkeys(("DECLARE", "PURGE", "DELETE", "BIND", "UNBIND"), Effect.RECORDED),
+    **dict.fromkeys(
+        ("DECLARE_EXCHANGE", "DELETE_EXCHANGE", "BIND_EXCHANGE", "UNBIND_EXCHANGE"), Effect.RECORDED
+    ),
 }
 
 
@@ -142,7 +151,10 @@ class RoutingExtension(ClusterExtension):
         name, _, address = subject.removeprefix(REQUESTS).partition(b".")
         handler = partial(_handle, _HANDLERS[name.decode()])
         repeat = Repeat.NEVER if name == b"PUBLISH" else Repeat.ALWAYS
-        command = Command(handler, Scope.ADDRESS, None, repeat=repeat, name=f"AMQP.{name.decode()}")
+        effect = _EFFECTS.get(name.decode(), Effect.CHANGE)
+        command = Command(
+            handler, Scope.ADDRESS, None, repeat=repeat, name=f"AMQP.{name.decode()}", effect=effect
+        )
         return Route(subject, command, address)
 
     def join(self, router: MailboxRouter, view: ClusterView) -> None:

@@ -154,8 +154,12 @@ def encode(request: Request, body: Mapping[str, object]) -> bytes:
 
 
 def respond(request: Request, body: Mapping[str, object]) -> None:
-    """Reply in JSON. After a change of a stream, the client can at once use it on every broker."""
-    payload = encode(request, body)
+    """Reply in JSON."""
+    respond_encoded(request, encode(request, body))
+
+
+def respond_encoded(request: Request, payload: bytes) -> None:
+    """Reply. After a change of a stream, the client can at once use it on every broker."""
     if name_of(request) in {"STREAM.CREATE", "STREAM.UPDATE", "STREAM.DELETE"}:
         request.partition.parts[Streams].host.directory.when_known(lambda: request.respond(payload))
     else:

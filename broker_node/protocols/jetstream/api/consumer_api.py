@@ -177,6 +177,8 @@ def on_create(request: Request, call: ParsedSubject) -> None:
     _check_subject(call, config)
     config.name = call.consumer or config.name or secrets.token_hex(6)
     check_config(config, limits)
+    if not config.durable_name:
+        request.end_execution()  # The consumer may end with its leader, so the next one creates it.
     _run(
         request,
         consumers,

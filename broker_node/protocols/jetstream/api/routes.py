@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from broker_node.core import STREAM_PREFIX, Command, Repeat, Request, Route, Scope
+from broker_node.core import STREAM_PREFIX, Command, Effect, Repeat, Request, Route, Scope
 from broker_node.core.streams import JS_API_PREFIX
 from broker_node.protocols.jetstream.api import account_api, consumer_api, retained, stream_api
 from broker_node.protocols.jetstream.api.calls import (
@@ -24,6 +24,7 @@ from broker_node.protocols.jetstream.api.calls import (
     encode,
     name_of,
     parse,
+    respond_encoded,
 )
 from broker_node.protocols.jetstream.snapshots import restore, snapshot
 from broker_node.protocols.jetstream.streams.api_levels import check_required_level
@@ -42,6 +43,25 @@ _HANDLERS: Final[dict[str, Callable[[Request, ParsedSubject], None]]] = {
     **retained.HANDLERS,
     "STREAM.SNAPSHOT": snapshot.on_snapshot,
     "STREAM.RESTORE": restore.on_restore,
+}
+_EFFECTS: Final = {
+    **dict.fromkeys(
+        ("STREAM.INFO", "CONSUMER.INFO", "CONSUMER.NAMES", "CONSUMER.LIST"), Effect.READ
+    ),
+    **dict.fromkeys(
+        ("STREAM.MSG.GET", "DIRECT.GET", "CONSUMER.MSG.NEXT", "FC", "MQTT.READ"), Effect.COMMITTED
+    ),
+    # A broker repeats these changes, and a second run could undo the change of another client.
+    **dict.fromkeys(
+        (
+            "STREAM.CREATE",
+            "STREAM.UPDATE",
+            "CONSUMER.CREATE",
+            "CONSUMER.DURABLE.CREATE",
+            "CONSUMER.PAUSE",
+        ),
+        Effect.RECORDED,
+    ),
 }
 _NOT_FOUND: Final = (10059, 10014)  # the stream, the consumer
 _UNAVAILABLE: Final = 10008
@@ -138,6 +158,8 @@ _COMMANDS: Final = {
         repeat=kind.repeat,
         name=COMMAND_NAME_PREFIX + name,
         reject=_reject,
+        effect=_EFFECTS.get(name, Effect.CHANGE),
+        reply_again=respond_encoded,
     )
     for name, kind in KINDS.items()
 }

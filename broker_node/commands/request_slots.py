@@ -31,7 +31,9 @@ def slot_for(request: Request, slots: int) -> int:
         name = decode(create_decoder, request.payload).name
         if name is None:
             # Any slot can create a mailbox without a name, with an address that contains the slot.
-            return secrets.randbelow(slots)
+            # A repetition must reach the same slot.
+            given_id = request.given_id()
+            return slot_of(given_id, slots) if given_id else secrets.randbelow(slots)
         return slot_of(public_address(name).encode(), slots)
     return slot_of_mailbox(address_in(scope, request.argument), slots)
 
