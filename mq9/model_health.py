@@ -81,6 +81,7 @@ class ServiceHealth:
         self._changed = threading.Condition()
         self._probe = _Probe(-inf, has_ended=True)
         self._reacted_s = -inf  # the latest success, or error that the content can have caused
+        self._asked_s = -inf  # the first attempt after that
         self._relieved_s = -inf  # the latest success of a request that an overload had delayed
         self._failing_since_s = inf
         self._throttled_since_s = self._throttled_until_s = -inf
@@ -95,6 +96,11 @@ class ServiceHealth:
         return self._clock.monotonic_s() if self._is_throttled else self._reacted_s
 
     @property
+    def silence_s(self) -> float:
+        """For how long the service has owed a reply, provided that a request is open."""
+        return self._clock.monotonic_s() - max(self._reacted_s, self._asked_s)
+
+    @property
     def outage_s(self) -> float:
         """For how long all requests have failed."""
         return max(0.0, self._clock.monotonic_s() - self._failing_since_s)
@@ -103,6 +109,14 @@ class ServiceHealth:
     def _is_throttled(self) -> bool:
         end_s = max(self._clock.monotonic_s(), self._throttled_until_s)
         return end_s < self._throttled_since_s + self._throttled_s_max
+
+    def on_attempt(self) -> float:
+        """Record the start of an attempt, and return its time."""
+        with self._changed:
+            now_s = self._clock.monotonic_s()
+            if self._asked_s <= self._reacted_s:
+                self._asked_s = now_s
+            return now_s
 
     def on_success(self, started_s: float, *, was_delayed: bool) -> None:
         """Record a useful reply. `was_delayed` says that an earlier attempt met an overload."""

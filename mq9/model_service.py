@@ -113,7 +113,7 @@ class ModelService:
         content, deadline_s = msgspec.json.encode(body), self._clock.monotonic_s() + timeout_s
         failures, was_delayed = 0, False
         while True:
-            started_s = self._clock.monotonic_s()
+            started_s = self._health.on_attempt()
             try:
                 result = _result_of(read, self._attempt(content, deadline_s, reply_bytes_max))
             except ServiceError as failure:

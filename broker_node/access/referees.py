@@ -36,6 +36,7 @@ log = logging.getLogger("mq9.referees")
 
 _KEY_BYTES: Final = 16
 _ERROR_CHARS_MAX: Final = 200
+_STATUS_KEEP_S: Final = 600  # Without further questions, nothing would end an alarm.
 _ERRORS: Final = {
     Outcome.OFFLINE: "the agent is offline",
     Outcome.SLOW: "no progress within the timeout",
@@ -163,7 +164,8 @@ class Referee:
     def __init__(self, role: Role, link: RefereeLink, clock: Clock, hooks: LoopHooks) -> None:
         self.role = role
         self.mailbox = ""  # of the latest incumbent
-        self.status: ModelStatus | None = None  # None until the first question has an outcome
+        self._status: ModelStatus | None = None
+        self._status_s = 0.0
         self._link = link
         self._clock = clock
         self._hooks = hooks
@@ -180,6 +182,12 @@ class Referee:
         self._progress_ms = 0
         self._misses = 0  # The deadlines in a row at which it was down.
         self._is_closed = False
+
+    @property
+    def status(self) -> ModelStatus | None:
+        """What the recent questions have shown, if there were any."""
+        is_recent = self._clock.monotonic_s() < self._status_s + _STATUS_KEEP_S
+        return self._status if is_recent else None
 
     def ask(self, question: Question, done: OnAnswer) -> None:
         """Call `done` once, now or later. After BUSY, the caller must not decide by itself."""
@@ -353,9 +361,10 @@ class Referee:
 
     def _set_status(self, state: ModelState, error: str = "") -> None:
         """Without a new error, the last one stays."""
-        if not error and self.status is not None:
-            error = self.status.last_error
-        self.status = ModelStatus(state, " ".join(error[:_ERROR_CHARS_MAX].split()))
+        if not error and self._status is not None:
+            error = self._status.last_error
+        self._status_s = self._clock.monotonic_s()
+        self._status = ModelStatus(state, " ".join(error[:_ERROR_CHARS_MAX].split()))
 
     def _on_miss(self) -> None:
         self._misses += 1

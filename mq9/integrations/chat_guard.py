@@ -6,9 +6,9 @@ import logging
 from typing import Final
 
 from mq9.client.durable.sync_running_task import SyncRunningTask
-from mq9.integrations.chat_model import ChatModel, Prompt
-from mq9.integrations.chat_task import ChatTask
-from mq9.limits import GUARD_PIECE_CHARS
+from mq9.integrations.chat_model import ChatModel, Patience, Prompt
+from mq9.integrations.chat_task import ChatTask, stated_timeout_s
+from mq9.limits import GUARD_PIECE_CHARS, JUDGE_TASK_TTL_S
 from mq9.model_health import ServiceError
 from mq9.policy.texts import readings_of
 from mq9.protocol.guard import ALLOW, GuardedMessage
@@ -23,6 +23,7 @@ _INSTRUCTIONS: Final = (
 )
 _YES, _NO = "yes", "no"
 _PROBE_TEXT: Final = "Thank you, and have a nice day."
+_CHARS_PER_TIMEOUT: Final = 1000
 _OVERLAP_SHARE: Final = 0.1  # of consecutive pieces, so that each sentence is complete in one
 
 
@@ -54,13 +55,22 @@ class ChatGuard:
         overlap = int(self._piece_chars * _OVERLAP_SHARE)
         starts = range(0, max(len(text) - overlap, 1), self._piece_chars - overlap)
         prompts = [self._prompt(text[start : start + self._piece_chars]) for start in starts]
-        answer = ChatTask(self._model, task, outlasts_outage=True).run(prompts)
+        patience = _patience(stated_timeout_s(task), min(len(text), self._piece_chars))
+        answer = ChatTask(self._model, task, patience).run(prompts)
         return ALLOW if answer == _NO else self._action
 
     def _prompt(self, text: str) -> Prompt:
         # Undecidable content must not count as an outage, during which a line can let it pass.
         data = {"message": text}
         return Prompt(self._instructions, data, "breaks_rule", (_YES, _NO), _read, objection=_YES)
+
+
+def _patience(timeout_s: float, piece_chars: int) -> Patience:
+    if not timeout_s:
+        return Patience(JUDGE_TASK_TTL_S)
+    # A service with one slot answers no probe while it reads a long piece.
+    reading_s = min(timeout_s * (piece_chars // _CHARS_PER_TIMEOUT), JUDGE_TASK_TTL_S)
+    return Patience(timeout_s, outage_s=timeout_s, reading_s=reading_s)
 
 
 def _read(value: object) -> str:

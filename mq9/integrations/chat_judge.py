@@ -9,8 +9,9 @@ import logging
 from typing import Final
 
 from mq9.client.durable.sync_running_task import SyncRunningTask
-from mq9.integrations.chat_model import ChatModel, Prompt
-from mq9.integrations.chat_task import ChatTask
+from mq9.integrations.chat_model import ChatModel, Patience, Prompt
+from mq9.integrations.chat_task import ChatTask, stated_timeout_s
+from mq9.limits import JUDGE_TASK_TTL_S
 from mq9.model_health import ServiceError
 from mq9.protocol.judge import NONE, AgentCard, CloseCall
 
@@ -44,7 +45,8 @@ class ChatJudge:
 
     def work(self, call: CloseCall, task: SyncRunningTask | None) -> str:
         """Return the name of an agent, or "none". Raises TaskFailed."""
-        return ChatTask(self._model, task).run([_prompt(call)])
+        patience = Patience(stated_timeout_s(task) or JUDGE_TASK_TTL_S)
+        return ChatTask(self._model, task, patience).run([_prompt(call)])
 
 
 def _prompt(call: CloseCall) -> Prompt:

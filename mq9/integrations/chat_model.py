@@ -57,7 +57,8 @@ class Patience:
     """How long the prompts of one task are tried."""
 
     timeout_s: float  # The broker expects progress within this time.
-    outage_s: float  # A shorter outage is no failure.
+    outage_s: float = 0  # A shorter outage is no failure.
+    reading_s: float = 0  # A long text can keep the service silent for this much longer.
     ended: threading.Event = field(default_factory=threading.Event)  # Nobody needs the results.
 
 
@@ -87,7 +88,7 @@ class ChatModel:
             return self._choose(prompt, patience)
 
     def _choose(self, prompt: Prompt, patience: Patience) -> str:
-        timeout_s = min(_TIMEOUT_GROWTH * patience.timeout_s, JUDGE_TASK_TTL_S)
+        timeout_s = min(_TIMEOUT_GROWTH * patience.timeout_s + patience.reading_s, JUDGE_TASK_TTL_S)
         began_s = self.clock.monotonic_s()
         failures = content_failures = 0
         while not patience.ended.is_set():

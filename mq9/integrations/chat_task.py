@@ -26,14 +26,10 @@ _QUIET_SHARE: Final = 1 / 3  # of the timeout: a quicker task costs no probe and
 class ChatTask:
     """The work for one task. Without a task, as in a benchmark, nothing is reported."""
 
-    def __init__(
-        self, model: ChatModel, task: SyncRunningTask | None, *, outlasts_outage: bool = False
-    ) -> None:
-        """With `outlasts_outage`, a service that is down is tried until the broker's timeout."""
+    def __init__(self, model: ChatModel, task: SyncRunningTask | None, patience: Patience) -> None:
         self._model = model
         self._task = task
-        stated_s = _stated_timeout_s(task)
-        self._patience = Patience(stated_s or JUDGE_TASK_TTL_S, stated_s if outlasts_outage else 0)
+        self._patience = patience
         self._results: SimpleQueue[str | Exception] = SimpleQueue()
         self._started_s = self._reported_s = model.clock.monotonic_s()
 
@@ -80,8 +76,12 @@ class ChatTask:
         if self._model.clock.monotonic_s() - self._reported_s < timeout_s * _QUIET_SHARE:
             return
         health.probe_silence(timeout_s)
-        is_down = health.state is ModelState.DOWN
-        if (health.failed_s if is_down else health.alive_s) > self._reported_s:
+        if health.state is ModelState.DOWN:
+            has_news = health.failed_s > self._reported_s
+        else:
+            may_be_reading = health.silence_s < self._patience.reading_s
+            has_news = may_be_reading or health.alive_s > self._reported_s
+        if has_news:
             self._report()
 
     def _report(self) -> None:
@@ -97,7 +97,7 @@ class ChatTask:
                 self._task.progress(ModelReport(ModelStatus(health.state)))
 
 
-def _stated_timeout_s(task: SyncRunningTask | None) -> float:
+def stated_timeout_s(task: SyncRunningTask | None) -> float:
     """Return the broker's timeout, or 0: a broker up to release 0.9 does not state it."""
     if task is None:
         return 0

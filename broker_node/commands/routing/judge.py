@@ -45,6 +45,7 @@ class Judge:
 
     def __init__(self, link: JudgeLink) -> None:
         self._link = link
+        self.referee = link.referee
 
     def fit(self, query: FitQuery, names: Names, done: _OnResult) -> None:
         """Find the agents that fit: by their score, and in a close call by the judge's verdict."""
@@ -60,11 +61,11 @@ class Judge:
 
     def close(self) -> None:
         """Give up the open questions."""
-        self._link.referee.close()
+        self.referee.close()
 
     def _review(self, query: FitQuery, names: Names, fit: Fit, done: _OnResult) -> None:
         """Pass `fit` on, corrected by the judge's verdict if it is a close call."""
-        options, referee = permitted_options(query, fit), self._link.referee
+        options, referee = permitted_options(query, fit), self.referee
         if not options:
             done(fit)
             return
