@@ -46,6 +46,7 @@ class IndexHints(msgspec.Struct, gc=False):
     continued_id: int | None = None  # no later message has a row of continued.py
     has_links: bool | None = None  # the mailbox has or had links to objects: see files.py
     has_ledger: bool | None = None  # the mailbox has or had a ledger: see ledger.py
+    replaced_at_id: int = 0  # no later message has replaced one since the load: see snapshots.py
     is_indexing: bool = False  # see backfill.py
     checks_planned_until_ms: int = 0  # see rerouting.py
     next_evacuation_ms: int = 0  # see rerouting.py
@@ -77,7 +78,7 @@ class WaitingLetters:
     pause_s: float = 0.0  # the pause before that attempt
 
 
-@holds(for_requests="keys deletions tasks openings rows")
+@holds(for_requests="keys replaced deletions tasks openings rows")
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class StagedChanges:
     """The changes of a mailbox whose commit has not returned.
@@ -87,6 +88,8 @@ class StagedChanges:
 
     # The newest message of each mq9-key: see writer.py.
     keys: dict[bytes, KeyedMessage] = field(default_factory=dict)
+    # The messages that those replace, by id. The store may have lost them: see snapshots.py.
+    replaced: dict[int, KeyedMessage] = field(default_factory=dict)
     # Blocks of the archive, by key: see archiver.py.
     blocks: dict[bytes, Block] = field(default_factory=dict)
     # The ids of deleted messages, except archived ones: see deleter.py.
@@ -103,6 +106,7 @@ class StagedChanges:
         """Forget all changes, because their commit has failed."""
         for changes in (
             self.keys,
+            self.replaced,
             self.blocks,
             self.deletions,
             self.tasks,

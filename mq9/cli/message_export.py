@@ -11,7 +11,7 @@ from typing import Final
 from mq9.cli import output
 from mq9.cli.message_files import save_file
 from mq9.client.client import Client
-from mq9.client.consumers.tail import Tail
+from mq9.client.consumers.tail import GapWarnings
 from mq9.client.data.message import Message
 from mq9.client.data.reference import OBJECT
 from mq9.client.data.sealing import header
@@ -31,8 +31,8 @@ class Export:
         self._client = client
         self._address = address
         self._directory = directory
-        self._tail = Tail(client, address, {"deliver": "earliest"})
-        self._read_ahead: list[Message] = []  # messages beyond the last id of `_print_until`
+        self._gaps = GapWarnings(client, address)
+        self._last_id = 0  # of the stored messages that were read
         self._unsaved_files = 0
 
     async def run(self) -> None:
@@ -42,31 +42,24 @@ class Export:
         key in the right order.
         """
         info = await self._client.mailbox_info(self._address)
-        # The end is fixed first, because new messages might never stop arriving.
-        await self._print_until(info.last_msg_id)
+        await self._print_stored()
         if info.delayed:
             await self._print_delayed()
             # A delayed message that has become due meanwhile has got a newer id.
-            info = await self._client.mailbox_info(self._address)
-            await self._print_until(info.last_msg_id)
+            await self._print_stored()
         if self._unsaved_files:
             output.note(
                 f"{self._unsaved_files} messages contain only a reference to their file: "
                 "--files saves the files too"
             )
 
-    async def _print_until(self, last_id: int) -> None:
-        """Print the messages up to this id, and keep those read beyond it for the next call."""
-        while True:
-            messages = self._read_ahead or await self._tail.read(0)
-            if not messages:
-                return
-            self._read_ahead = [each for each in messages if each.msg_id > last_id]
-            count = len(messages) - len(self._read_ahead)
-            for message in messages[:count]:
-                await self._print(message)
-            if messages[-1].msg_id >= last_id:
-                return
+    async def _print_stored(self) -> None:
+        """Print the messages that are stored now, except those of an earlier call."""
+        async for message in self._client.query_all(self._address, from_id=self._last_id + 1):
+            if self._last_id:
+                await self._gaps.check(self._last_id + 1, message.msg_id)
+            self._last_id = message.msg_id
+            await self._print(message)
 
     async def _print_delayed(self) -> None:
         after = None

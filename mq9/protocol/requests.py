@@ -324,6 +324,7 @@ class QueryRequest(msgspec.Struct):
     limit: int | UnsetType | None = UNSET
     encoding: str | UnsetType | None = UNSET
     paged: bool | UnsetType | None = UNSET
+    end_id: int | UnsetType | None = UNSET
 
 
 class ListRequest(msgspec.Struct):

@@ -75,6 +75,34 @@ async def test_query_follows_the_cursor(client: Any, large: str) -> None:
     assert await rest_of(loop) == LARGE_IDS[11:]
 
 
+async def test_loop_has_a_key_that_is_replaced_between_its_pages(client: Any, large: str) -> None:
+    """K23: the loop gets the old message, because it ends before the new one."""
+    loop = await client.query_all(large, from_id=11)
+    assert (await loop.next()).msg_id == 11
+    await client.send(large, "later", key="k20")
+    assert await rest_of(loop) == LARGE_IDS[11:]
+
+
+async def test_loop_follows_a_later_end(
+    sdk: Driver, nats_server: NatsServer, broker: ScriptedBroker
+) -> None:
+    """K23: a new leader does not have the replaced messages, and moves the end."""
+    cursors = {
+        (1, None): {"next": 2, "last_msg_id": 2},
+        (2, 2): {"next": 3, "last_msg_id": 3, "end_id": 3},
+        (3, 3): {"last_msg_id": 9, "end_id": 3},
+    }
+
+    def answer(request: dict[str, Any]) -> dict[str, Any]:
+        from_id, end_id = request["body"]["from_id"], request["body"].get("end_id")
+        message = {"msg_id": from_id, "payload": "", "priority": "normal"}
+        return {"error": "", "messages": [message], **cursors[from_id, end_id]}
+
+    broker.answer = answer
+    client = await sdk.connect(nats_server.url)
+    assert await rest_of(await client.query_all("box")) == [1, 2, 3]
+
+
 class SparseMailbox:
     """Answers for a mailbox in which few messages have the wanted tag.
 

@@ -37,7 +37,7 @@ func (c *commands) Query(
 	limit := orDefault(options.Limit, defaultQueryMessages)
 	messages := []*Message{}
 	for {
-		page, err := c.queryPage(ctx, mailAddress, options, false)
+		page, err := c.queryPage(ctx, mailAddress, options, false, 0)
 		if err != nil {
 			return nil, err
 		}
@@ -75,6 +75,8 @@ type messagePage struct {
 	Next int64 `json:"next"`
 	// LastMsgID is the newest id of the mailbox; only for a `paged` request.
 	LastMsgID *int64 `json:"last_msg_id"`
+	// EndID is the end_id of the request, or a later id if a key would be missing.
+	EndID int64 `json:"end_id"`
 }
 
 func (c *commands) queryPage(
@@ -82,6 +84,7 @@ func (c *commands) queryPage(
 	mailAddress string,
 	options QueryOptions,
 	isPaged bool,
+	endID int64,
 ) (page messagePage, err error) {
 	body := fields{
 		"key":      optional(options.Key),
@@ -90,6 +93,7 @@ func (c *commands) queryPage(
 		"tags":     optionalList(options.Tags),
 		"from_id":  optional(options.FromID),
 		"paged":    optional(isPaged),
+		"end_id":   optional(endID),
 		"encoding": "base64",
 	}
 	var reply json.RawMessage
@@ -116,6 +120,8 @@ type queryPages struct {
 	// at the end of the mailbox as at the limit of its search.
 	isStalled     bool
 	ignoresFromID bool
+	// endID is where a loop ends, or 0. The broker keeps the replaced messages up to it.
+	endID int64
 }
 
 func newQueryPages(client *commands, mailAddress string, options QueryOptions) *queryPages {
@@ -126,7 +132,7 @@ func newQueryPages(client *commands, mailAddress string, options QueryOptions) *
 
 // read returns the next page, which can be empty, and moves behind it.
 func (p *queryPages) read(ctx context.Context) (messagePage, error) {
-	page, err := p.client.queryPage(ctx, p.mailAddress, p.QueryOptions, true)
+	page, err := p.client.queryPage(ctx, p.mailAddress, p.QueryOptions, true, p.endID)
 	if err != nil {
 		return page, err
 	}
@@ -154,7 +160,8 @@ func (p *queryPages) readAll(ctx context.Context, yield func(*Message) bool) err
 			return err
 		}
 		if page.LastMsgID != nil {
-			endID = min(endID, *page.LastMsgID)
+			endID = orDefault(page.EndID, min(endID, *page.LastMsgID))
+			p.endID = endID
 		}
 		for _, message := range page.messages {
 			if message.MsgID > endID || !yield(message) {

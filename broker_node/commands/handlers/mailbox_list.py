@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import heapq
 from typing import Any, Final
 
 import msgspec
@@ -10,6 +9,7 @@ import msgspec
 from broker_node.base.dialect import PRIORITY_NAMES, Dialect
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request
+from broker_node.mailbox.reading.snapshots import Snapshot
 from mq9.bounds import internal_bound
 from mq9.clock import shown_ms
 from mq9.errors import NotLoaded
@@ -31,13 +31,17 @@ def handle(request: Request) -> None:
     names = PRIORITY_NAMES if request.client.dialect is Dialect.V1 else NAMES
 
     def scan() -> Scan:
-        by_id = heapq.merge(
-            *(partition.reader.tier(mailbox, tier, 0) for tier in range(len(NAMES)))
-        )
+        snapshot = partition.reader.snapshots.open(mailbox)
+        try:
+            yield from list_messages(snapshot)
+        finally:
+            partition.reader.snapshots.close(snapshot)
+
+    def list_messages(snapshot: Snapshot) -> Scan:
         messages: list[dict[str, Any]] = []
         body: dict[str, Any] = {"mail_id": request.address, "messages": messages}
         rows = 0
-        for msg_id, tier, message, size in by_id:
+        for msg_id, tier, message, size in partition.reader.by_id(mailbox, 0, snapshot):
             rows += 1 + size // SCAN_ROW_BYTES
             if rows >= _CHUNK:
                 yield rows
@@ -60,6 +64,7 @@ def handle(request: Request) -> None:
                     "size": len(message.payload),
                 }
             )
+        snapshot.check()
         request.respond(msgspec.json.encode(body))
 
     partition.run_scan(request, mailbox, scan())

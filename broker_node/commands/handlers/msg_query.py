@@ -7,7 +7,8 @@ from collections.abc import Generator
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
-from broker_node.mailbox.reading.reader import has_tags
+from broker_node.mailbox.reading.reader import Query, has_tags
+from broker_node.mailbox.reading.snapshots import Snapshot
 from broker_node.partitions.partition import Partition
 from mq9.clock import stored_ms
 from mq9.errors import NotLoaded
@@ -26,7 +27,7 @@ from mq9.protocol.requests import (
 
 
 def handle(request: Request) -> None:
-    """Reply: `{error, messages, next?, last_msg_id?}` in id order. All filters must match.
+    """Reply: `{error, messages, next?, last_msg_id?, end_id?}` in id order. All filters match.
 
     `next` is the `from_id` of the next page, if the search has stopped before the mailbox's end.
     """
@@ -38,25 +39,51 @@ def handle(request: Request) -> None:
     )
     partition.mailboxes.counters.queries += 1
 
+    end_id = bounded("end_id", none_if_unset(body.end_id), 0, 0, 1 << 63)
+    snapshots = partition.reader.snapshots
+
     def scan() -> Scan:
         messages: list[Fetched] = []
         last_id = mailbox.visible_id
-        read_id = yield from _find(partition, mailbox, body, messages)
+        snapshot = snapshots.resume(mailbox, end_id) if end_id else snapshots.open(mailbox)
+        has_next = False
+        try:
+            read_id = yield from _find(partition, mailbox, body, snapshot, messages)
+            has_next = read_id < snapshot.end_id
+        finally:
+            if has_next and body.paged is True:
+                snapshots.park(mailbox, snapshot)
+            else:
+                snapshots.close(snapshot)
         if request.event is not None:
             request.event.set_messages(messages)
         shown = shifted(messages, partition.clock.shift_ms)
         fields: dict[str, object] = {"messages": [message_reply(*each, encoding) for each in shown]}
-        if read_id < last_id:
+        if has_next:
             fields["next"] = read_id + 1
         if body.paged is True:
             fields["last_msg_id"] = last_id
-        request.respond(success(**fields))
+        if end_id:
+            fields["end_id"] = snapshot.end_id
+        _respond(request, mailbox, success(**fields))
 
     partition.run_scan(request, mailbox, scan())
 
 
+def _respond(request: Request, mailbox: Mailbox, reply: bytes) -> None:
+    """Reply, but only after the commit of deletions that the store may have shown already."""
+    if len(mailbox.staged.deletions) > len(mailbox.staged.replaced):
+        mailbox.backend.commit.then(request.finish, reply)
+    else:
+        request.respond(reply)
+
+
 def _find(
-    partition: Partition, mailbox: Mailbox, body: QueryRequest, messages: list[Fetched]
+    partition: Partition,
+    mailbox: Mailbox,
+    body: QueryRequest,
+    snapshot: Snapshot,
+    messages: list[Fetched],
 ) -> Generator[int | NotLoaded, None, int]:
     """Append the matching messages to `messages`. Returns the last id that was searched."""
     tags = tag_list(none_if_unset(body.tags))
@@ -69,15 +96,18 @@ def _find(
     key = none_if_unset(body.key)
     if not key:
         first_id = partition.reader.first_id_at(mailbox, since_ms) if since_ms else 1
-        after_id = max(from_id, first_id) - 1
-        return (yield from partition.reader.query(mailbox, tags, after_id, limit, messages))
+        first_id = snapshot.first_id_at(since_ms, from_id - 1, first_id)
+        query = Query(tags, max(from_id, first_id) - 1, limit)
+        return (yield from partition.reader.query_in(mailbox, snapshot, query, messages))
 
     # A mailbox has at most one message for each key, so this needs no search.
-    newest = partition.writer.stored_for_key(mailbox, key.encode())
+    newest = partition.writer.committed_for_key(mailbox, key.encode())
     if newest is None:
         return mailbox.visible_id
     row = newest.row
-    message = partition.reader.read(mailbox, row.tier, row.msg_id, partition.clock.wall_ms())
+    message = partition.reader.read_committed(
+        mailbox, row.tier, row.msg_id, partition.clock.wall_ms()
+    )
     if message is None:
         return mailbox.visible_id
     is_in_range = row.msg_id >= from_id and message.create_ms >= since_ms

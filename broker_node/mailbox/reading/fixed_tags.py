@@ -21,8 +21,8 @@ from broker_node.base.timers import Timer
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.group import AckChanges, Group, TierCursor
 from broker_node.mailbox.reading.reader import MessageReader
-from broker_node.storage.interface import Table
-from broker_node.storage.layout import TIERS, tier_range
+from broker_node.mailbox.reading.snapshots import committed_rows
+from broker_node.storage.layout import TIERS
 from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, NotLoaded, StorageError, error
 from mq9.limits import FETCH_BYTES_MAX, GROUP_LAG_COUNT_MAX, SCAN_ROW_BYTES
@@ -77,8 +77,7 @@ class FixedTags:
         for cursor in cursors:
             cursor.checked_id = cursor.unread_after(cursor.checked_id)
         after_id = min(cursor.checked_id for cursor in cursors)
-        start, stop = tier_range(mailbox.id, tier, after_id, mailbox.visible_id)
-        rows = mailbox.store.scan(Table.MESSAGE, start, stop, _CHUNK, FETCH_BYTES_MAX)
+        rows = committed_rows(mailbox, tier, after_id, mailbox.visible_id, _CHUNK, FETCH_BYTES_MAX)
         if not rows:
             for cursor in cursors:
                 cursor.all_checked_at = mailbox.visible_id

@@ -8,15 +8,21 @@ from __future__ import annotations
 import heapq
 from collections.abc import Generator, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker_node.base.scans import Scan
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.reading.snapshots import (
+    Snapshot,
+    Snapshots,
+    being_replaced,
+    committed_rows,
+)
 from broker_node.mailbox.reading.tag_gaps import TagGaps
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, message_key, tier_range
-from broker_node.storage.records import message_size, unpack_message
+from broker_node.storage.records import message_size, pack_message, unpack_message
 from mq9.bounds import internal_bound
 from mq9.errors import NotLoaded, StorageError
 from mq9.limits import FETCH_BYTES_MAX, QUERY_SCAN_MAX, SCAN_ROW_BYTES
@@ -33,6 +39,15 @@ _EXPIRED_AT_START_MAX: Final = 128
 _EXPIRED_AT_END_MAX: Final = 1000
 
 
+class Query(NamedTuple):
+    """Selects the first messages after an id that have all tags."""
+
+    tags: tuple[bytes, ...]
+    after_id: int
+    limit: int
+    bytes_max: int = FETCH_BYTES_MAX
+
+
 def has_tags(message: StoredMessage, tags: tuple[bytes, ...]) -> bool:
     """Whether the message has all of the tags."""
     if not tags:
@@ -47,11 +62,19 @@ def may_be_cut(messages: list[Fetched], limit: int) -> bool:
     return len(messages) >= limit or size_bytes >= FETCH_BYTES_MAX
 
 
+def _may_have(mailbox: Mailbox, tier: int, snapshot: Snapshot | None = None) -> bool:
+    """Whether a reader may find a message in a tier. `counts` lacks the replaced messages."""
+    if mailbox.counts[tier] or mailbox.staged.replaced:
+        return True
+    return snapshot is not None and tier in snapshot.tiers
+
+
 class MessageReader:
     """Reads the live messages of one partition: those that are visible and have not expired."""
 
     def __init__(self, mailboxes: Mailboxes) -> None:
         self.mailboxes = mailboxes
+        self.snapshots = Snapshots()
         self._gaps = TagGaps()
 
     def live(
@@ -94,23 +117,41 @@ class MessageReader:
         row = mailbox.store.get(Table.MESSAGE, row_key)
         return None if row is None else self.live(mailbox, row_key, row, now_ms)
 
+    def read_committed(
+        self, mailbox: Mailbox, tier: int, msg_id: int, now_ms: int
+    ) -> StoredMessage | None:
+        """Like `read`, but a message exists until its replacement is committed."""
+        row_key = message_key(mailbox.id, tier, msg_id)
+        row = mailbox.store.get(Table.MESSAGE, row_key)
+        if row is None and (old := mailbox.staged.replaced.get(msg_id)):
+            row = pack_message(row_key, old.message)
+        return None if row is None else self.live(mailbox, row_key, row, now_ms)
+
     def tier(
-        self, mailbox: Mailbox, tier: int, after_id: int, until_id: int | None = None
+        self,
+        mailbox: Mailbox,
+        tier: int,
+        after_id: int,
+        until_id: int | None = None,
+        snapshot: Snapshot | None = None,
     ) -> Iterator[tuple[int, int, StoredMessage | NotLoaded | None, int]]:
         """Yield (msg_id, tier, message, record size) for the rows of a tier after `after_id`.
 
         The message is None if it has expired or is damaged, so that the caller can count the rows
         that it reads. If it is NotLoaded, the caller must wait for the download, and can then
-        continue to iterate.
+        continue to iterate. A caller that takes several turns needs a `snapshot`.
         """
-        if not mailbox.counts[tier]:
+        if not _may_have(mailbox, tier, snapshot):
             return
         now_ms = self.mailboxes.clock.wall_ms()
         until_id = mailbox.visible_id if until_id is None else until_id
         while after_id < until_id:
-            start, stop = tier_range(mailbox.id, tier, after_id, until_id)
+            span = after_id, until_id
             try:
-                rows = mailbox.store.scan(Table.MESSAGE, start, stop, _CHUNK, FETCH_BYTES_MAX)
+                if snapshot is None:
+                    rows = committed_rows(mailbox, tier, *span, _CHUNK, FETCH_BYTES_MAX)
+                else:
+                    rows = snapshot.rows(mailbox, tier, span, _CHUNK, FETCH_BYTES_MAX)
             except NotLoaded as missing:
                 yield after_id, tier, missing, 0
                 continue
@@ -125,18 +166,35 @@ class MessageReader:
             if not rows:
                 return
 
+    def by_id(
+        self, mailbox: Mailbox, after_id: int, snapshot: Snapshot
+    ) -> Iterator[tuple[int, int, StoredMessage | NotLoaded | None, int]]:
+        """Like `tier`, for all tiers in the order of the ids, up to the end of a snapshot."""
+        end_id = snapshot.end_id
+        # The ids of all tiers are different, so the merge never compares the fields after them.
+        return heapq.merge(
+            *(self.tier(mailbox, tier, after_id, end_id, snapshot) for tier in range(TIERS))
+        )
+
     def _matches(
-        self, mailbox: Mailbox, tier: int, after_id: int, until_id: int, tags: tuple[bytes, ...]
+        self,
+        mailbox: Mailbox,
+        tier: int,
+        after_id: int,
+        snapshot: Snapshot,
+        tags: tuple[bytes, ...],
     ) -> Iterator[tuple[int, int, StoredMessage | NotLoaded | None, int]]:
         """Like `tier`, with None for a message without the tags. It skips and records gaps."""
-        if not mailbox.counts[tier]:
+        if not _may_have(mailbox, tier, snapshot):
             return
-        gaps = self._gaps.of(mailbox.id, tier, tags)
-        while after_id < until_id and mailbox.counts[tier]:
-            low, high = gaps.next_after(after_id) or (until_id, until_id)
+        gaps, until_id = self._gaps.of(mailbox.id, tier, tags), snapshot.end_id
+        while after_id < until_id:
+            # A later reader may have recorded a gap where this one still has a replaced message.
+            gap = None if tier in snapshot.tiers else gaps.next_after(after_id)
+            low, high = gap or (until_id, until_id)
             stop_id = min(low, until_id)
             matched_id = after_id
-            for msg_id, _, message, size in self.tier(mailbox, tier, after_id, stop_id):
+            for msg_id, _, message, size in self.tier(mailbox, tier, after_id, stop_id, snapshot):
                 if not isinstance(message, StoredMessage):
                     yield msg_id, tier, message, size
                 elif has_tags(message, tags):
@@ -152,19 +210,33 @@ class MessageReader:
         self, mailbox: Mailbox, after_id: int, params: FetchParams, messages: list[Fetched]
     ) -> Scan:
         """Scan for a FETCH without a group: add the next messages to `messages`, by tier."""
-        budget = FETCH_BYTES_MAX
-        rows = 0
         # Messages can arrive between two turns. Those of a later tier would then be returned
         # without those of an earlier one, and a reader that continues after them would skip these.
-        until_id = mailbox.visible_id
+        snapshot = self.snapshots.open(mailbox)
+        try:
+            yield from self._by_tier(mailbox, after_id, params, messages, snapshot)
+        finally:
+            self.snapshots.close(snapshot)
+        snapshot.check()
+
+    def _by_tier(
+        self,
+        mailbox: Mailbox,
+        after_id: int,
+        params: FetchParams,
+        messages: list[Fetched],
+        snapshot: Snapshot,
+    ) -> Scan:
+        budget = FETCH_BYTES_MAX
+        rows = 0
         for tier in range(TIERS):
             if not (params.tiers >> tier) & 1:
                 continue
             tier_after_id = max(after_id, params.after[tier])
             if params.tags:
-                found = self._matches(mailbox, tier, tier_after_id, until_id, params.tags)
+                found = self._matches(mailbox, tier, tier_after_id, snapshot, params.tags)
             else:
-                found = self.tier(mailbox, tier, tier_after_id, until_id)
+                found = self.tier(mailbox, tier, tier_after_id, snapshot.end_id, snapshot)
             for msg_id, _, message, size in found:
                 rows += 1 + size // SCAN_ROW_BYTES
                 if isinstance(message, NotLoaded):
@@ -193,13 +265,22 @@ class MessageReader:
 
         The result is the id up to which it has read. The last message may exceed `bytes_max`.
         """
-        budget = bytes_max
+        snapshot = self.snapshots.open(mailbox)
+        try:
+            query = Query(tags, after_id, limit, bytes_max)
+            return (yield from self.query_in(mailbox, snapshot, query, messages))
+        finally:
+            self.snapshots.close(snapshot)
+
+    def query_in(
+        self, mailbox: Mailbox, snapshot: Snapshot, query: Query, messages: list[Fetched]
+    ) -> Generator[int | NotLoaded, None, int]:
+        """Like `query`, up to the end of the caller's snapshot."""
+        tags, after_id, limit, budget = query
         rows = 0
-        read_id = max(after_id, mailbox.visible_id)
-        # The ids of all tiers are different, so the merge never compares the fields after them.
-        merged = heapq.merge(*(self.tier(mailbox, tier, after_id) for tier in range(TIERS)))
+        read_id = max(after_id, snapshot.end_id)
         rows_read = 0
-        for msg_id, tier, message, size in merged:
+        for msg_id, tier, message, size in self.by_id(mailbox, after_id, snapshot):
             if isinstance(message, NotLoaded):
                 yield message
                 continue  # A page that ended here might not have advanced.
@@ -214,6 +295,7 @@ class MessageReader:
             if rows >= _CHUNK:
                 yield rows
                 rows = 0
+        snapshot.check()
         yield rows
         return read_id
 
@@ -227,6 +309,8 @@ class MessageReader:
         if mailbox.archive is not None:
             newest = mailbox.archive.last_id(mailbox.id, mailbox.visible_id)
         for tier in range(TIERS):
+            if replaced := being_replaced(mailbox, tier, newest, mailbox.visible_id):
+                newest, _ = replaced[-1]
             if not mailbox.counts[tier]:
                 continue
             until_id = mailbox.visible_id
@@ -271,6 +355,8 @@ class MessageReader:
         """
         first = mailbox.visible_id + 1
         for tier in range(TIERS):
+            replaced = being_replaced(mailbox, tier, 0, first - 1)
+            first = next((each for each, old in replaced if old.create_ms >= time_ms), first)
             low, high = 1, first
             while low < high and mailbox.counts[tier]:
                 middle = (low + high) // 2

@@ -16,8 +16,7 @@ from broker_node.mailbox.reading.fair_index import digest_in, id_before, ids_of_
 from broker_node.mailbox.reading.fetch_batch import FetchBatch
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.reader import MessageReader, has_tags
-from broker_node.storage.interface import Table
-from broker_node.storage.layout import tier_range
+from broker_node.mailbox.reading.snapshots import committed_rows
 from mq9.bounds import internal_bound
 from mq9.errors import NotLoaded, StorageError
 from mq9.limits import SCAN_ROW_BYTES, UNACKED_PER_GROUP_MAX
@@ -76,8 +75,7 @@ class TagTaker:
     def _read(self, until_id: int, rows_max: int, offer_new: OfferNew) -> None:
         """Read the next rows up to `until_id`, and offer the new messages that match."""
         mailbox, group, batch, cursor = self._mailbox, self._group, self._batch, self._cursor
-        start, stop = tier_range(mailbox.id, self._tier, cursor.read_id, until_id)
-        rows = mailbox.store.scan(Table.MESSAGE, start, stop, rows_max, batch.budget)
+        rows = committed_rows(mailbox, self._tier, cursor.read_id, until_id, rows_max, batch.budget)
         if not rows:
             cursor.read_id = until_id
         for row_key, row in rows:

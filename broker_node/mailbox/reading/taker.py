@@ -31,9 +31,9 @@ from broker_node.mailbox.reading.group_store import ALL_TIERS, FetchParams, Grou
 from broker_node.mailbox.reading.key_turns import reach_in_order
 from broker_node.mailbox.reading.leases import LeaseEvents, Leases
 from broker_node.mailbox.reading.reader import has_tags
+from broker_node.mailbox.reading.snapshots import committed_rows
 from broker_node.mailbox.reading.tag_taker import TagTaker
-from broker_node.storage.interface import Table
-from broker_node.storage.layout import TIERS, tier_range
+from broker_node.storage.layout import TIERS
 from broker_node.storage.records import message_size
 from mq9.errors import NotLoaded, StorageError
 from mq9.limits import SCAN_ROW_BYTES, UNACKED_PER_GROUP_MAX
@@ -148,8 +148,9 @@ class Taker:
         """Fill the batch from the requested tiers. Return whether all were read to the end."""
         tier_bits = batch.params.tiers
         was_full = False
+        is_replacing = bool(mailbox.staged.replaced)  # `counts` lacks the replaced messages.
         for tier in range(TIERS):
-            may_have_messages = mailbox.counts[tier] or group.tiers[tier].ready
+            may_have_messages = mailbox.counts[tier] or group.tiers[tier].ready or is_replacing
             if not may_have_messages or not (tier_bits >> tier) & 1:
                 continue
             try:
@@ -178,9 +179,10 @@ class Taker:
         else:
             if cursor.ready:
                 self._take_reached(mailbox, group, tier, batch, is_in_order=True)
-            if group.tags and mailbox.counts[tier]:
+            may_have_new = mailbox.counts[tier] or mailbox.staged.replaced
+            if group.tags and may_have_new:
                 self._take_checked(mailbox, group, tier, batch)
-            elif mailbox.counts[tier] and not batch.is_full:
+            elif may_have_new and not batch.is_full:
                 self._take_new(mailbox, group, tier, batch, mailbox.visible_id)
         if cursor.ahead_id > cursor.last_delivered_id:
             reach_in_order(mailbox, group, tier, 0)
@@ -219,7 +221,7 @@ class Taker:
             self.leases.delay(mailbox, group, [delivery], _STAGED_RETRY_S)
             return False
         max_deliver = definition_for(mailbox, group, msg_id).max_deliver
-        message = self.reader.read(mailbox, tier, msg_id, batch.now_ms)
+        message = self.reader.read_committed(mailbox, tier, msg_id, batch.now_ms)
         if message is None:
             batch.rows_skipped += 1
             self.groups.stage_changes(mailbox, group, group.untrack(msg_id))
@@ -297,8 +299,8 @@ class Taker:
             and cursor.last_delivered_id < until_id
             and group.unacked_count < UNACKED_PER_GROUP_MAX
         ):
-            start, stop = tier_range(mailbox.id, tier, cursor.last_delivered_id, until_id)
-            rows = mailbox.store.scan(Table.MESSAGE, start, stop, batch.room, batch.budget)
+            after_id = cursor.last_delivered_id
+            rows = committed_rows(mailbox, tier, after_id, until_id, batch.room, batch.budget)
             if not rows:
                 cursor.last_delivered_id = until_id
                 return

@@ -77,7 +77,9 @@ DELAYED_ID: Final = -1  # stands for the msg_id of a delayed message, which gets
 ROWS_MAX: Final = COMMIT_OPS_MAX // 4  # a burst seals the open batch above this many messages
 _MESSAGE: Final = Table.MESSAGE  # reading a member of an enum is slow
 # Passed as the replaced message of size 0, this makes `check_room` count bytes but no new message.
-_EMPTY_MESSAGE: Final = KeyedMessage(MessageRef(NORMAL, 0, 0), b"", b"", staged=False)
+_EMPTY_MESSAGE: Final = KeyedMessage(
+    MessageRef(NORMAL, 0, 0), StoredMessage(0, 0, b"", b"", b"", b"", b""), staged=False
+)
 _OTHER_MAILBOXES: Final = (
     "See `mq9 mailbox ls` for the others: "
     "dead letters and the messages of sessions are never evicted"
@@ -146,7 +148,10 @@ class MessageWriter:
         self.check_room(
             mailbox, len(message.payload) + len(message.header), current, len(message.payload)
         )
-        self._store(mailbox, message, current, done)
+        if current is None:
+            self._store(mailbox, message, None, done)
+        else:
+            self._replace(mailbox, message, current, done)
 
     def accept(self, mailbox: Mailbox, message: NewMessage, done: SendDone = ignore_result) -> None:
         """Store the message of a transfer or of an open task, even if the mailbox is full."""
@@ -156,19 +161,26 @@ class MessageWriter:
         ):
             return
         current = self.current_for_key(mailbox, options.key) if options.key else None
-        self._store(mailbox, message, current, done)
+        if current is None:
+            self._store(mailbox, message, None, done)
+        else:
+            self._replace(mailbox, message, current, done)
+
+    def _replace(
+        self, mailbox: Mailbox, message: NewMessage, current: KeyedMessage, done: SendDone
+    ) -> None:
+        """Stage a message in place of `current`, which has its key, unless they are equal."""
+        if self.reply_if_unchanged(mailbox, current, message, done):
+            return
+        with mailbox.backend.commit.atomic():  # A full batch must not end between the two.
+            self._store(mailbox, message, self.stage_replacement(mailbox, current), done)
 
     def _store(
-        self, mailbox: Mailbox, message: NewMessage, current: KeyedMessage | None, done: SendDone
+        self, mailbox: Mailbox, message: NewMessage, replaced: MessageRef | None, done: SendDone
     ) -> None:
-        """Stage a message that has passed all checks. It replaces `current`, which has its key."""
+        """Stage a message that has passed all checks. The removal of `replaced` is staged."""
         options = message.options
         now_ms = self.mailboxes.clock.wall_ms()
-        replaced = None
-        if current is not None:
-            if self.reply_if_unchanged(mailbox, current, message, done):
-                return
-            replaced = self.stage_replacement(mailbox, current)
         stored = self.stage(mailbox, message, now_ms)
         msg_id = mailbox.last_id
         if options.idempotency_id:
@@ -320,7 +332,7 @@ class MessageWriter:
         if idempotency_id and self.ids.find(mailbox, idempotency_id):
             return False
         current = self.current_for_key(mailbox, key) if key else None
-        if current is not None and current.payload == message.payload:
+        if current is not None and current.message.payload == message.payload:
             return False
         replaced = None if current is None else self.stage_replacement(mailbox, current)
         self.stage(mailbox, message, now_ms)
@@ -385,8 +397,7 @@ class MessageWriter:
             batch.put(Table.KEY, row, seal(row, compaction_value(tier, msg_id)))
             mailbox.staged.keys[message.key] = KeyedMessage(
                 MessageRef(tier, msg_id, size, message.expires_ms),
-                message.header,
-                message.payload,
+                message,
                 staged=True,
             )
         mailbox.counts[tier] += 1
@@ -422,6 +433,9 @@ class MessageWriter:
             if staged is not None and staged.row.msg_id == msg_id:
                 del mailbox.staged.keys[key]
             if replaced is not None:
+                if old := mailbox.staged.replaced.pop(replaced.msg_id, None):
+                    kept = ((replaced.msg_id, old.message),)
+                    self.fetcher.reader.snapshots.on_replaced(mailbox, replaced.tier, kept)
                 # A worker can have taken the old message while the commit was running.
                 if self._continue_attempts(mailbox, replaced.msg_id, b""):
                     mailbox.after_ack_commit(ignore_result)
@@ -586,15 +600,24 @@ class MessageWriter:
         staged = mailbox.staged.keys.get(key)
         return staged if staged is not None else self.stored_for_key(mailbox, key)
 
+    def committed_for_key(self, mailbox: Mailbox, key: bytes) -> KeyedMessage | None:
+        """Return the message with a compaction key that readers see, if there is one."""
+        if key not in mailbox.staged.keys:
+            return self.stored_for_key(mailbox, key)
+        for msg_id, old in mailbox.staged.replaced.items():
+            if old.message.key == key and msg_id <= mailbox.visible_id:
+                return old
+        return None
+
     def reply_if_unchanged(
         self, mailbox: Mailbox, current: KeyedMessage, message: NewMessage, done: SendDone
     ) -> bool:
         """If `current` has the same content as `message`, reply with its id and return True."""
-        row, header, payload, staged = current
+        row, old, staged = current
         if (
             row.tier != message.options.tier
-            or payload != message.payload
-            or without_idempotency_id(header) != without_idempotency_id(message.header)
+            or old.payload != message.payload
+            or without_idempotency_id(old.header) != without_idempotency_id(message.header)
         ):
             return False
         self.counters.duplicates += 1
@@ -609,15 +632,17 @@ class MessageWriter:
     ) -> MessageRef | None:
         """Stage the removal of the message that has a key. The caller then stages the new one.
 
-        Attempts that are running on the old message continue: see replaced.py.
+        Both must be in one atomic block. Attempts that are running on the old message continue:
+        see replaced.py.
         """
         if current is None:
             return None
         self.counters.replaced_by_key += 1
-        digest = digest_in(current.header)
-        with mailbox.backend.commit.atomic():
-            self._continue_attempts(mailbox, current.row.msg_id, digest)
-            self.deleter.stage(mailbox, current.row)
+        digest = digest_in(current.message.header)
+        if current.row.msg_id not in mailbox.staged.deletions:
+            mailbox.staged.replaced[current.row.msg_id] = current
+        self._continue_attempts(mailbox, current.row.msg_id, digest)
+        self.deleter.stage(mailbox, current.row)
         if current.staged:  # The deleter finds the fair key only of a message in the store.
             stage_key_removal(mailbox, current.row.tier, current.row.msg_id, digest)
         return current.row
@@ -645,7 +670,7 @@ class MessageWriter:
         if message.expires_ms and message.expires_ms <= self.mailboxes.clock.wall_ms():
             return None
         ref = MessageRef(tier, msg_id, len(record), message.expires_ms)
-        return KeyedMessage(ref, message.header, message.payload, staged=False)
+        return KeyedMessage(ref, message, staged=False)
 
 
 def _fills_its_disk(mailbox: Mailbox) -> bool:

@@ -63,6 +63,33 @@ def _deliver_of(start: StartOptions) -> str:
     return "latest" if start.get("from_time") is None else "from_time"
 
 
+class GapWarnings:
+    """Tells the reader of a mailbox about messages that were removed before it reached them."""
+
+    def __init__(self, client: CommandClient, mail_address: str) -> None:
+        self._client = client
+        self._address = mail_address
+        self._next_check_s = 0.0
+
+    async def check(self, wanted_id: int, found_id: int) -> None:
+        """Warn if a gap in the ids exists because the broker needed the room of those messages.
+
+        Messages that were deleted or have expired cause no warning.
+        """
+        if found_id <= wanted_id or time.monotonic() < self._next_check_s:
+            return
+        self._next_check_s = time.monotonic() + _CHECK_S
+        with suppress(RequestError, UnavailableError):
+            if (await self._client.mailbox_info(self._address)).removed_msg_id >= wanted_id:
+                log.warning(
+                    "%s: the messages %d to %d are missing. The mailbox was full, "
+                    "and its groups had acknowledged some of them",
+                    public_address(self._address),
+                    wanted_id,
+                    found_id - 1,
+                )
+
+
 class Tail:
     """A position in a mailbox. `start` selects the first position."""
 
@@ -74,7 +101,7 @@ class Tail:
         self._pages = self._pages_from_start()
         self._is_behind = False  # The last page has ended before the end of the mailbox.
         self.has_position = self._start["deliver"] != "latest"
-        self._next_check_s = 0.0  # see `_report_removed`
+        self._gaps = GapWarnings(client, mail_address)
 
     async def read(self, max_wait_s: float) -> list[Message]:
         """Return the next messages in order of their ids. Waits up to `max_wait_s` for one."""
@@ -93,7 +120,7 @@ class Tail:
             else:
                 return []
         if expects_next_id:
-            await self._report_removed(wanted_id, messages[0].msg_id)
+            await self._gaps.check(wanted_id, messages[0].msg_id)
         return messages
 
     async def _without_gaps(self, fetched: list[Message]) -> list[Message]:
@@ -137,24 +164,6 @@ class Tail:
             tags=self._tags,
         )
         return QueryPages(self._client, self._address, query)
-
-    async def _report_removed(self, wanted_id: int, found_id: int) -> None:
-        """Warn if a gap in the ids exists because the broker needed the room of those messages.
-
-        Messages that were deleted or have expired cause no warning.
-        """
-        if found_id <= wanted_id or time.monotonic() < self._next_check_s:
-            return
-        self._next_check_s = time.monotonic() + _CHECK_S
-        with suppress(RequestError, UnavailableError):
-            if (await self._client.mailbox_info(self._address)).removed_msg_id >= wanted_id:
-                log.warning(
-                    "%s: the messages %d to %d are missing. The mailbox was full, "
-                    "and its groups had acknowledged some of them",
-                    public_address(self._address),
-                    wanted_id,
-                    found_id - 1,
-                )
 
     async def _resolve_latest(self) -> None:
         """Replace `latest` by an id, so that no message is missed between the first two reads."""

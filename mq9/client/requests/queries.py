@@ -39,6 +39,7 @@ class Query(NamedTuple):
     tags: list[str] | None = None
     from_id: int | None = None
     paged: bool | None = None
+    end_id: int | None = None
 
     @classmethod
     def of(cls, options: QueryOptions) -> Query:
@@ -53,10 +54,11 @@ class Query(NamedTuple):
 
 
 class Cursor(msgspec.Struct):
-    """Where a page ends. Brokers up to 0.8 send neither field."""
+    """Where a page ends. Brokers up to 0.8 send none of the fields."""
 
     next: int | None = None  # the first id of the next page; None at the end of the mailbox
     last_msg_id: int | None = None  # the newest id of the mailbox; only for a `paged` request
+    end_id: int | None = None  # that of the request, or a later one if a key would be missing
 
 
 _cursors: Final = msgspec.json.Decoder(Cursor)
@@ -99,7 +101,8 @@ async def all_messages(
             if not await pages.has_later_message():
                 return
             pages.skip_empty_page()
-        messages = await pages.read()
+        messages = await pages.read(end_id)
+        end_id = pages.cursor.end_id or end_id
         if messages and end_id is None:  # A busy mailbox might never give an empty page.
             end_id = await pages.newest_id()
 
@@ -122,10 +125,13 @@ class QueryPages:
         # the mailbox as at the limit of its search.
         self.is_stalled = False
 
-    async def read(self) -> list[Message]:
-        """Return the next page, which can be empty, and move behind it."""
+    async def read(self, end_id: int | None = None) -> list[Message]:
+        """Return the next page, which can be empty, and move behind it.
+
+        A loop that stops at `end_id` must pass it, to get the messages replaced since its start.
+        """
         first_id = self.from_id
-        query = self._query._replace(from_id=first_id)
+        query = self._query._replace(from_id=first_id, end_id=end_id)
         page, self.cursor = await _read_page(
             self._client, self._address, query, timeout_s=self._timeout_s
         )

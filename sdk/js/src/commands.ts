@@ -841,10 +841,11 @@ export class CommandClient {
   }
 
   /** One QUERY. @internal */
-  async queryPage(mailAddress: Address, options: QueryOptions, paged?: true): Promise<MessagePage> {
+  async queryPage(mailAddress: Address, options: QueryOptions, paging = {}): Promise<MessagePage> {
     checkSealOptions(options);
     const { key, limit, since, tags, fromId } = options;
-    const body = jsonBody({ key, limit, since, tags, from_id: fromId, paged, encoding: "base64" });
+    const filters = { key, limit, since, tags, from_id: fromId };
+    const body = jsonBody({ ...filters, ...paging, encoding: "base64" });
     return await this.#atMailbox(mailAddress, options, async (address) => {
       const page = await this.#request(
         this.#attempts(options),

@@ -18,13 +18,15 @@ export interface MessagePage {
   next?: number;
   /** The newest id of the mailbox; only for a `paged` request. */
   lastMsgId?: number;
+  /** The `end_id` of the request, or a later id if a key would be missing. */
+  endId?: number;
 }
 
 /** @internal */
 export function messagePage(data: Uint8Array): MessagePage {
   const reply = replyFields(data, JSON.parse);
   const messages = (reply.messages ?? []).map((item: Fields) => messageFrom(item));
-  return { messages, next: reply.next, lastMsgId: reply.last_msg_id };
+  return { messages, next: reply.next, lastMsgId: reply.last_msg_id, endId: reply.end_id };
 }
 
 /** Read pages until the limit is reached, or the mailbox ends. @internal */
@@ -54,14 +56,15 @@ export async function* allMessages(
   const pages = new QueryPages(client, mailAddress, options);
   let endId: number | undefined;
   for (let count = 0; ; ) {
-    const page = await pages.read();
-    endId ??= page.lastMsgId ?? Infinity;
+    const page = await pages.read(endId);
+    endId = page.endId ?? endId ?? page.lastMsgId;
+    const lastId = endId ?? Infinity;
     for (const message of page.messages) {
-      if (message.msgId > endId) return;
+      if (message.msgId > lastId) return;
       yield message;
       if (++count === options.limit) return;
     }
-    if (pages.fromId > endId || options.key) return; // A key has at most one message.
+    if (pages.fromId > lastId || options.key) return; // A key has at most one message.
     if (pages.isStalled) {
       if (!(await pages.hasLaterMessage())) return;
       pages.skipEmptyPage();
@@ -90,10 +93,11 @@ export class QueryPages {
     this.fromId = options.fromId || 1;
   }
 
-  /** Return the next page, which can be empty, and move behind it. */
-  async read(): Promise<MessagePage> {
+  /** Return the next page, which can be empty, and move behind it. A loop passes its end. */
+  async read(endId?: number): Promise<MessagePage> {
     const { fromId } = this;
-    const page = await this.#client.queryPage(this.#address, { ...this.#query, fromId }, true);
+    const paging = { paged: true, end_id: endId };
+    const page = await this.#client.queryPage(this.#address, { ...this.#query, fromId }, paging);
     const messages = page.messages.filter(({ msgId }) => msgId >= fromId);
     const lastId = page.lastMsgId ?? messages.at(-1)?.msgId ?? 0;
     this.#ignoresFromId = messages.length < page.messages.length;

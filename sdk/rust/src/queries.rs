@@ -28,7 +28,7 @@ impl Client {
             let limit = options.limit.unwrap_or(LIMIT_DEFAULT);
             let mut messages = Vec::new();
             loop {
-                let page = client.query_page(&address, &options, false).await?;
+                let page = client.query_page(&address, &options, false, None).await?;
                 messages.extend(page.messages);
                 if page.next.is_none() || messages.len() >= limit {
                     return Ok(messages);
@@ -49,7 +49,6 @@ impl Client {
             Items::of(AllMessages {
                 count_left: options.limit.unwrap_or(usize::MAX),
                 pages: QueryPages::new(client, address, options),
-                end_id: i64::MAX,
                 is_complete: false,
                 messages: IntoIter::default(),
             })
@@ -61,11 +60,12 @@ impl Client {
         mail_address: &str,
         options: &QueryOptions,
         is_paged: bool,
+        end_id: Option<i64>,
     ) -> Result<MessagePage, Error> {
         let data = body(&json!({
             "key": options.key, "limit": options.limit, "since": since(options.since),
             "tags": not_empty(options.tags.clone()), "from_id": options.from_id,
-            "paged": is_paged.then_some(true), "encoding": "base64",
+            "paged": is_paged.then_some(true), "end_id": end_id, "encoding": "base64",
         }));
         self.at_address(mail_address, |address| self.query_at(address, &data))
             .await
@@ -81,6 +81,8 @@ pub(crate) struct MessagePage {
     pub next: Option<i64>,
     /// The newest id of the mailbox; only for a `paged` request.
     last_msg_id: Option<i64>,
+    /// The `end_id` of the request, or a later id if a key would be missing.
+    end_id: Option<i64>,
 }
 
 impl MessagePage {
@@ -101,6 +103,8 @@ pub(crate) struct QueryPages {
     /// the mailbox as at the limit of its search.
     pub is_stalled: bool,
     ignores_from_id: bool,
+    /// The end of a loop, up to which the broker keeps replaced messages.
+    end_id: Option<i64>,
 }
 
 impl QueryPages {
@@ -113,6 +117,7 @@ impl QueryPages {
             options,
             is_stalled: false,
             ignores_from_id: false,
+            end_id: None,
         }
     }
 
@@ -122,7 +127,7 @@ impl QueryPages {
         self.options.from_id = Some(first_id);
         let mut page = self
             .client
-            .query_page(&self.mail_address, &self.options, true)
+            .query_page(&self.mail_address, &self.options, true, self.end_id)
             .await?;
         let received = page.messages.len();
         page.messages.retain(|message| message.msg_id >= first_id);
@@ -167,7 +172,6 @@ impl QueryPages {
 struct AllMessages {
     pages: QueryPages,
     count_left: usize,
-    end_id: i64,
     is_complete: bool,
     messages: IntoIter<Message>,
 }
@@ -184,14 +188,15 @@ impl Cursor for AllMessages {
                 self.pages.skip_empty_page()?;
             }
             let mut page = self.pages.read().await?;
-            self.end_id = self.end_id.min(page.last_msg_id.unwrap_or(i64::MAX));
-            page.messages.retain(|each| each.msg_id <= self.end_id);
+            self.pages.end_id = page.end_id.or(self.pages.end_id).or(page.last_msg_id);
+            let end_id = self.pages.end_id.unwrap_or(i64::MAX);
+            page.messages.retain(|each| each.msg_id <= end_id);
             page.messages.truncate(self.count_left);
             self.count_left -= page.messages.len();
             self.messages = page.messages.into_iter();
             // A key has at most one message.
             let key = self.pages.options.key.as_deref().unwrap_or_default();
-            let is_at_end = self.pages.from_id > self.end_id;
+            let is_at_end = self.pages.from_id > end_id;
             self.is_complete = self.count_left == 0 || is_at_end || !key.is_empty();
         }
         Ok(self.messages.next())

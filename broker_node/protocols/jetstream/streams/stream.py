@@ -109,6 +109,7 @@ class Stream(StreamReader):
     def _use(self, config: StreamConfig) -> None:
         """Set the configuration, and rebuild everything that depends on it."""
         self.config = config
+        self.has_keys = config.max_msgs_per_subject > 0 or config.allow_rollup_hdrs
         # A copy can have no subjects, and a filter without patterns would match all.
         self.accepted = Filter(config.patterns or [b""])
         for activity in (STORING, REPUBLISHING):
@@ -243,11 +244,17 @@ class Stream(StreamReader):
     def _on_durable(self, steps: list[Change]) -> None:
         for step in steps:
             if type(step) is Step:
+                if self.has_keys and not step.is_added:
+                    self._on_replaced(((step.seq, step.message),))
                 self._on_step(step)
             elif type(step) is Cut:
                 self._on_cut(step)
             elif type(step) is Removal:
                 self.on_removal(step)
+
+    def _on_replaced(self, messages: Iterable[tuple[int, StoredMessage]]) -> None:
+        """Keep removed messages for those who are reading the stream as a mailbox."""
+        self.partition.reader.snapshots.on_replaced(self.mailbox, NORMAL, messages)
 
     def _on_step(self, step: Step) -> None:
         """Apply the durable addition or removal of one message, and tell the listeners."""
@@ -275,6 +282,8 @@ class Stream(StreamReader):
         """
         writer = self.writer
         known = self.writer.changing
+        if self.has_keys:
+            self._on_replaced(removal.messages.items())
         if self.watchers or self.mailbox.groups:
             for seq, message in removal.messages.items():
                 last, total = known[message.reply].durable
@@ -320,6 +329,9 @@ class Stream(StreamReader):
                 tell(listener.on_closed, is_deleted)
 
     # --- Events of the mailbox: see `StreamHooks` -------------------------------------------------
+
+    def being_replaced(self) -> dict[int, StoredMessage]:
+        return self.writer.removed if self.has_keys else {}
 
     def write_state(self) -> None:
         """Stage the shared rows of the stream before the open batch closes."""

@@ -24,7 +24,13 @@ public sealed partial class Mq9Client
         List<Message> messages = [];
         while (true)
         {
-            var page = await QueryPageAsync(mailAddress, query, PageUse.List, cancellationToken)
+            var page = await QueryPageAsync(
+                    mailAddress,
+                    query,
+                    PageUse.List,
+                    endId: null,
+                    cancellationToken
+                )
                 .ConfigureAwait(false);
             messages.AddRange(page.Messages);
             if (page.Next is null || messages.Count >= limit)
@@ -48,12 +54,12 @@ public sealed partial class Mq9Client
     {
         var query = options ?? new();
         var pages = new QueryPages(this, mailAddress, query, PageUse.Loop);
-        long? endId = null;
         long count = 0;
         while (true)
         {
             var page = await pages.ReadAsync(cancellationToken).ConfigureAwait(false);
-            endId ??= page.LastMsgId ?? long.MaxValue;
+            pages.EndId = page.EndId ?? pages.EndId ?? page.LastMsgId;
+            var endId = pages.EndId ?? long.MaxValue;
             foreach (var message in page.Messages.Where(each => each.MsgId <= endId))
             {
                 yield return message;
@@ -82,6 +88,7 @@ public sealed partial class Mq9Client
         string mailAddress,
         QueryOptions query,
         PageUse use,
+        long? endId,
         CancellationToken cancellation
     )
     {
@@ -93,6 +100,7 @@ public sealed partial class Mq9Client
             ["tags"] = Wire.List(query.Tags),
             ["from_id"] = query.FromId,
             ["paged"] = Wire.Optional(use != PageUse.List),
+            ["end_id"] = endId,
             ["encoding"] = "base64",
         };
         var command = new Command("MSG.QUERY", body, mailAddress);
@@ -103,6 +111,6 @@ public sealed partial class Mq9Client
             use == PageUse.Watch
                 ? FetchedMessages(reply, address, hasGroup: false)
                 : MessagesOf(reply, address, taskPrefix: "", hasGroup: false);
-        return new(messages, reply.Next, reply.LastMsgId);
+        return new(messages, reply.Next, reply.LastMsgId, reply.EndId);
     }
 }

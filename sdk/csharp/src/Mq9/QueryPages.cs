@@ -12,7 +12,8 @@ internal enum PageUse
 /// <param name="Messages">The messages, in order of their ids.</param>
 /// <param name="Next">The first id of the next page; null at the end of the mailbox.</param>
 /// <param name="LastMsgId">The newest id of the mailbox; only for a paged request.</param>
-internal sealed record MessagePage(Message[] Messages, long? Next, long? LastMsgId);
+/// <param name="EndId">The end of the request, or a later id if a key would be missing.</param>
+internal sealed record MessagePage(Message[] Messages, long? Next, long? LastMsgId, long? EndId);
 
 /// <summary>The pages of a query.</summary>
 internal sealed class QueryPages(
@@ -31,6 +32,9 @@ internal sealed class QueryPages(
     /// <summary>All matching messages before this id have been read.</summary>
     public long FromId { get; set; } = Math.Max(query.FromId ?? 1, 1);
 
+    /// <summary>The end of a loop, up to which the broker keeps replaced messages.</summary>
+    public long? EndId { get; set; }
+
     /// <summary>
     /// The last page has not moved the position. An older broker gives the same reply at the end of
     /// the mailbox as at the limit of its search.
@@ -44,7 +48,7 @@ internal sealed class QueryPages(
         var limit = _query.Limit ?? Consumer.FetchMessagesMax;
         var request = _query with { FromId = firstId, Limit = limit };
         var page = await client
-            .QueryPageAsync(mailAddress, request, use, cancellation)
+            .QueryPageAsync(mailAddress, request, use, EndId, cancellation)
             .ConfigureAwait(false);
         var messages = Array.FindAll(page.Messages, each => each.MsgId >= firstId);
         var lastId = page.LastMsgId ?? (messages is [.., var last] ? last.MsgId : 0);

@@ -276,7 +276,8 @@ internal sealed record MessagesReply(
     WireMessage?[]? Messages,
     long? AckWaitMs,
     long? Next = null,
-    long? LastMsgId = null
+    long? LastMsgId = null,
+    long? EndId = null
 ) : Reply;
 
 /// <summary>One message of a reply.</summary>

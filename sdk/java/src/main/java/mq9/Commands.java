@@ -514,7 +514,8 @@ public class Commands {
                 batch.messages(),
                 requestedMs == 0 ? Consumer.LEASE : Duration.ofMillis(requestedMs),
                 null,
-                batch.lastMsgId());
+                batch.lastMsgId(),
+                null);
     }
 
     /**

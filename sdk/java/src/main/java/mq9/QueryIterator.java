@@ -23,7 +23,8 @@ final class QueryIterator extends BatchIterator<Message> {
         }
         Wire.Batch page = pages.read();
         if (page.lastMsgId() != null) {
-            endId = Math.min(endId, page.lastMsgId());
+            endId = page.endId() != null ? page.endId() : Math.min(endId, page.lastMsgId());
+            pages.endAt(endId);
         }
         List<Message> messages =
                 page.messages().stream()

@@ -48,6 +48,11 @@ final class QueryPages {
         }
     }
 
+    /** Names the end of a loop, up to which the broker keeps replaced messages. */
+    void endAt(long endId) {
+        fields.put("end_id", endId);
+    }
+
     /** Returns the next page, which can be empty, and moves behind it. */
     Wire.Batch read() {
         long firstId = fromId;
@@ -64,7 +69,7 @@ final class QueryPages {
             fromId = messages.get(messages.size() - 1).msgId() + 1;
         }
         isStalled = fromId == firstId;
-        return new Wire.Batch(messages, page.lease(), page.next(), page.lastMsgId());
+        return new Wire.Batch(messages, page.lease(), page.next(), page.lastMsgId(), page.endId());
     }
 
     /** Whether a message with the tags follows. Unlike QUERY, FETCH searches to the end. */

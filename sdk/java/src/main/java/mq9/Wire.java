@@ -31,7 +31,8 @@ final class Wire {
             List<WireMessage> messages,
             long ack_wait_ms,
             Long next,
-            Long last_msg_id) {
+            Long last_msg_id,
+            Long end_id) {
         Messages {
             messages = messages == null ? List.of() : messages;
         }
@@ -44,8 +45,9 @@ final class Wire {
      * @param next the first id of a query's next page, or null at the end of the mailbox
      * @param lastMsgId the newest id of the mailbox, for a paged query; for a FETCH, an id up to
      *     which no matching message is missing; null from brokers up to 0.8
+     * @param endId the end_id of a query, or a later id if a key would be missing; otherwise null
      */
-    record Batch(List<Message> messages, Duration lease, Long next, Long lastMsgId) {}
+    record Batch(List<Message> messages, Duration lease, Long next, Long lastMsgId, Long endId) {}
 
     private Wire() {}
 
@@ -320,7 +322,8 @@ final class Wire {
                         messages,
                         Duration.ofMillis(reply.ack_wait_ms),
                         reply.next,
-                        reply.last_msg_id);
+                        reply.last_msg_id,
+                        reply.end_id);
             }
         } catch (IllegalArgumentException unknownForm) {
             // It may be an error reply.
