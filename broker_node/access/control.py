@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from broker_node.access.guards import Guards
 from broker_node.access.operator_logins import OperatorLogins, has_operator_key
+from broker_node.access.searches import Searches
 from broker_node.access.trust import TrustedKeys
 from broker_node.base.loop_hooks import LoopHooks
 from mq9.access.grants import Decision, Grant, ms_until_next_rate
@@ -36,6 +37,7 @@ from mq9.disk import sync_file
 from mq9.errors import RETRY_AFTER, Mq9Error, error
 from mq9.peers import ClusterNames
 from mq9.policy.checks import Action, Check, Checks, Finding, violation
+from mq9.policy.readers import Reader
 from mq9.protocol.priority import NAMES
 from mq9.settings import Settings
 from mq9.text_files import decode_text, read_text
@@ -300,6 +302,7 @@ class AccessControl:
         self.policy = Policy("", self.tokens) if self.tokens is not None else None
         # the content policy; None: the document has no `check` line
         self.checks: Checks | None = None
+        self.searches = Searches(clock, hooks)
         self.operator_logins = OperatorLogins(Path(settings.data_dir))
         self.trust = TrustedKeys(hooks)
         self.signer_of, self.signer_of_item = self.trust.signer_of, self.trust.signer_of_item
@@ -555,33 +558,6 @@ class AccessControl:
             is_user and self.tokens is None and bool(policy.identities)
         )
 
-    def screen_later(
-        self, source: bytes, where: bytes, header: bytes, payload: bytes
-    ) -> list[Finding]:
-        """Apply the content policy to a message that is passed on from the mailbox `source`.
-
-        Returns what needs a tag.
-
-        Raises POLICY_VIOLATION, also instead of a quarantine.
-        """
-        check = self.other_line(source, where)
-        if check is None or self.checks is None:
-            return []
-        unread = check.find_without_model(self.checks.line_for(source))
-        return self.only_tags(check.find(header, payload) + unread)
-
-    def screen_again(
-        self, author: Author | None, where: bytes, header: bytes, payload: bytes
-    ) -> list[Finding]:
-        """Apply the content policy to a run of a schedule, because the policy may have changed.
-
-        The model is not asked, because it has read the message before.
-        """
-        lines = self.lines_of_author(author, where)
-        return self.only_tags(
-            [finding for check in lines for finding in check.find(header, payload)]
-        )
-
     def lines_of_author(self, author: Author | None, where: bytes) -> list[Check]:
         """Return the lines that would apply if a stored author sent to this mailbox now."""
         if self.checks is None or self.policy is None:
@@ -631,12 +607,12 @@ class AccessControl:
         )
         return None if has_met else check
 
-    def may_quote(self, source: bytes, where: bytes, text: str) -> bool:
+    def may_quote(self, source: bytes, where: bytes, read: Reader, text: str) -> bool:
         """Return whether a text of `source` may reach the readers of `where` without a review."""
         check = self.other_line(source, where)
         if check is None:
             return True
-        return self.line_with_other_guard(source, where) is None and check.permits(text)
+        return self.line_with_other_guard(source, where) is None and check.permits(text, read)
 
     def count_findings(self, findings: Iterable[Finding]) -> None:
         """Count the findings of one request for the metrics."""

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from broker_node.access.referees import Answer, Question, Referee, RefereeLink, Role
+from broker_node.access.searches import Lane, SearchTicket
 from broker_node.base.callbacks import Done
 from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
@@ -40,19 +41,13 @@ class GuardQuestion(NamedTuple):
     body: bytes
 
 
-class Lane(NamedTuple):
-    """The requests that must not overtake each other."""
-
-    user: str
-    address: bytes
-
-
 @dataclass(slots=True)
 class GuardTicket:
     """The answers for one request, which it keeps while the broker processes it again."""
 
     answers: dict[GuardQuestion, Answer] = field(default_factory=dict)
     has_waited: bool = False
+    searches: SearchTicket = field(default_factory=SearchTicket)
 
 
 @dataclass(slots=True, eq=False)

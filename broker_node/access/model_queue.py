@@ -22,6 +22,7 @@ from mq9.errors import Mq9Error, NotLoaded, error
 from mq9.limits import INJECTION_WAITING_MAX, MODEL_QUEUE_BYTES_MAX
 from mq9.policy.checks import INJECTION, PARTIAL, Checks
 from mq9.policy.examples import Examples
+from mq9.policy.readers import Reader
 from mq9.shares import Shares
 
 if TYPE_CHECKING:
@@ -82,7 +83,8 @@ class _Job:
 class _Reader:
     """The part that runs in the thread. It imports numpy late, which takes 0.1 s and 40 MB."""
 
-    def __init__(self) -> None:
+    def __init__(self, search: Reader) -> None:
+        self._search = search
         self._model: LocalModel | None = None
 
     def _local_model(self) -> LocalModel:
@@ -101,7 +103,7 @@ class _Reader:
     def topics(self) -> TopicModel:
         from broker_node.access.topics import TopicModel  # noqa: PLC0415  # see the class
 
-        return TopicModel(self._local_model())
+        return TopicModel(self._local_model(), self._search)
 
     def read(self, question: Question) -> _Steps:
         """Yield after each step, and return the verdict. Raises EmbeddingFailed."""
@@ -122,12 +124,14 @@ class _Reader:
 class ModelQueue:
     """All methods run on the event loop, except those below "In the thread"."""
 
-    def __init__(self, call_soon_threadsafe: Callable[[Callable[[], None]], object]) -> None:
+    def __init__(
+        self, call_soon_threadsafe: Callable[[Callable[[], None]], object], search: Reader
+    ) -> None:
         self._call_soon = call_soon_threadsafe
         self._worker: Worker[_Job] = Worker(
             "mq9-policy", self._step, self._give_up, group_max=1, idle=self._prepare_examples
         )
-        self._reader = _Reader()
+        self._reader = _Reader(search)
         self._is_failing = False
         self._unprepared: Examples | None = None
         self._jobs: dict[str, deque[_Job]] = {}  # by user; the next turn is first

@@ -22,7 +22,8 @@ from broker_node.registry.embedding import Vectors
 from broker_node.registry.multilingual import LocalModel
 from mq9.limits import TOPIC_SENTENCES_MAX
 from mq9.policy.examples import Examples
-from mq9.policy.sentences import sentences_of
+from mq9.policy.readers import Reader, read_here
+from mq9.policy.sentences import first_sentences
 
 THRESHOLD: Final = 0.25  # a sentence with a higher score is about the topic
 _KERNEL_SHARPNESS: Final = 2.0
@@ -78,7 +79,8 @@ def _nearest(similarity: Vectors) -> Vectors:
 class TopicModel:
     """Reads messages, in steps. Use it from one thread. Its methods raise EmbeddingFailed."""
 
-    def __init__(self, model: LocalModel) -> None:
+    def __init__(self, model: LocalModel, read: Reader = read_here) -> None:
+        self._read = read
         self._model = model
         self._classifier: Classifier | None = None
         # They stay when the document changes, so that only new examples need the model.
@@ -104,7 +106,7 @@ class TopicModel:
         """Yield after each step. Returns the sentences by topic, and whether it has read all."""
         while (classifier := self.prepare(examples)) is None:
             yield
-        sentences = _first_sentences(payload, TOPIC_SENTENCES_MAX + 1)
+        sentences = self._read(first_sentences, payload)
         is_complete = len(sentences) <= TOPIC_SENTENCES_MAX
         del sentences[TOPIC_SENTENCES_MAX:]
 
@@ -131,13 +133,3 @@ class TopicModel:
                 cache.popitem(last=False)
         cache.move_to_end(sentence)
         return cache[sentence]
-
-
-def _first_sentences(payload: bytes, count: int) -> list[str]:
-    """The first different sentences."""
-    sentences: dict[str, None] = {}
-    for sentence in sentences_of(payload):
-        sentences[sentence] = None
-        if len(sentences) == count:
-            break
-    return list(sentences)

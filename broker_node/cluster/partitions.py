@@ -158,6 +158,9 @@ class ServedPartitions:
                 del self._by_slot[each]
             self._events.on_closing(partition)
             partition.close()
+            self._broker.access.searches.release(
+                lambda address: self._broker.find_partition(address)[0] in leader.shard
+            )
             free = partial(self._free_closed, ref(partition))
             self._broker.hooks.call_later(FREE_AFTER_S, free)
         if not keeps_memory:

@@ -13,7 +13,13 @@ import msgspec
 
 from broker_node.access.model_queue import InjectionQuestion
 from broker_node.commands.request import Request
-from broker_node.mailbox.writing.screening import ask_model, grantees_of, record, rejection
+from broker_node.mailbox.writing.screening import (
+    ask_model,
+    begin_reading,
+    grantees_of,
+    record,
+    rejection,
+)
 from broker_node.registry.flatten import STRINGS_MAX, cards_of, parse_object
 from broker_node.registry.requests import RESTRICTED, AgentBody, parse_agent
 from mq9.cards.addresses import check_urls
@@ -81,7 +87,9 @@ def _findings(
 ) -> list[Finding]:
     """Return the findings of the patterns, and of the slow model unless a pattern rejects."""
     text = msgspec.json.encode(fields) if lines else b""
-    findings = [finding for check in lines for finding in check.find_in_text(text, place)]
+    reading = begin_reading(request, request.argument)
+    findings = [finding for check in lines for finding in check.find_in_text(text, place, reading)]
+    reading.require()
     if any(each.action is not Action.TAG for each in findings):
         return findings
     for_model = [check for check in lines if INJECTION in check.actions]

@@ -13,19 +13,24 @@ below is such a line. See docs/design/access.md#content-policy.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Final
 
 from broker_node.access.model_queue import TopicQuestion
+from broker_node.access.searches import WORK_ON_LOOP, Searches
 from broker_node.commands.request import Permission, Request, RequestBurst
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.labels import add_tags, missing_tags
 from broker_node.mailbox.tasks.update_terms import TaskUpdate
+from broker_node.mailbox.writing.admission import Offer
 from broker_node.mailbox.writing.screening import (
     ask_model,
+    begin_reading,
     grantees_of,
     lines_for,
     record,
     rejection,
+    search_for_session,
     tags_for_session,
     topic_question,
 )
@@ -35,6 +40,7 @@ from mq9.limits import PAYLOAD_BYTES_HARD_MAX, POLICY_SEARCH_BYTES_MAX, SESSION_
 from mq9.nats.frames import Publish
 from mq9.policy.checks import Action, Check, Checks, Finding, is_sealed_value, violation
 from mq9.policy.marks import tags_for
+from mq9.policy.readers import Budget, OverBudget, Reader, read_here
 
 # One search can read this many characters, even if each has four bytes.
 _PIECE_CHARS: Final = POLICY_SEARCH_BYTES_MAX // 4
@@ -46,6 +52,7 @@ def count_clean(checks: Checks, requests: RequestBurst, burst: list[Publish]) ->
     if requests.route.command.permission is not Permission.SEND:
         return len(burst)  # A burst of ACKs has no content.
     grantees, route = grantees_of(requests.author), requests.broker.route
+    searches = requests.broker.access.searches
     # Consecutive messages mostly have the same subject, and share the lookup of its line.
     subject = b""
     check: Check | None = None
@@ -55,25 +62,47 @@ def count_clean(checks: Checks, requests: RequestBurst, burst: list[Publish]) ->
             check = checks.line_for(route(subject).argument)
             if check is not None and not check.unless.isdisjoint(grantees):
                 check = None  # The line exempts this user.
-        if check is not None and (check.can_wait or check.find(message.header, message.payload)):
+        if check is not None and not _is_clean(searches, check, message):
             return count
     return len(burst)
 
 
+def _is_clean(searches: Searches, check: Check, message: Publish) -> bool:
+    """Return whether a short search shows that the line has no finding."""
+    if check.can_wait or not searches.has_time:
+        return False
+    find = partial(check.find, message.header)
+    try:
+        return not searches.read_within(Budget(WORK_ON_LOOP), find, message.payload)
+    except OverBudget:
+        return False
+
+
 # --- Tasks ----------------------------------------------------------------------------------------
+
+
+def prepare_session_copy(request: Request, offer: Offer, task_id: bytes) -> None:
+    """Search a message for an open task with the line of its session. Raises NotLoaded."""
+    if request.broker.access.checks is None or offer.is_exempt:
+        return
+    task = request.partition.tasks.store.find(offer.source, task_id)
+    if task is not None:
+        search_for_session(request, offer, task.head.opening.session)
 
 
 class TaskScreening:
     """Applies the line of a mailbox to what one request stores in a task.
 
     Add each piece of content, and then call `finish`. A piece that violates a rule for text raises
-    POLICY_VIOLATION at once, also instead of a quarantine.
+    POLICY_VIOLATION at once, also instead of a quarantine. After a piece that needs a long search,
+    nothing is decided until the request runs again.
     """
 
     def __init__(self, request: Request, mailbox: Mailbox) -> None:
         self.check = next(iter(lines_for(request, mailbox.address)), None)
         self._request = request
         self._mailbox = mailbox
+        self._reading = begin_reading(request, mailbox.address)
         self._tagged: list[Finding] = []
         self._in_replaced_reasons: list[Finding] = []
         self._questions: dict[TopicQuestion, str] = {}  # Each has the place of its content.
@@ -82,7 +111,7 @@ class TaskScreening:
     def add_value(self, name: str, value: bytes) -> None:
         """Add a JSON value, such as an event or a step."""
         if self.check is not None and value not in (b"", b"null"):
-            self._add(self.check.find_in_value(value, f"the {name}"))
+            self._add(self.check.find_in_value(value, f"the {name}", self._reading))
             self._add_question(name, value)
 
     def add_object(self, name: str, link: ObjectLink) -> None:
@@ -108,9 +137,9 @@ class TaskScreening:
         if self.check is None or not beginning:
             return
         if is_sealed:
-            findings = self.check.find_in_text(beginning, "", is_sealed=True)
+            findings = self.check.find_in_text(beginning, "", self._reading, is_sealed=True)
         else:
-            findings = self.check.find(b"", beginning)
+            findings = self.check.find(b"", beginning, self._reading)
             self._add_question("result", beginning)
         self._add(
             finding._replace(place="the result")
@@ -123,9 +152,11 @@ class TaskScreening:
         check, whole = self.check, earlier + text
         if check is None or not text:
             return
-        known = {each.kind: each.number for each in check.find_in_text(earlier.encode(), "")}
+        in_earlier = check.find_in_text(earlier.encode(), "", self._reading)
+        known = {each.kind: each.number for each in in_earlier}
         for start in _starts_of_pieces(len(whole), _PIECE_CHARS):
-            found = check.find_in_text(whole[start : start + _PIECE_CHARS].encode(), "the part")
+            piece = whole[start : start + _PIECE_CHARS].encode()
+            found = check.find_in_text(piece, "the part", self._reading)
             is_later_piece = start > 0  # Only the first piece has the earlier text.
             self._add(
                 each for each in found if is_later_piece or each.number > known.get(each.kind, 0)
@@ -136,7 +167,7 @@ class TaskScreening:
         """Add finished sentences of live output, for the topics. The text can be empty."""
         self._add_question("part", text.strip().encode())
 
-    def add_reason(self, reason: str) -> str:
+    def add_reason(self, reason: str, *, can_wait: bool = True) -> str:
         """Add a reason, and return the text to store for it.
 
         The text of an exception can contain anything, and its worker must still be able to report
@@ -144,7 +175,8 @@ class TaskScreening:
         """
         if self.check is None or not reason:
             return reason
-        findings = self.check.find_in_text(reason.encode(errors="replace"), "the reason")
+        read: Reader = self._reading if can_wait else read_here
+        findings = self.check.find_in_text(reason.encode(errors="replace"), "the reason", read)
         if rejected := [each for each in findings if each.action is not Action.TAG]:
             self._in_replaced_reasons += [each._replace(action=Action.REJECT) for each in rejected]
             return violation(rejected).text
@@ -153,6 +185,7 @@ class TaskScreening:
 
     def guard_session(self, task_id: bytes, update: TaskUpdate) -> None:
         """Set `session_tags`, if the task has a guarded session. Raises NotLoaded for the wait."""
+        self._reading.require()
         request, mailbox = self._request, self._mailbox
         if request.broker.access.guarded_line(mailbox.address) is None:
             return  # A guarded session gets no copies from this mailbox.
@@ -169,8 +202,9 @@ class TaskScreening:
     def finish(self) -> tuple[bytes, ...]:
         """Apply the topics, and return the tags for the task.
 
-        Raises POLICY_VIOLATION, UNAVAILABLE, or NotLoaded until the model has read the content.
+        Raises POLICY_VIOLATION, UNAVAILABLE, or NotLoaded for a search or the model.
         """
+        self._reading.require()
         if self.check is not None and self._needs_model_queue:
             verdicts = ask_model(self._request, list(self._questions))
             for question, place in self._questions.items():
@@ -182,6 +216,8 @@ class TaskScreening:
 
     def _add(self, findings: Iterable[Finding]) -> None:
         """Keep the findings that only tag, and raise POLICY_VIOLATION for any others."""
+        if not self._reading.is_complete:
+            return
         found = list(findings)
         if rejected := [each for each in found if each.action is not Action.TAG]:
             raise rejection(self._request, rejected)
@@ -222,7 +258,7 @@ def screen_reason(
     if request.broker.access.checks is None:
         return reason
     screening = TaskScreening(request, mailbox)
-    reason = screening.add_reason(reason)
+    reason = screening.add_reason(reason, can_wait=False)  # It is short.
     if tags := screening.finish():
         for task_id in tasks:
             mark_task(request, mailbox, task_id, tags)

@@ -12,11 +12,9 @@ that keeps an object for a message or a task.
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Callable
-from contextlib import suppress
-from typing import Any, Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 import msgspec
 
@@ -25,6 +23,7 @@ from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.update_terms import TaskUpdate
 from broker_node.mailbox.writing.admission import Offer, attach, attach_files
+from broker_node.mailbox.writing.screening import begin_reading
 from broker_node.mailbox.writing.transfers import ObjectInquiry, ObjectReply
 from broker_node.storage.object_rows import ObjectLink, object_digest
 from mq9.access.principal import OPERATOR_NAME
@@ -33,6 +32,7 @@ from mq9.features import OBJECTS, SNAPSHOT_OBJECTS, SUBTASKS
 from mq9.json_depth import shallow
 from mq9.limits import OBJECT_PARTS_MAX, TASK_FILES_MAX, TASK_SNAPSHOT_BYTES_MAX
 from mq9.policy.checks import is_sealed_message, is_sealed_value
+from mq9.policy.references import references_in
 from mq9.protocol.headers import files_in, lines, object_in
 
 is_object_id: Final = re.compile(rb"[0-9a-f]{32}").fullmatch
@@ -306,10 +306,10 @@ def _check_listed(request: Request, value: bytes, links: tuple[ObjectLink, ...])
     The content policy reads only the files in mq9-files, so any other file would bypass it.
     """
     digests = {link.digest for link in links}
-
-    def check_reference(reference: dict[str, Any]) -> None:
-        address = str(reference.get("mailbox")).encode(errors="replace")
-        object_id = str(reference.get("id")).encode(errors="replace")
+    reading = begin_reading(request, request.argument)
+    references = reading(references_in, value)
+    reading.require()
+    for address, object_id in references:
         addresses = {
             address.partition(b"@")[0],
             *(_full_address(request, address, link) for link in links),
@@ -318,17 +318,6 @@ def _check_listed(request: Request, value: bytes, links: tuple[ObjectLink, ...])
             raise error(
                 "INVALID_REQUEST", reason="mq9-files must name each file to which the value refers"
             )
-
-    def on_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        for name, member in pairs:
-            if name == "$object" and isinstance(member, dict):
-                check_reference(member)
-        return dict(pairs)
-
-    # A value that cannot be parsed is sealed, or longer than the policy reads. The lines of the
-    # policy can reject both.
-    with suppress(ValueError, RecursionError):
-        json.loads(value, object_pairs_hook=on_object)
 
 
 def _parse_files(request: Request, value: bytes) -> list[ObjectInquiry]:

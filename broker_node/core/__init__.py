@@ -17,6 +17,7 @@ from __future__ import annotations
 from broker_node.access.control import AccessControl, ClientAccess, Need
 from broker_node.access.guards import GuardTicket
 from broker_node.access.operator_logins import identity_for_relay
+from broker_node.access.searches import SearchTicket
 from broker_node.access.stops import Activity
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.coroutines import ExpectedError, Runner, gather, spawn, wait
@@ -80,7 +81,7 @@ from broker_node.dispatch.port import (
 from broker_node.mailbox.audit_log import AuditEvent, SlotAudit, trace_id_in
 from broker_node.mailbox.audit_log import name_of as audited_name
 from broker_node.mailbox.context.entries import NewEntry, RemoteHistory
-from broker_node.mailbox.context.excerpts import only_permitted
+from broker_node.mailbox.context.screening import screen_context
 from broker_node.mailbox.eviction_log import Evicted
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import (
@@ -138,6 +139,7 @@ from broker_node.mailbox.writing.admission import (
 )
 from broker_node.mailbox.writing.dead_letters import MOVES
 from broker_node.mailbox.writing.screening import find as find_in_offers
+from broker_node.mailbox.writing.screening import search_ahead
 from broker_node.mailbox.writing.sends import AtomicSends
 from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
 from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter, stage_plain
@@ -279,6 +281,8 @@ __all__ = [  # noqa: RUF022  # by topic
     "admit_then",
     "copy_for_session",
     "find_in_offers",
+    "search_ahead",
+    "SearchTicket",
     "identity_for_relay",
     "foreign_header",
     "invalid_header",
@@ -302,7 +306,7 @@ __all__ = [  # noqa: RUF022  # by topic
     "begin_sweep",
     "decode_note",
     "identity_of",
-    "only_permitted",
+    "screen_context",
     "screen_reason",
     # Subjects and subscriptions
     "COMMAND_PREFIX",

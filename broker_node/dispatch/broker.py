@@ -64,6 +64,7 @@ from broker_node.commands.request import Effect, Permission, Request, RequestBur
 from broker_node.commands.request_ids import run_once
 from broker_node.commands.routing.judge import Judge
 from broker_node.commands.routing.scout import RegistryScout
+from broker_node.commands.search_order import in_turn, require_turn
 from broker_node.commands.table import COMMANDS, Commands, resolve
 from broker_node.commands.watches import Watches, announce_changed_agents
 from broker_node.commands.windows import acknowledge
@@ -288,7 +289,9 @@ class Broker:
         settings, clock, hooks = self.settings, self.clock, self.hooks
         self.access = AccessControl(settings, clock, hooks)
         self.access.guards = Guards(RefereeTasks(self), settings.guard_timeout_s, clock, hooks)
-        self.model_queue = ModelQueue(hooks.call_soon_threadsafe)
+        self.model_queue = ModelQueue(
+            hooks.call_soon_threadsafe, self.access.searches.read_in_thread
+        )
         self.model_queue.prepare(self.access.checks)
         self.access.watchers.add(lambda: self.model_queue.prepare(self.access.checks))
 
@@ -612,12 +615,12 @@ class Broker:
         The burst comes from a client of this broker, or from another broker.
         """
         try:
-            if self.access.checks is not None:
+            if self.access.searches.lanes:
+                burst = in_turn(self, requests.author, burst)
+            if burst and self.access.checks is not None:
                 # The batch ends at the first message that the content policy must examine.
                 burst = burst[: count_clean(self.access.checks, requests, burst)]
-                if not burst:
-                    return 0
-            return requests.process(partition, burst)
+            return requests.process(partition, burst) if burst else 0
         except Mq9Error:
             return 0  # The full path meets the same error, and replies with it.
         except Exception:
@@ -663,6 +666,8 @@ class Broker:
         try:
             if not request.is_authorized:
                 raise RuntimeError("a request has not passed the gate")
+            if self.access.checks is not None or self.access.searches.lanes:
+                require_turn(request)
             command = request.command
             effect = command.effect
             if command.scope is not _BROKER:
@@ -703,7 +708,7 @@ class Broker:
 
         Three errors need not reach the client:
 
-        - `NotLoaded`: the request needs archived messages, or the score of its text. It runs again
+        - `NotLoaded`: the request needs archived messages, or a verdict on its text. It runs again
           when they are there.
         - MAILBOX_NOT_FOUND for the mailbox of an agent, which `create_missing` creates.
         - An error because the slot has moved. The request follows it: see `_reject`.
@@ -807,7 +812,7 @@ class Broker:
         cluster = self.cluster
         if cluster.staged_bytes + waiting > STAGED_BYTES_MAX:
             return math.inf
-        return cluster.load_bytes + waiting
+        return cluster.load_bytes + waiting + self.access.searches.load_bytes
 
     # --- Start, periodic work and shutdown --------------------------------------------------------
 
@@ -869,6 +874,7 @@ class Broker:
         self._housekeeping.close()
         self.watches.close()
         self.judge.close()
+        self.access.searches.close()
         self.access.guards.close()
         for extension in self.extensions:
             extension.close()

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import anyio
 
+from broker_node.access.search_process import SearchProcess
 from broker_node.base import observers
 from broker_node.base.callbacks import ignore_result
 from broker_node.base.loop_hooks import LoopHooks
@@ -207,6 +208,7 @@ class Server:
         loop = asyncio.get_running_loop()
         self._certificates = server_certificates(settings)
         self.broker = await self._new_broker(loop)
+        self.broker.access.searches.process = SearchProcess()
         self.extensions = [
             each for each in self.broker.extensions if isinstance(each, ServerExtension)
         ]

@@ -12,6 +12,7 @@ example  banking    What is the balance of my savings account?
 from __future__ import annotations
 
 import re
+import string
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
@@ -38,9 +39,10 @@ from mq9.peers import ClusterNames
 from mq9.policy.detectors import Coverage, Detector, check_pattern
 from mq9.policy.examples import Examples
 from mq9.policy.kinds import FILE_KINDS, TEXT_KINDS
+from mq9.policy.readers import Reader, read_here
 from mq9.policy.sentences import unfinished_chars
 from mq9.policy.tables import with_open_tables
-from mq9.policy.texts import as_utf8, attachments_of
+from mq9.policy.texts import as_utf8, attachments_of, is_json
 from mq9.protocol import headers
 from mq9.protocol.address import check_address
 from mq9.protocol.headers import is_sealed, lines
@@ -71,7 +73,8 @@ _TECHNICAL_LINES: Final = lines(
     "traceparent",
     "tracestate",
 )
-_is_sealed_value: Final = re.compile(rb'\{\s*"\$sealed"\s*:\s*"[\w +/=]+"\s*\}').fullmatch
+_begins_sealed_value: Final = re.compile(rb'\{\s*+"\$sealed"\s*+:\s*+"').match
+_ENVELOPE_BYTES: Final = f"{string.ascii_letters}{string.digits}_ +/=".encode()
 SEALED_START: Final = b"\4"  # a point of the curve, see docs/design/encryption.md#envelope
 
 
@@ -139,35 +142,34 @@ class Check:
     def __str__(self) -> str:
         return self.text
 
-    def find(self, header: bytes, payload: bytes) -> list[Finding]:
+    def find(self, header: bytes, payload: bytes, read: Reader = read_here) -> list[Finding]:
         """Everything in a message, except what needs the model."""
         is_sealed = is_sealed_message(header, payload)
-        findings = self.find_in_text(payload, "the payload", is_sealed=is_sealed)
+        findings = self.find_in_text(payload, "the payload", read, is_sealed=is_sealed)
         if header and self.detector and not headers.ONLY_MSG_ID.fullmatch(header):
-            findings += self.find_in_text(searched_headers(header), "the headers")
+            findings += self.find_in_text(searched_headers(header), "the headers", read)
         for kind in self.actions:
-            if kind in FILE_KINDS and FILE_KINDS[kind](payload):
+            if kind in FILE_KINDS and _is_file_of_kind(kind, payload, read):
                 findings += self.found(kind)
-        findings += self._find_attached_files(payload, "the payload")
+        findings += self._find_attached_files(payload, "the payload", read)
         return findings + self.found("sealed" if is_sealed else "unsealed")
 
-    def find_in_value(self, value: bytes, place: str) -> list[Finding]:
+    def find_in_value(self, value: bytes, place: str, read: Reader = read_here) -> list[Finding]:
         """Everything in a result, an event or a snapshot of a task, which are JSON."""
         is_sealed = is_sealed_value(value)
         return [
-            *self.find_in_text(value, place, is_sealed=is_sealed),
-            *self._find_attached_files(value, place),
+            *self.find_in_text(value, place, read, is_sealed=is_sealed),
+            *self._find_attached_files(value, place, read),
             *self.found("sealed" if is_sealed else "unsealed", place),
         ]
 
-    def _find_attached_files(self, content: bytes, place: str) -> list[Finding]:
+    def _find_attached_files(self, content: bytes, place: str, read: Reader) -> list[Finding]:
         kinds = [kind for kind in _ATTACHED_FILE_KINDS if kind in self.actions]
         if not kinds:
             return []
-        files = [each.data for each in attachments_of(content)]
-        found = [kind for kind in kinds if any(map(FILE_KINDS[kind], files))]
+        attached, may_have_more = read(_attached_kinds, content)
+        found = [kind for kind in kinds if kind in attached]
         findings = [finding for kind in found for finding in self.found(kind, place)]
-        may_have_more = len(content) > POLICY_SEARCH_BYTES_MAX and b"\0" not in as_utf8(content)
         is_reported_with_text = PARTIAL in self.actions or self.for_rest is not None
         if may_have_more and not is_reported_with_text:
             findings.append(Finding(PARTIAL, 1, Action.TAG, self, place))
@@ -210,15 +212,17 @@ class Check:
         in_sentence = unfinished_chars(text) if self.blocks_topics else 0
         return max(in_sentence, self.blocking.undecided_chars(text))
 
-    def find_in_text(self, text: bytes, place: str, *, is_sealed: bool = False) -> list[Finding]:
+    def find_in_text(
+        self, text: bytes, place: str, read: Reader = read_here, *, is_sealed: bool = False
+    ) -> list[Finding]:
         """Find the kinds that have an expression.
 
         The broker cannot search encrypted text, so it accepts any length.
         """
-        coverage = Coverage()
+        counts, coverage = read(self.detector.count, text) if self.detector else ({}, Coverage())
         findings = [
             Finding(kind, number, self.actions[kind], self, place)
-            for kind, number in self.detector.find(text, coverage).items()
+            for kind, number in counts.items()
         ]
         if len(text) <= POLICY_SEARCH_BYTES_MAX:
             if not coverage.is_complete:  # Long lists of ids are common, and always accepted.
@@ -231,16 +235,29 @@ class Check:
             Finding(PARTIAL, 1, Action.TAG if is_sealed else self.for_rest, self, place),
         ]
 
-    def permits(self, text: str) -> bool:
+    def permits(self, text: str, read: Reader = read_here) -> bool:
         """Whether a text from another message may enter the mailbox without a review."""
         return all(
             each.action is Action.TAG
-            for each in self.find_in_text(text.encode(errors="replace"), "the context")
+            for each in self.find_in_text(text.encode(errors="replace"), "the context", read)
         )
 
     def found(self, kind: str, place: str = "the payload") -> list[Finding]:
         """The finding of this kind, if the line has an action for it."""
         return [Finding(kind, 1, self.actions[kind], self, place)] if kind in self.actions else []
+
+
+def _is_file_of_kind(kind: str, payload: bytes, read: Reader) -> bool:
+    if kind == "not-json":  # The other kinds need only the first bytes.
+        return not read(is_json, payload)
+    return FILE_KINDS[kind](payload)
+
+
+def _attached_kinds(content: bytes) -> tuple[list[str], bool]:
+    """Return the kinds of the attached files, and whether the unread rest can have more."""
+    files = [each.data for each in attachments_of(content)]
+    kinds = [kind for kind in _ATTACHED_FILE_KINDS if any(map(FILE_KINDS[kind], files))]
+    return kinds, len(content) > POLICY_SEARCH_BYTES_MAX and b"\0" not in as_utf8(content)
 
 
 def searched_headers(header: bytes) -> bytes:
@@ -257,7 +274,12 @@ def is_sealed_message(header: bytes, payload: bytes) -> bool:
 
 def is_sealed_value(value: bytes) -> bool:
     """Whether a JSON value has the form of an encrypted one."""
-    return _is_sealed_value(value) is not None
+    start = _begins_sealed_value(value)
+    if start is None:
+        return False
+    # One expression for the whole value would take several times as long.
+    envelope, _, end = value[start.end() :].partition(b'"')
+    return bool(envelope) and end.lstrip() == b"}" and not envelope.translate(None, _ENVELOPE_BYTES)
 
 
 def searched_content(header: bytes, payload: bytes, beginning: bytes) -> bytes:

@@ -8,19 +8,26 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, lru_cache
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from mq9.limits import PATTERN_HELD_CHARS_MAX, PATTERN_INSTRUCTIONS_MAX, POLICY_CANDIDATES_MAX
+from mq9.limits import (
+    CHECK_LINES_MAX,
+    PATTERN_HELD_CHARS_MAX,
+    PATTERN_INSTRUCTIONS_MAX,
+    POLICY_CANDIDATES_MAX,
+)
 from mq9.policy.forms import Candidate, Form, TextKind
 from mq9.policy.kinds import TEXT_KINDS
+from mq9.policy.readers import spend
 from mq9.policy.sentences import unfinished_chars
 from mq9.policy.texts import searched_texts, with_ascii_digits
 
 # What a form sees around a candidate. The headers of a PEM file come before its key.
 _BEFORE_BYTES: Final = 64
 _AFTER_BYTES: Final = 200
+_CANDIDATE_WORK: Final = 200  # One candidate takes as long as a pass over so many bytes.
 
 
 def _compile(expression: str, *, has_groups: bool = False) -> Any:
@@ -80,6 +87,11 @@ class Detector:
             if name in kinds
         }
         self._kinds = {name: kind for name, kind in TEXT_KINDS.items() if name in kinds} | self._own
+        self._patterns = tuple((name, patterns[name]) for name in self._own)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        """Pickle only the definition. The other process compiles it once."""
+        return _shared_detector, (frozenset(self._kinds), self._patterns)
 
     def __bool__(self) -> bool:
         return bool(self._kinds)
@@ -114,14 +126,21 @@ class Detector:
                 counts[name] = counts.get(name, 0) + len(matches)
         return counts
 
+    def count(self, payload: bytes) -> tuple[dict[str, int], Coverage]:
+        """Return the result of `find` with its coverage. This is a search for a `Reader`."""
+        coverage = Coverage()
+        return self.find(payload, coverage), coverage
+
     def best_matches(
         self, readings: Iterable[bytes], coverage: Coverage | None = None
     ) -> dict[str, tuple[bytes, list[Match]]]:
         """Return, for each kind found, the reading with the most matches and those matches."""
         best: dict[str, tuple[bytes, list[Match]]] = {}
         for text in readings:
+            spend(len(text))
             if not self._search_any(text):
                 continue
+            spend(len(text))
             for name, kind in self._kinds.items():
                 matches = self._matches(kind, text, coverage or Coverage())
                 if matches and (name not in best or len(matches) > len(best[name][1])):
@@ -155,6 +174,7 @@ class Detector:
         for _ in range(POLICY_CANDIDATES_MAX):
             if match is None:
                 break
+            spend(_CANDIDATE_WORK)
             start, end = match
             before, after = (
                 text[max(start - _BEFORE_BYTES, 0) : start],
@@ -178,6 +198,11 @@ class Detector:
         if match is not None and not real:
             return [match]  # the limit must not hide the rest, so the next candidate counts
         return list(real)
+
+
+@lru_cache(CHECK_LINES_MAX)
+def _shared_detector(kinds: frozenset[str], patterns: tuple[tuple[str, str], ...]) -> Detector:
+    return Detector(kinds, dict(patterns))
 
 
 def _next_match(expression: Any, text: bytes, position: int) -> Match | None:

@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
-from mq9.limits import SENTENCE_CHARS_MAX
+from mq9.limits import SENTENCE_CHARS_MAX, TOPIC_SENTENCES_MAX
 from mq9.policy.texts import as_text, attachments_of, is_json_container, json_strings, shown
 
 _SENTENCE_END: Final = re.compile(r"""[.!?…]["')]?\s|[。\uff01\uff1f\n\r]""")
@@ -30,6 +30,16 @@ def sentences_of(payload: bytes) -> Iterator[str]:
     yield from _sentences_in(as_text(payload), _JSON_DEPTH_MAX)
     for attachment in attachments_of(payload):
         yield from _sentences_in(as_text(attachment.data), _JSON_DEPTH_MAX)
+
+
+def first_sentences(payload: bytes) -> list[str]:
+    """The first different sentences: at most one more than the model reads."""
+    sentences: dict[str, None] = {}
+    for sentence in sentences_of(payload):
+        sentences[sentence] = None
+        if len(sentences) > TOPIC_SENTENCES_MAX:
+            break
+    return list(sentences)
 
 
 def _sentences_in(text: bytes, depth: int) -> Iterator[str]:

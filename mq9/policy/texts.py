@@ -21,8 +21,9 @@ from typing import Final, NamedTuple
 import msgspec
 
 from mq9.json_depth import shallow
-from mq9.limits import INJECTION_CHARS_MAX, POLICY_SEARCH_BYTES_MAX
+from mq9.limits import GUARD_CHARS_MAX, INJECTION_CHARS_MAX, POLICY_SEARCH_BYTES_MAX
 from mq9.policy.attachments import Attachment, attachments_in
+from mq9.policy.readers import spend
 from mq9.text_files import utf8
 
 _begins_as_json: Final = re.compile(rb'\s{0,64}[\[{"]').match
@@ -40,6 +41,7 @@ _LONG_BASE64: Final = re.compile(r"(?:data:[\w/+.-]*+;base64,)?[A-Za-z0-9+/]{100
 NORMALIZED_EXTRA_CHARS: Final = 300
 # Of JSON in strings of JSON. Each layer doubles the backslashes, so no program writes more.
 _ESCAPE_LAYERS_MAX: Final = 8
+_ATTACHMENT_WORK: Final = 50  # Decoding one takes as long as a pass over so many bytes.
 _OVERLAP_BYTES: Final = 512  # of consecutive searches, so that each match is complete in one
 
 # ECMA-48. Logs and source code show the character ESC as text.
@@ -98,6 +100,7 @@ def _with_nested(attachments: Iterable[Attachment]) -> Iterator[Attachment]:
     Each level is smaller by a quarter, so the work stays proportional to the size of the payload.
     """
     for outer in attachments:
+        spend(_ATTACHMENT_WORK + len(outer.data))
         yield outer
         if _begins_as_json(outer.data) or b";base64," in outer.data:
             for inner in attachments_of(outer.data):
@@ -244,6 +247,24 @@ def prose_with_attachments(payload: bytes) -> Prose:
     return Prose(own.texts + attached.texts, own.is_complete and attached.is_complete)
 
 
+class GuardedText(NamedTuple):
+    """What a guard can read of a content. A text that is too long ends just after the limit."""
+
+    own: str
+    attached: str
+    is_all_text: bool
+
+
+def guarded_text(content: bytes) -> GuardedText:
+    """Return the text of a payload or a file, and that of its attachments."""
+    own, attached = as_text(content), joined_text(attachments_of(content))
+    return GuardedText(
+        own.decode(errors="replace")[: GUARD_CHARS_MAX + 1],
+        attached.decode(errors="replace")[: GUARD_CHARS_MAX + 1],
+        is_all_text=len(content) <= POLICY_SEARCH_BYTES_MAX and own == as_utf8(content),
+    )
+
+
 def is_json_container(text: bytes) -> bool:
     """Whether a text is a JSON object, array or string."""
     return _begins_as_json(text) is not None and is_json(text)
@@ -289,6 +310,7 @@ def _unescaped(text: str) -> str:
 
     If JSON does not have one of them, only spaces are replaced.
     """
+    spend(len(text))
     inside = text.replace("\\\\", r"\u005c").replace('\\"', '"').replace('"', '\\"')
     inside = inside[:-_ESCAPE_CHARS] + _CUT_ESCAPE.sub("", inside[-_ESCAPE_CHARS:])
     try:

@@ -218,9 +218,10 @@ class MailboxRouter:
                 self.departures.on_agent_request(request)
         partition = self.partitions_here.get(request.slot)
         if partition is None:
-            # A request that needs its client goes back, because only the client's own broker can
-            # tell the next leader when the client disconnects.
-            if isinstance(request, RemoteRequest) and request.needs_client:
+            if isinstance(request, RemoteRequest) and self._broker.access.searches.is_releasing:
+                self.remote_requests.return_request(request)
+            elif isinstance(request, RemoteRequest) and request.needs_client:
+                # Only the client's own broker can tell the next leader when the client disconnects.
                 request.reply_moved()
             else:
                 request.is_forwarded = True

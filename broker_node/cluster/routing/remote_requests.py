@@ -19,6 +19,7 @@ from functools import partial
 from itertools import count, groupby
 from typing import TYPE_CHECKING, Final, Protocol
 
+from broker_node.access.searches import Lane
 from broker_node.base.dialect import Dialect
 from broker_node.base.holdings import holds
 from broker_node.base.loops import SEND_REPLY
@@ -53,6 +54,7 @@ from broker_node.commands.table import COMMANDS
 from broker_node.commands.windows import acknowledge
 from broker_node.mailbox.reading.delivery import Holder
 from broker_node.mailbox.writing.mixed_sends import BurstSender
+from broker_node.mailbox.writing.screening import name_of_user
 from broker_node.partitions.partition import Partition
 from broker_node.registry.clients import Presence
 from mq9.access.principal import NO_ACTOR, Actor, Author, Principal
@@ -221,6 +223,14 @@ class RemoteRequest(Request):
         """Return True: the broker of the client sends STOP_WINDOW if the client is slow."""
         return True
 
+    def reply_not_leader(
+        self, epoch: int, begin_returning: Callable[[PeerLink, int], None]
+    ) -> None:
+        """Return a request that has changed nothing, so that it keeps its place."""
+        self._has_replied = True
+        begin_returning(self._link, self.slot)
+        self._link.send_row("replies", Reply(self._number, NOT_LEADER, epoch=epoch), ROW_BYTES)
+
     def reply_moved(self) -> None:
         """Let the broker of the client send the request to the next leader of the slot."""
         self._has_replied = True
@@ -334,6 +344,10 @@ class RemoteRequestHandler:
                 reply = Reply(forward.request, NOT_LEADER, epoch=forward.epoch)
                 link.send_row("replies", reply, ROW_BYTES)
 
+    def return_request(self, request: RemoteRequest) -> None:
+        """Return a request whose slot has left while it waited for the content policy."""
+        request.reply_not_leader(self._view.epoch(request.slot), self._begin_returning)
+
     def end_dropped(self) -> None:
         """Reply to the requests that have ended without a reply.
 
@@ -353,11 +367,13 @@ class RemoteRequestHandler:
         return row.author, row.actor
 
     def _has_checks(self, row: Forward) -> bool:
-        """Return whether the content policy has a line for one of the mailboxes in a row."""
-        checks, route = self._broker.access.checks, self._broker.route
-        return checks is not None and any(
-            checks.line_for(route(each).argument) for each in (row.subject, *row.subjects)
-        )
+        """Return whether the content policy has a line or a queue for a mailbox in a row."""
+        checks, lanes = self._broker.access.checks, self._broker.access.searches.lanes
+        if checks is None and not lanes:
+            return False
+        addresses = [self._broker.route(each).argument for each in (row.subject, *row.subjects)]
+        has_line = checks is not None and any(map(checks.line_for, addresses))
+        return has_line or any(Lane(name_of_user(row.author), each) in lanes for each in addresses)
 
     def _store_plain(
         self, link: PeerLink, rows: list[Forward], author: Author | None, actor: Actor | None

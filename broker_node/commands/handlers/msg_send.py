@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from broker_node.base.loop_hooks import Cancellable
 from broker_node.base.loops import SEND_REPLY
 from broker_node.base.subjects import FROM_PEER, ROUTED_PREFIX
+from broker_node.commands.content import prepare_session_copy
 from broker_node.commands.quarantine import admit_or_hold, create_quarantines
 from broker_node.commands.references import attach_upload, find_input_files
 from broker_node.commands.request import Request, RequestBurst, Route
@@ -139,6 +140,8 @@ def _admit_or_hold(request: Request, offer: Offer) -> NewMessage | None:
     """
     # The broker's own tasks, such as questions for the judge, cannot wait for a review.
     offer.can_hold_task = request.author is not None
+    if offer.options.task not in (b"", NEW_TASK):
+        prepare_session_copy(request, offer, offer.options.task)
     try:
         return admit_or_hold(request, offer)
     except Mq9Error as failure:

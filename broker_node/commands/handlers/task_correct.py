@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from broker_node.base.subjects import FROM_PEER
+from broker_node.commands.content import prepare_session_copy
 from broker_node.commands.handlers.task_retry import (
     RetryPlan,
     TaskRetryRequest,
@@ -146,5 +147,6 @@ def _corrected_offer(request: Request, task: Task) -> Offer:
 
 
 def _admit_and_retry(request: Request, task_id: bytes, plan: RetryPlan, offer: Offer) -> None:
+    prepare_session_copy(request, offer, task_id)
     corrected = admit(request.partition.mailboxes, offer)
     retry_and_reply(request, task_id, plan._replace(corrected=corrected))

@@ -33,8 +33,8 @@ from broker_node.core import (
     admit_or_hold,
     copy_for_session,
     find_route,
-    only_permitted,
     prepare,
+    screen_context,
     spawn,
     wait,
 )
@@ -189,11 +189,9 @@ async def _context_for(request: Request, source: Mailbox, message: NewMessage) -
     """Select the context from a session of this cluster, as far as the content policy permits."""
     select = partial(request.partition.contexts.select, source, message)
     context: bytes = await wait(lambda done: select(lambda failure, found: done(failure or found)))
-    access = request.broker.access
-    session = message.options.session
-    if access.other_line(session, source.address) is None:
-        return context
-    return only_permitted(context, partial(access.may_quote, session, source.address))
+    access, session = request.broker.access, message.options.session
+    permitted: bytes = await wait(screen_context, access, session, source.address, context)
+    return permitted
 
 
 def _call_header(request: Request) -> bytes:

@@ -27,6 +27,7 @@ from broker_node.core import (
     NewMessage,
     Offer,
     Partition,
+    SearchTicket,
     Table,
     admit,
     admit_then,
@@ -431,6 +432,8 @@ class _Arrival:
 
             admit_then(self, [offer], then)
 
+        if self.guard_ticket is not None:
+            self.guard_ticket.searches = SearchTicket()  # Each message has its own waits.
         while not screened:
             try:
                 yield screen

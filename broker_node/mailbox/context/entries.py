@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from broker_node.access.guards import GuardTicket
+from broker_node.access.searches import Lane, SearchTicket
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.scans import Scan
 from broker_node.mailbox.audit_log import AuditEvent, name_of
@@ -24,11 +25,12 @@ from broker_node.mailbox.context.utterances import utterance_of
 from broker_node.mailbox.model import Mailbox, TaskOpening, Transfer
 from broker_node.mailbox.tasks.copies import OF_TASK_LINE
 from broker_node.mailbox.writing.admission import Offer, Origin, admit
+from broker_node.mailbox.writing.screening import BROKER_USER
 from broker_node.mailbox.writing.transfers import ReplyDone, Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.object_rows import ObjectLink
 from mq9.access.principal import NO_ACTOR, Actor
-from mq9.errors import NotFound
+from mq9.errors import NotFound, NotLoaded
 from mq9.limits import SCAN_ROW_BYTES, STEP_PAGE_BYTES, STEP_PAGE_MAX
 from mq9.protocol import headers
 from mq9.protocol.message import Fetched
@@ -256,7 +258,16 @@ class ConversationEntries:
         if message is None or utterance_of(message.header, message.payload) is None:
             return ""
         text = message.payload.decode("utf-8-sig", "replace")
-        return text if self._mailboxes.access.may_quote(session.address, reader, text) else ""
+        access, ticket = self._mailboxes.access, SearchTicket()
+        while True:
+            reading = access.searches.begin(ticket, Lane(BROKER_USER, reader))
+            is_permitted = access.may_quote(session.address, reader, reading, text)
+            try:
+                reading.require()
+            except NotLoaded as missing:
+                yield missing
+            else:
+                return text if is_permitted else ""
 
 
 def _fields_of(entry: Fetched, *, names_task: bool) -> dict[str, object]:

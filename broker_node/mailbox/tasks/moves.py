@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from broker_node.access.guards import GuardTicket
+from broker_node.access.searches import Lane
 from broker_node.mailbox.model import Mailbox, RoutingChoice, TaskOpening
 from broker_node.mailbox.routing import next_agent
 from broker_node.mailbox.routing.pins import Follow, Pins
@@ -22,6 +23,7 @@ from broker_node.mailbox.tasks.signals import latest_signals
 from broker_node.mailbox.tasks.task_rights import MOVES, may_pass_on
 from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskStore
 from broker_node.mailbox.writing.admission import NEXT_AGENT, Offer, admit, with_policy_tags
+from broker_node.mailbox.writing.screening import BROKER_USER
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.object_rows import ObjectRow
@@ -219,8 +221,11 @@ class Moves:
         if check is None:
             return signals, []
         tags: list[bytes] = []
-        for signal in signals:
-            findings = check.find_in_value(signal.content, "the signal")
+        searches = self._writer.mailboxes.access.searches
+        reading = searches.begin(ticket.searches, Lane(BROKER_USER, address))
+        found = [check.find_in_value(each.content, "the signal", reading) for each in signals]
+        reading.require()
+        for signal, findings in zip(signals, found, strict=True):
             if rejected := [each for each in findings if each.action is not Action.TAG]:
                 raise violation(rejected)
             if check.guard is not None and not is_sealed_value(signal.value):

@@ -34,6 +34,7 @@ from msgspec.structs import replace
 
 from broker_node.access.control import AccessControl, ClientAccess, Need
 from broker_node.access.guards import GuardTicket
+from broker_node.access.searches import SearchTicket
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, RoutingChoice, TaskOpening, Transfer
 from broker_node.mailbox.writing import screening
@@ -265,6 +266,8 @@ class Offer(msgspec.Struct):
     guard_ticket: GuardTicket | None = None
     is_from_worker: bool = False  # The content has not met the guard of `source`.
     can_hold_task: bool = False  # The caller respects `NewMessage.letter`.
+    # Without a `guard_ticket`: the caller can wait for a long search, though not for a guard.
+    search_ticket: SearchTicket | None = None
 
 
 class NewMessage(msgspec.Struct, frozen=True, gc=False):

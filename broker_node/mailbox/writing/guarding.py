@@ -11,10 +11,11 @@ from typing import Final, NamedTuple
 import msgspec
 
 from broker_node.access.control import AccessControl
-from broker_node.access.guards import GuardQuestion, GuardTicket, Lane
+from broker_node.access.guards import GuardQuestion, GuardTicket
 from broker_node.access.referees import Answer
+from broker_node.access.searches import Lane
 from mq9.errors import error
-from mq9.limits import GUARD_CHARS_MAX, POLICY_SEARCH_BYTES_MAX
+from mq9.limits import GUARD_CHARS_MAX
 from mq9.policy.checks import (
     GUARD,
     PARTIAL,
@@ -26,7 +27,8 @@ from mq9.policy.checks import (
     is_sealed_message,
     searched_headers,
 )
-from mq9.policy.texts import as_text, as_utf8, attachments_of, joined_text
+from mq9.policy.readers import Reader
+from mq9.policy.texts import guarded_text
 from mq9.protocol.guard import ALLOW, VERDICTS, GuardedMessage
 from mq9.protocol.judge import Outcome
 
@@ -56,7 +58,9 @@ def ask_guards(
     access: AccessControl, ticket: GuardTicket, sender: str, arrivals: Sequence[Arrival]
 ) -> list[list[Finding]]:
     """Return the findings for each arrival. Raises UNAVAILABLE, or NotLoaded for a wait."""
-    prepared = [_prepare(access, sender, each) for each in arrivals]
+    reading = access.searches.begin(ticket.searches, Lane(sender, arrivals[0].address))
+    prepared = [_prepare(access, sender, each, reading) for each in arrivals]
+    reading.require()
     found = [findings for _, findings in prepared]
     if any(each.action is Action.REJECT for findings in found for each in findings):
         return found
@@ -70,7 +74,7 @@ def ask_guards(
 
 
 def _prepare(
-    access: AccessControl, sender: str, arrival: Arrival
+    access: AccessControl, sender: str, arrival: Arrival, read: Reader
 ) -> tuple[GuardQuestion | None, list[Finding]]:
     """Return the question, if there is one, and the findings for what the guard cannot read."""
     check, guard, mailbox = arrival.check, arrival.guard, arrival.address.decode(errors="replace")
@@ -80,7 +84,7 @@ def _prepare(
     if guard_tenant not in ("", tenant):
         return None, _without_verdict(arrival, "belongs to a tenant, and serves only that one")
 
-    (headers, text, *attachments), is_complete = _texts(arrival)
+    (headers, text, *attachments), is_complete = _texts(arrival, read)
     shown = access.shown_address(mailbox) if guard_tenant else mailbox
     message = GuardedMessage(shown, sender, text, headers, tuple(filter(None, attachments)))
     question = GuardQuestion(guard, tenant, msgspec.json.encode(message))
@@ -89,15 +93,11 @@ def _prepare(
     return question, [Finding(PARTIAL, 1, check.actions.get(PARTIAL, Action.REJECT), check)]
 
 
-def _texts(arrival: Arrival) -> tuple[list[str], bool]:
+def _texts(arrival: Arrival, read: Reader) -> tuple[list[str], bool]:
     """Return the text of the headers, the contents and their attachments, and if that is all."""
-    own = list(map(as_text, arrival.contents))
-    is_complete = all(
-        len(content) <= POLICY_SEARCH_BYTES_MAX and text == as_utf8(content)
-        for content, text in zip(arrival.contents, own, strict=True)
-    )
-    attached = [joined_text(attachments_of(each)) for each in arrival.contents]
-    decoded = [each.decode(errors="replace") for each in (*own, *attached)]
+    found = [read(guarded_text, each) for each in arrival.contents]
+    is_complete = all(each.is_all_text for each in found)
+    decoded = [each.own for each in found] + [each.attached for each in found]
     texts, room = [], GUARD_CHARS_MAX
     for text in (_header_text(arrival.header), *decoded):
         texts.append(text[: max(room, 0)])

@@ -27,6 +27,7 @@ from broker_node.access.model_queue import (
     TopicQuestion,
     Verdict,
 )
+from broker_node.access.searches import Lane, Reading, SearchTicket
 from broker_node.base.subjects import STREAM_PREFIX
 from broker_node.mailbox.writing.guarding import Arrival, ask_guards
 from mq9 import editions
@@ -47,6 +48,7 @@ from mq9.policy.checks import (
     violation,
 )
 from mq9.policy.marks import tags_for
+from mq9.policy.readers import Reader
 from mq9.policy.texts import Prose, prose_with_attachments
 from mq9.protocol.options import NEW_TASK
 
@@ -57,6 +59,8 @@ if TYPE_CHECKING:
     from broker_node.mailbox.writing.admission import Offer
     from broker_node.storage.object_rows import ObjectLink
     from mq9.settings import Settings
+
+BROKER_USER: Final = "$broker"  # in the lanes of content that no client waits for
 
 _NO_REVIEW: Final = "; a message {} cannot wait for a review"
 _NO_REVIEWER: Final = "; only the operator and the users in unless= can release it"
@@ -88,6 +92,23 @@ def grantees_of(author: Author | None) -> set[str]:
     return Principal(author.name, author.groups).grantees if author is not None else set()
 
 
+def name_of_user(author: Author | None) -> str:
+    """Return the name under which the requests of an author wait."""
+    return author.name if author is not None else ""
+
+
+def search_ticket(request: Request) -> SearchTicket:
+    """Return the ticket of a request, which gets one at the first call."""
+    request.guard_ticket = request.guard_ticket or GuardTicket()
+    return request.guard_ticket.searches
+
+
+def begin_reading(request: Request, address: bytes) -> Reading:
+    """Return the reader for what a request stores in this mailbox."""
+    lane = Lane(name_of_user(request.author), address)
+    return request.broker.access.searches.begin(search_ticket(request), lane)
+
+
 def lines_for(request: Request, *addresses: bytes) -> list[Check]:
     """Return the lines that apply to what the request stores in these mailboxes."""
     checks = request.broker.access.checks
@@ -116,7 +137,7 @@ def rejection(request: Request, findings: list[Finding], remark: str = "") -> Mq
 
 def ask_model(request: Request, questions: Sequence[Question]) -> dict[Question, Verdict]:
     """Return the verdicts of the model. Raises NotLoaded until they are known."""
-    user = request.author.name if request.author is not None else ""
+    user = name_of_user(request.author)
     return request.broker.model_queue.verdicts(user, questions)
 
 
@@ -139,14 +160,7 @@ def find(mailboxes: Mailboxes, offers: Sequence[Offer]) -> list[list[Finding]]:
     lines = [_lines(request, offer) for offer in offers]
     if not any(lines):
         return [[]] * len(offers)
-    found = [
-        [
-            finding
-            for check in checks
-            for finding in (*check.find(offer.header, _content(offer)), *_in_files(check, offer))
-        ]
-        for offer, checks in zip(offers, lines, strict=True)
-    ]
+    found = _search(request, offers, lines)
     for offer, findings in zip(offers, found, strict=True):
         _enforce(request, offer, findings)
 
@@ -155,6 +169,32 @@ def find(mailboxes: Mailboxes, offers: Sequence[Offer]) -> list[list[Finding]]:
         _add_guard_findings(request, offers, lines, found)
     if any(check.needs_model for checks in lines for check in checks):
         _add_verdicts(request, offers, lines, found)
+    return found
+
+
+def search_ahead(request: Request, offers: Sequence[Offer]) -> None:
+    """Raise NotLoaded until the ticket has what `find` will search. This enforces nothing."""
+    _search(request, offers, [_lines(request, offer) for offer in offers])
+
+
+def search_for_session(request: Request, offer: Offer, session: bytes) -> None:
+    """Like `search_ahead`, for the copy to the session of an open task, which cannot wait."""
+    check = request.broker.access.other_line(offer.address, session) if session else None
+    if check is not None:
+        _search(request, [offer], [[*_lines(request, offer), check]])
+
+
+def _search(
+    request: Request, offers: Sequence[Offer], lines: list[list[Check]]
+) -> list[list[Finding]]:
+    """Return for each message what its lines find without a model. Raises NotLoaded."""
+    reading = begin_reading(request, offers[0].address)
+    found = []
+    for offer, checks in zip(offers, lines, strict=True):
+        found.append([each for check in checks for each in _in_message(check, offer, reading)])
+        # A later wait for these texts would cost the request its place behind a guard.
+        _prose(offer, checks, reading)
+    reading.require()
     return found
 
 
@@ -175,24 +215,39 @@ def _find_later(mailboxes: Mailboxes, offer: Offer) -> list[Finding]:
     access, policy = mailboxes.access, offer.origin.policy
     if policy is None:
         return []
+    ticket = offer.search_ticket if offer.guard_ticket is None else offer.guard_ticket.searches
+    reading = access.searches.begin(ticket, Lane(BROKER_USER, offer.address))
     if policy == "again":
-        findings = access.screen_again(offer.author, offer.address, offer.header, offer.payload)
-        return findings + _guard_findings_again(access, offer)
+        lines = access.lines_of_author(offer.author, offer.address)
+        found = [each for line in lines for each in line.find(offer.header, offer.payload, reading)]
+        reading.require()
+        return access.only_tags(found) + _guard_findings_again(access, offer)
 
     came_from = offer.came_from or offer.source.address
-    # Files are read only if a line will search them.
-    has_files = offer.link is not None or bool(offer.files)
-    reads_files = has_files and access.other_line(came_from, offer.address) is not None
-    content = offer.payload
-    if reads_files and offer.link is not None:
-        content = _content_with_file(mailboxes, offer, offer.link)
-    findings = access.screen_later(came_from, offer.address, offer.header, content)
-    if reads_files:
-        for link in offer.files:
-            content = _content_with_file(mailboxes, offer, link)
-            in_file = access.screen_later(came_from, offer.address, offer.header, content)
-            findings = findings + in_file
+    findings = _find_passed_on(mailboxes, offer, came_from, reading)
     return findings + _guard_findings_later(mailboxes, offer, came_from)
+
+
+def _find_passed_on(
+    mailboxes: Mailboxes, offer: Offer, came_from: bytes, reading: Reading
+) -> list[Finding]:
+    """Return the tags of the new line. Raises POLICY_VIOLATION, also instead of a quarantine."""
+    access = mailboxes.access
+    check = access.other_line(came_from, offer.address)
+    if check is None or access.checks is None:
+        return []
+    found = [check.find(offer.header, each, reading) for each in _stored_contents(mailboxes, offer)]
+    reading.require()
+    unread = check.find_without_model(access.checks.line_for(came_from))
+    return [each for findings in found for each in access.only_tags(findings + unread)]
+
+
+def _stored_contents(mailboxes: Mailboxes, offer: Offer) -> list[bytes]:
+    """Return the payload or its stored file, and then the further files."""
+    return [
+        offer.payload if link is None else _content_with_file(mailboxes, offer, link)
+        for link in (offer.link, *offer.files)
+    ]
 
 
 def _add_guard_findings(
@@ -213,7 +268,7 @@ def _add_guard_findings(
             )
             destinations.append(findings)
     ticket = request.guard_ticket = request.guard_ticket or GuardTicket()
-    sender = request.author.name if request.author is not None else ""
+    sender = name_of_user(request.author)
     results = ask_guards(request.broker.access, ticket, sender, arrivals)
     for findings, result in zip(destinations, results, strict=True):
         findings.extend(result)
@@ -234,10 +289,7 @@ def _guard_findings_later(mailboxes: Mailboxes, offer: Offer, came_from: bytes) 
     # A question about a guard's own dead letter could become the next dead letter, without end.
     if offer.guard_ticket is None or access.guards.is_mailbox_of_guard(came_from):
         raise _unguarded(access, offer, check)
-    contents = [
-        offer.payload if link is None else _content_with_file(mailboxes, offer, link)
-        for link in (offer.link, *offer.files)
-    ]
+    contents = _stored_contents(mailboxes, offer)
     arrival = Arrival(check, check.guard, offer.address, offer.header, contents, can_review=False)
     return access.only_tags(ask_guards(access, offer.guard_ticket, "", [arrival])[0])
 
@@ -257,7 +309,7 @@ def tags_for_session(
     if access.line_with_other_guard(source, session) is not None:
         return None  # Such a session gets no copies at all.
     ticket = request.guard_ticket = request.guard_ticket or GuardTicket()
-    sender = request.author.name if request.author is not None else ""
+    sender = name_of_user(request.author)
     arrival = Arrival(check, check.guard, session, b"", [content], can_review=False)
     try:
         return tags_for(access.only_tags(ask_guards(access, ticket, sender, [arrival])[0]))
@@ -279,7 +331,7 @@ def _guard_findings_again(access: AccessControl, offer: Offer) -> list[Finding]:
         raise _unguarded(access, offer, check)
     if offer.guard_ticket is None:  # The mailbox has had this content before.
         return []
-    sender, contents = offer.author.name if offer.author is not None else "", [offer.payload]
+    sender, contents = name_of_user(offer.author), [offer.payload]
     arrival = Arrival(check, check.guard, offer.address, offer.header, contents, can_review=False)
     return access.only_tags(ask_guards(access, offer.guard_ticket, sender, [arrival])[0])
 
@@ -297,10 +349,11 @@ def _content_with_file(mailboxes: Mailboxes, offer: Offer, link: ObjectLink) -> 
     return searched_content(offer.header, offer.payload, beginning)
 
 
-def _in_files(check: Check, offer: Offer) -> list[Finding]:
-    """Return the findings in the files of mq9-files. Each is read like the file of a message."""
-    contents = (searched_content(offer.header, offer.payload, each) for each in offer.beginnings)
-    return [finding for content in contents for finding in check.find(offer.header, content)]
+def _in_message(check: Check, offer: Offer, read: Reader) -> list[Finding]:
+    """Return the findings in a message. Each file of mq9-files is read like its only file."""
+    files = [searched_content(offer.header, offer.payload, each) for each in offer.beginnings]
+    contents = (_content(offer), *files)
+    return [finding for content in contents for finding in check.find(offer.header, content, read)]
 
 
 def _lines(request: Request, offer: Offer) -> list[Check]:
@@ -354,7 +407,9 @@ def _add_verdicts(
     request: Request, offers: Sequence[Offer], lines: list[list[Check]], found: list[list[Finding]]
 ) -> None:
     """Add the findings of the model to `found`, and raise an error if they reject a message."""
-    proses = list(map(_prose, offers, lines))
+    reading = begin_reading(request, offers[0].address)
+    proses = [_prose(offer, checks, reading) for offer, checks in zip(offers, lines, strict=True)]
+    reading.require()
     asked = list(map(_questions, offers, lines, proses))
     verdicts = ask_model(request, [question for pairs in asked for _, question in pairs])
     for offer, checks, prose, pairs, findings in zip(
@@ -369,11 +424,11 @@ def _add_verdicts(
         _enforce(request, offer, findings)
 
 
-def _prose(offer: Offer, checks: list[Check]) -> Prose:
+def _prose(offer: Offer, checks: list[Check], read: Reader) -> Prose:
     """Return the texts of a message and its files that need a score for prompt injection."""
     if not any(INJECTION in check.actions for check in checks):
         return Prose([], is_complete=True)
-    parts = [prose_with_attachments(each) for each in (_content(offer), *offer.beginnings)]
+    parts = [read(prose_with_attachments, each) for each in (_content(offer), *offer.beginnings)]
     # Encrypted bytes look like text only by chance. They have a kind of their own, `sealed`.
     is_sealed = is_sealed_message(offer.header, offer.payload)
     is_complete = is_sealed or all(part.is_complete for part in parts)

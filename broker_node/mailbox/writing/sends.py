@@ -30,7 +30,7 @@ from msgspec.structs import replace
 
 from broker_node.base.callbacks import Done
 from broker_node.mailbox.context.context import Contexts
-from broker_node.mailbox.context.excerpts import only_permitted
+from broker_node.mailbox.context.screening import screen_context
 from broker_node.mailbox.context.session_turns import SessionTurns, Turn, TurnKey
 from broker_node.mailbox.model import Mailbox, TaskOpening, Transfer
 from broker_node.mailbox.tasks.copies import OF_TASK_LINE
@@ -273,18 +273,21 @@ class AtomicSends:
             self._end_turn(send, failure)
 
     def _on_context(self, send: _Send, failure: Mq9Error | None, context: bytes) -> None:
-        """Keep the selected context, and check the session."""
-        send.context = context
-        if context:
-            # The recipient's mailbox can have another line of the content policy than the session.
-            session = send.message.options.session
-            access, address = self._mailboxes.access, send.mailbox.address
-            if access.other_line(session, address) is not None:
-                send.context = only_permitted(context, partial(access.may_quote, session, address))
-        if failure is None and not self._transfers.is_closed:
-            self._check_session(send, partial(self._end_turn, send))
-        else:
+        """Apply the recipient's content policy to the selected context."""
+        if failure is not None:
             self._end_turn(send, failure)
+            return
+        session, done = send.message.options.session, partial(self._on_screened, send)
+        access, address = self._mailboxes.access, send.mailbox.address
+        screen_context(access, session, address, context, self._with_audit(done))
+
+    def _on_screened(self, send: _Send, context: bytes | Mq9Error) -> None:
+        """Keep the context, and check the session."""
+        if isinstance(context, Mq9Error):
+            self._end_turn(send, context)
+        elif not self._transfers.is_closed:
+            send.context = context
+            self._check_session(send, partial(self._end_turn, send))
 
     def _end_turn(self, send: _Send, failure: Mq9Error | None) -> None:
         """Give the turn to the next message, and store this one or report its failure."""

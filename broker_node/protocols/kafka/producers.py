@@ -220,15 +220,20 @@ class _Append:
         batch = parse_batch(data, self._producers.batch_bytes_max)
         self._hold(2 * len(batch.content) + batch.length * _RECORD_BYTES)
         messages = await self._convert(batch, json.loads(stream) if stream else None)
+        policy = Screening(self._broker, self._client.port)
         if batch.length > 1:  # A single record cannot be stored in part.
-            await self._check_all(messages)
+            await self._check_all(policy, messages)
+        elif self._broker.access.checks is not None:
+            await policy.prepare(mailbox, messages)
         for start in range(0, batch.length, KAFKA_STEP_RECORDS):
             await self._take_turn()
             barrier = self._broker.publisher.barrier if stream else None
             if barrier is not None and not barrier.is_current:
                 # The barrier would hold the publications back, and the step would see no results.
                 await wait(partial(barrier.hold, messages[start]))
-            self._step(batch, start, messages)
+            # The records and their sequence number must be in one commit.
+            with self._broker.access.searches.immediately(policy.searches):
+                self._step(batch, start, messages)
             while self._pending:
                 self._has_results.clear()
                 await self._has_results.wait()
@@ -236,9 +241,8 @@ class _Append:
                 raise self._failure
         return self._offset
 
-    async def _check_all(self, messages: list[Publish]) -> None:
+    async def _check_all(self, policy: Screening, messages: list[Publish]) -> None:
         """Raise an error if the grants or the content policy refuse one of the records."""
-        policy = Screening(self._broker, self._client.port)
         has_policy = self._broker.access.checks is not None
         needs_grants = self._has_options
         if not needs_grants:

@@ -6,7 +6,7 @@ SEND then applies the policy again.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from broker_node.core import (
@@ -18,7 +18,9 @@ from broker_node.core import (
     Offer,
     Partition,
     Port,
+    SearchTicket,
     find_in_offers,
+    search_ahead,
     wait,
 )
 from mq9.errors import Mq9Error, NotLoaded
@@ -33,7 +35,8 @@ class Screening:
         self.broker = broker
         self.author = None if port.access is None else port.access.author
         self.event: AuditEvent | None = None
-        self.guard_ticket: GuardTicket | None = None
+        self.searches = SearchTicket()
+        self.guard_ticket: GuardTicket | None = GuardTicket(searches=self.searches)
         self._port = port
 
     async def check(
@@ -45,9 +48,18 @@ class Screening:
         check then waits for it, and begins again.
         """
         offers = [self._offer(mailbox, each) for each in messages]
+        await self._repeat(mailbox, partial(find_in_offers, partition.mailboxes, offers))
+
+    async def prepare(self, mailbox: Mailbox, messages: Sequence[Publish]) -> None:
+        """Wait until `searches` has the results that the SENDs of these messages need."""
+        offers = [self._offer(mailbox, each) for each in messages]
+        await self._repeat(mailbox, partial(search_ahead, self, offers))
+
+    async def _repeat(self, mailbox: Mailbox, screen: Callable[[], object]) -> None:
+        self.searches.rounds = 0  # The limit is for each step of the batch.
         while True:
             try:
-                find_in_offers(partition.mailboxes, offers)
+                screen()
             except NotLoaded as missing:
                 load = partial(missing.load, account=self._port.account.name)
             except Mq9Error as failure:

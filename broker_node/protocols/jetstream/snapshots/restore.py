@@ -9,13 +9,15 @@ A client can write any archive. So each record is checked like a request of this
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
+from itertools import chain
 from math import inf
 from typing import Final
 
 from msgspec.structs import replace
 
-from broker_node.core import Offer, Origin, Request, admit, ignore_result
+from broker_node.core import Offer, Origin, Request, SearchTicket, admit, ignore_result
 from broker_node.protocols.jetstream.api.calls import ParsedSubject, respond
 from broker_node.protocols.jetstream.api.grants import check_target
 from broker_node.protocols.jetstream.api.stream_api import finish, with_config
@@ -53,7 +55,7 @@ from broker_node.protocols.jetstream.streams.stream_writer import Entry
 from broker_node.protocols.jetstream.streams.streams import Streams
 from mq9.access.policy import OPERATOR
 from mq9.clock import stored_ms
-from mq9.errors import Mq9Error, error
+from mq9.errors import Mq9Error, NotLoaded, error
 from mq9.limits import SCAN_ROW_BYTES, STREAM_CONSUMERS_MAX
 from mq9.protocol.headers import with_lines
 
@@ -128,6 +130,9 @@ class Restore(ArchiveTransfer):
         self._records = self._received_bytes = self._consumer_bytes = 0
         self._is_busy = False  # a chunk waits for its reply
         self._is_complete = False  # the record `End` has arrived
+        self._unread: Iterator[Record | None] = iter(())  # the rest of the current chunk
+        self._interrupted: Record | None = None  # It waits for a search of the content policy.
+        self._ticket = SearchTicket()
 
     def on_chunk(self, request: Request) -> None:
         """Store the records of a chunk, or complete the restore if the chunk is empty.
@@ -144,6 +149,9 @@ class Restore(ArchiveTransfer):
         self._is_busy = True
         self.author = request.author
         steps = self._take(request.payload) if request.payload else self._add_consumers(request)
+        self._run(request, steps)
+
+    def _run(self, request: Request, steps: Work) -> None:
         # The trimmer serves only as the runner of long jobs, which commits after each step.
         self.stream.trimmer.run(self._while_active(steps), partial(self._on_stored, request))
 
@@ -154,8 +162,16 @@ class Restore(ArchiveTransfer):
             yield rows
             self.active_s = self.clock.monotonic_s()
 
-    def _on_stored(self, request: Request, failure: Mq9Error | None) -> None:
+    def _on_searched(self, request: Request, failure: Mq9Error | None) -> None:
         if failure is not None or self.is_ended:
+            self._on_stored(request, failure)
+        else:
+            self._run(request, self._apply_unread())
+
+    def _on_stored(self, request: Request, failure: Mq9Error | None) -> None:
+        if isinstance(failure, NotLoaded) and self._interrupted is not None:
+            failure.load(partial(self._on_searched, request), request.account.name)
+        elif failure is not None or self.is_ended:
             self._on_done(request, failure or self.stream.closed_error())
         elif request.payload:
             self._is_busy = False
@@ -185,9 +201,15 @@ class Restore(ArchiveTransfer):
         """Apply the records that this chunk completes, and yield the work of each as rows."""
         self._received_bytes += len(chunk)
         self.hold(self._consumer_bytes + self._decoder.held_bytes + len(chunk))
-        for record in self._decoder.feed(chunk):
+        self._unread = self._decoder.feed(chunk)
+        yield from self._apply_unread()
+
+    def _apply_unread(self) -> Work:
+        for record in chain([self._interrupted], self._unread):
             if record is not None:
+                self._interrupted = record
                 self._apply(record)
+                self._interrupted, self._ticket = None, SearchTicket()
             payload_bytes = len(record.payload) if isinstance(record, SavedMessage) else 0
             yield 1 + payload_bytes // SCAN_ROW_BYTES
 
@@ -243,6 +265,7 @@ class Restore(ArchiveTransfer):
             payload=saved.payload,
             author=self.author,
             subject=subject,
+            search_ticket=self._ticket,
         )
         new = admit(stream.partition.mailboxes, offer)
         # If a marker has lost the broker's header, its expired key would return with an empty

@@ -541,6 +541,7 @@ class Scheduler:
             subject=target,
             # A source is already in the stream, and can change faster than a guard answers.
             guard_ticket=ticket if content is entry.message else None,
+            search_ticket=ticket.searches,
         )
         new = admit(self._partition.mailboxes, offer)
         following = timestamp(due_ms).encode() if due_ms else b"purge"

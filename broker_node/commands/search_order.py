@@ -1,0 +1,52 @@
+"""Keeps a request from overtaking one of its user that waits for a search (access/searches.py)."""
+
+from __future__ import annotations
+
+from functools import partial
+from itertools import takewhile
+from typing import Final
+
+import msgspec
+
+from broker_node.access.searches import Lane
+from broker_node.commands.request import Broker, Request, Scope, address_in
+from broker_node.mailbox.writing.screening import name_of_user, search_ticket
+from mq9.access.principal import Author
+from mq9.errors import NotLoaded
+from mq9.nats.frames import Publish
+from mq9.protocol.requests import decode
+
+
+class _Outcome(msgspec.Struct):
+    outcome: str | None = None
+
+
+_outcomes: Final = msgspec.json.Decoder(_Outcome)
+
+
+def require_turn(request: Request) -> None:
+    """Give a request its place, and raise NotLoaded if an earlier one for its mailbox waits."""
+    searches, ticket = request.broker.access.searches, search_ticket(request)
+    ticket.size_bytes = ticket.size_bytes or request.size
+    lane = Lane(name_of_user(request.author), address_in(request.command.scope, request.argument))
+    if searches.is_behind(ticket, lane) and not _may_overtake(request):
+        raise NotLoaded(partial(searches.wait, ticket, []))
+
+
+def _may_overtake(request: Request) -> bool:
+    """Whether the request has no mailbox, or renews a lease, which could expire in the queue."""
+    if request.command.name == "MSG.DONE":
+        return request.payload == b"+WPI"
+    if request.command.name == "MSG.ACK" and b"working" in request.payload:
+        return decode(_outcomes, request.payload).outcome == "working"
+    return request.command.scope is Scope.BROKER
+
+
+def in_turn(broker: Broker, author: Author | None, burst: list[Publish]) -> list[Publish]:
+    """Return the requests at the start of a burst that need not wait for an earlier one."""
+    lanes, user = broker.access.searches.lanes, name_of_user(author)
+
+    def has_turn(message: Publish) -> bool:
+        return Lane(user, broker.route(message.subject).argument) not in lanes
+
+    return list(takewhile(has_turn, burst))
