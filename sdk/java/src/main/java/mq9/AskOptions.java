@@ -102,7 +102,8 @@ public final class AskOptions extends Options<AskOptions> {
     }
 
     /** Converts a whole number to a long. In JSON, 2.0 and 2 are the same number. */
-    private static Object whole(Object value) {
+    private static Object whole(Object exact) {
+        Object value = Json.plain(exact);
         return value instanceof Double number && number == number.longValue()
                 ? (Object) number.longValue()
                 : value;

@@ -29,7 +29,10 @@ final class Asking {
     private final Type type;
     private final AskOptions options;
     private final Map<String, Object> rules;
-    private final Row.Label unnamed;
+    private final byte[] input;
+
+    /** The labels of the question in a snapshot, as this release and as release 0.9 write it. */
+    private final List<Row.Label> unnamed;
 
     Asking(Run run, Object given, Type type, AskOptions options) {
         if (!run.link.hasTask()) {
@@ -38,10 +41,15 @@ final class Asking {
         this.run = run;
         this.snapshot = run.task.snapshot;
         this.rules = options.forBroker(run.link.isSealed());
-        this.question = Json.normalized(given, "question"); // as the next run finds it
+        this.question = Json.parse(Json.tree(given, "question").toString());
+        Object digested = Json.parseDigested(Json.digestedText(given, "question"));
+        this.input = CallNames.input(digested);
         this.type = type;
         this.options = options;
-        this.unnamed = CallNames.unnamedQuestion(run.secret, question);
+        this.unnamed =
+                List.of(
+                        CallNames.unnamedQuestion(run.secret, question),
+                        CallNames.unnamedQuestion(run.secret, digested));
     }
 
     <T> T answer() {
@@ -66,10 +74,10 @@ final class Asking {
                 run.describe(
                         Row.ANSWER,
                         options.name == null ? CallNames.QUESTION : options.name,
-                        CallNames.input(question));
+                        input);
         call.isPlaced = options.name != null;
         call.isExact = options.isExact || options.name == null;
-        call.args = Arguments.of(run.secret, "question", CallNames.input(question));
+        call.args = Arguments.of(run.secret, "question", input);
         call.unseen = new Object(); // equal words can concern different things
         return call;
     }
@@ -135,7 +143,7 @@ final class Asking {
             return asked.call == began.id;
         }
         boolean hasItsPlace = call.isMain && label.place() != 0 && label.place() == began.place;
-        return label.key().equals(began.key) || label.equals(unnamed) || hasItsPlace;
+        return label.key().equals(began.key) || unnamed.contains(label) || hasItsPlace;
     }
 
     /**
@@ -146,7 +154,7 @@ final class Asking {
         List<Asked> saved = snapshot.answered.stream().filter(each -> each.isSaved).toList();
         Asked asked =
                 saved.stream()
-                        .filter(each -> !each.isUsed && each.row.label.equals(unnamed))
+                        .filter(each -> !each.isUsed && unnamed.contains(each.row.label))
                         .findFirst()
                         .orElse(null);
         if (asked == null || options.name != null) {
@@ -247,7 +255,10 @@ final class Asking {
         if (run.link.isSealed()) {
             // A sealed answer names the envelope of its question, and must fit no other question.
             boolean isSame =
-                    asked.isOpen && Objects.equals(snapshot.interrupted.question, question);
+                    asked.isOpen
+                            && Objects.equals(
+                                    Json.plain(snapshot.interrupted.question),
+                                    Json.plain(question));
             asked.sealedId = isSame ? snapshot.interrupted.sealedId : Head.newId();
         }
         if (isDurable && rules.get("timeout_ms") instanceof Long timeoutMs) {

@@ -75,7 +75,8 @@ final class CallNames {
     static byte[] input(Object value) {
         Object plain =
                 value instanceof byte[] data ? Base64.getEncoder().encodeToString(data) : value;
-        return Bytes.utf8(Json.write(stable(Json.normalized(plain, "input"))));
+        return Bytes.utf8(
+                Json.write(stable(Json.parseDigested(Json.digestedText(plain, "input")))));
     }
 
     /**

@@ -283,19 +283,37 @@ public final class Client extends Commands implements AutoCloseable {
         } catch (InterruptedException interrupt) {
             throw Event.interrupted();
         } finally {
-            close();
+            closeNow();
         }
     }
 
     /**
      * Closes now, and returns unacknowledged messages to their groups. Further calls have no
      * effect.
+     *
+     * <p>While the JVM shuts down, for example when Spring closes its beans after SIGTERM, the
+     * functions of workers first get up to 20 s to finish their running steps.
      */
     @Override
     public void close() {
+        if (!connection.isClosed() && Workers.current() == null && Shutdown.hasBegun()) {
+            Parallel.each(connection.executor, consumers, Consumer::finishIfShuttingDown);
+        }
+        closeNow();
+    }
+
+    /** The time that the workers still have. They share it, in whichever order they are closed. */
+    synchronized Duration graceLeft() {
+        if (drainEndNs == null) {
+            drainEndNs = System.nanoTime() + Consumer.GRACE.toNanos();
+        }
+        return Duration.ofNanos(Math.max(0, drainEndNs - System.nanoTime()));
+    }
+
+    private void closeNow() {
         if (!isClosing.get() && !connection.isClosed()) {
             connection.closeAfter(CLOSE_TIMEOUT);
-            Parallel.each(connection.executor, consumers, Consumer::close);
+            Parallel.each(connection.executor, consumers, Consumer::closeNow);
             closeReaders(false);
         }
         isClosing.set(true);

@@ -7,6 +7,7 @@ import java.nio.file.Path;
 import java.time.Duration;
 import java.time.Instant;
 import java.util.ArrayList;
+import java.util.HashMap;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
@@ -222,7 +223,7 @@ public class Commands {
      * @return the fields of the reply
      */
     public Map<String, Object> command(String name, Map<String, ?> fields, String... tokens) {
-        return call(name, fields, tokens).map();
+        return call(name, fields, tokens).plain();
     }
 
     // --- Mailboxes
@@ -390,12 +391,18 @@ public class Commands {
                 }
             }
             FileFields files = new FileFields();
-            Values.Encoded input = files.collect(() -> Values.encode(payload));
+            Values.Encoded input =
+                    files.collect(
+                            () ->
+                                    parent == null
+                                            ? Values.encode(payload)
+                                            : Values.encodeForJournal(payload));
             if (files.isEmpty()) {
                 return input;
             }
             String json = files.store(Json.decode(input.data()), uploads, uploads.headers);
-            return new Values.Encoded(Bytes.utf8(json), uploads.headers);
+            String digested = files.withReferences(Json.decode(input.digested()));
+            return new Values.Encoded(Bytes.utf8(json), uploads.headers, Bytes.utf8(digested));
         } catch (IOException unreadable) {
             throw new UncheckedIOException(unreadable);
         }
@@ -1073,6 +1080,52 @@ public class Commands {
     }
 
     /**
+     * Takes an agent out of routing and discovery, until {@link #agentRestore}. Messages to its
+     * address still arrive.
+     *
+     * @throws Mq9Exception.NotFound if no agent has this name
+     */
+    public void agentExclude(String name) {
+        setExclusion(name, Map.of("exclusion", "excluded"));
+    }
+
+    /** Excludes an agent, and gives its routed requests and waiting tasks to a successor. */
+    public void agentExclude(String name, String successor) {
+        Fields reply = setExclusion(name, Map.of("exclusion", "replaced", "successor", successor));
+        if (!reply.flag("known")) {
+            Connection.log(
+                    "no agent " + name + " is registered; only tasks that wait for it will move",
+                    null);
+        }
+    }
+
+    /** Excludes an agent, and fixes its state at {@code revoked}. */
+    public void agentRevoke(String name) {
+        setExclusion(name, Map.of("exclusion", "revoked"));
+    }
+
+    /** Undoes {@link #agentExclude} or {@link #agentRevoke}. */
+    public void agentRestore(String name) {
+        setExclusion(name, Map.of("exclusion", "none"));
+    }
+
+    private Fields setExclusion(String name, Map<String, String> change) {
+        Map<String, Object> body = new HashMap<>(change);
+        body.put("name", name);
+        try {
+            return call("AGENT.EXCLUDE", ownAgents.withOwner(body));
+        } catch (Mq9Exception.Forbidden refusal) {
+            // Without access control, the agent key of this user may show that it owns the agent.
+            try {
+                body.put("mailbox", mailboxInfo(name).mailAddress());
+            } catch (Mq9Exception.Forbidden | Mq9Exception.NotFound notOwner) {
+                throw refusal;
+            }
+            return call("AGENT.EXCLUDE", ownAgents.withOwner(body));
+        }
+    }
+
+    /**
      * A dry run: the agent that would get a request for this description or {@link Mq9#capability}
      * now, and why.
      *
@@ -1112,7 +1165,7 @@ public class Commands {
         boolean isVerifiedOnly = options.get("verified", false); // older brokers ignore the filter
         List<Map<String, Object>> agents =
                 found.stream()
-                        .map(Fields::map)
+                        .map(Fields::plain)
                         .filter(
                                 agent ->
                                         !isVerifiedOnly

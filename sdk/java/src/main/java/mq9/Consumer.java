@@ -228,11 +228,10 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
      * has ended its work.
      */
     void drain(Thread caller) {
-        stopFetching();
-        keeper.locked(() -> addUnhandled("release", inflight.clearBuffer()));
+        stopTakingWork();
         Thread thread = reader;
         if (workers == null && (thread == null || thread == caller || !thread.isAlive())) {
-            close();
+            closeNow();
         } else if (Workers.current() != this
                 && (pattern == null || !pattern.contains(Workers.current()))) {
             awaitEnd();
@@ -241,10 +240,32 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
 
     /**
      * Stops now: interrupts the functions, acknowledges the handled messages, and returns all
-     * others.
+     * others. While the JVM shuts down, the functions first get up to 20 s, as with {@link #drain}.
      */
     @Override
     public void close() {
+        finishIfShuttingDown();
+        closeNow();
+    }
+
+    /**
+     * A container such as Spring closes its beans at SIGTERM, which must not cut a running step.
+     */
+    void finishIfShuttingDown() {
+        if (workers == null || Workers.current() != null || !Shutdown.hasBegun()) {
+            return;
+        }
+        Duration grace = client.graceLeft();
+        stopTakingWork();
+        ended.await(grace);
+    }
+
+    private void stopTakingWork() {
+        stopFetching();
+        keeper.locked(() -> addUnhandled("release", inflight.clearBuffer()));
+    }
+
+    void closeNow() {
         stopFetching();
         isFinished.set();
         awaitEnd();
@@ -263,7 +284,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
      * does not get them.
      */
     void closeWithClient() {
-        close();
+        closeNow();
         if (window != null && client.connection.isConnected()) {
             fetched.await(LAST_REPLY); // messages can be on their way
         }

@@ -25,6 +25,11 @@ record Fields(Map<String, Object> map) {
         return value == null ? preset : type.cast(value);
     }
 
+    /** The fields for the program. */
+    Map<String, Object> plain() {
+        return Json.plain(map);
+    }
+
     boolean has(String name) {
         return map.get(name) != null;
     }

@@ -50,6 +50,7 @@ final class FileFields {
 
     private final Map<Mq9File, String> marks =
             new LinkedHashMap<>(); // stand for the files until they are stored
+    private final Map<String, String> references = new LinkedHashMap<>(); // JSON, by their marks
 
     /** Runs a conversion to JSON, in which files are permitted. */
     <T> T collect(Supplier<T> write) {
@@ -71,13 +72,22 @@ final class FileFields {
                     "a value can contain up to " + FILES_MAX + " files, not " + marks.size());
         }
         Set<String> entries = new LinkedHashSet<>();
-        String complete = json;
+
         for (Mq9File file : marks.keySet()) {
             ObjectReference reference = uploads.get().store(file).describing(file);
             entries.add(reference.header() + " " + reference.mailbox());
-            complete = complete.replace(Json.write(marks.get(file)), Json.write(reference.value()));
+            references.put(Json.write(marks.get(file)), Json.write(reference.value()));
         }
         headers.put(HEADER, String.join(",", entries));
+        return withReferences(json);
+    }
+
+    /** Replaces the marks of the files that {@link #store} has stored. */
+    String withReferences(String json) {
+        String complete = json;
+        for (Map.Entry<String, String> each : references.entrySet()) {
+            complete = complete.replace(each.getKey(), each.getValue());
+        }
         return complete;
     }
 

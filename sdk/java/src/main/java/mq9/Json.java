@@ -5,60 +5,89 @@ import com.google.gson.GsonBuilder;
 import com.google.gson.JsonElement;
 import com.google.gson.JsonParseException;
 import com.google.gson.Strictness;
-import com.google.gson.stream.JsonReader;
 import java.io.IOException;
 import java.lang.reflect.Type;
-import java.math.BigInteger;
+import java.math.BigDecimal;
 import java.nio.ByteBuffer;
 import java.nio.charset.CharacterCodingException;
 import java.nio.charset.StandardCharsets;
+import java.util.ArrayList;
 import java.util.HexFormat;
+import java.util.LinkedHashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.function.Function;
 
 /**
- * JSON as maps, lists, strings, numbers (Long, BigInteger or Double), booleans and null, or as
- * records and classes of the program.
+ * JSON as maps, lists, strings, numbers (Long, BigInteger, Double or BigDecimal), booleans and
+ * null, or as records and classes of the program.
+ *
+ * <p>Inside the client, a decoded value is <i>exact</i>: 19.90 keeps its scale until the program
+ * names a type. Each value for the program passes through {@link #as} or {@link #plain}.
  */
 final class Json {
-    private static final int DIGITS_MAX = 1000; // parsing a longer integer takes much time
-    private static final int LONG_DIGITS = 18; // a long can hold every integer of this length
+    /** For values that other programs send or read. */
+    private static final Gson GSON = forProgram(JsonNames.ANNOTATED);
 
-    static final Gson GSON =
-            new GsonBuilder()
-                    .setStrictness(Strictness.STRICT)
-                    .setObjectToNumberStrategy(Json::number)
-                    .registerTypeAdapterFactory(new JsonAdapters())
-                    .disableHtmlEscaping()
-                    .serializeNulls()
+    /** For steps and snapshots. */
+    static final Gson STORED = forProgram(JsonNames.DECLARED);
+
+    /** For the digests by which a journal knows calls. Its output must never change. */
+    private static final Gson DIGESTED =
+            builder(JsonNumbers::rounded)
+                    .registerTypeAdapterFactory(
+                            new JsonAdapters(JsonNames.DECLARED, Object::toString))
                     .create();
-    private static final JsonTree TREE = new JsonTree(GSON);
+
+    private static final Gson EXACT = builder(JsonNumbers::exact).create();
 
     private Json() {}
 
-    private static Number number(JsonReader reader) throws IOException {
-        String text = reader.nextString();
-        if (text.length() < DIGITS_MAX && Wire.isDigits(text, text.startsWith("-") ? 1 : 0)) {
-            if (text.length() <= LONG_DIGITS) {
-                return Long.valueOf(text);
-            }
-            BigInteger whole = new BigInteger(text);
-            return whole.bitLength() < Long.SIZE ? (Number) whole.longValue() : whole;
-        }
-        double number = Double.parseDouble(text);
-        if (Double.isInfinite(number)) {
-            throw new JsonParseException("the number is too large: " + text);
-        }
-        return number;
+    private static GsonBuilder builder(Function<String, Number> number) {
+        return new GsonBuilder()
+                .setStrictness(Strictness.STRICT)
+                .setObjectToNumberStrategy(reader -> number.apply(reader.nextString()))
+                .disableHtmlEscaping()
+                .serializeNulls();
     }
 
-    /** Throws IllegalArgumentException if the text is not JSON. */
+    private static Gson forProgram(JsonNames names) {
+        return builder(text -> JsonNumbers.plain(JsonNumbers.exact(text)))
+                .setFieldNamingStrategy(names)
+                .registerTypeAdapterFactory(new JsonAdapters(names, JsonAdapters::withSeconds))
+                .registerTypeAdapterFactory(new JsonScalars(names))
+                .create();
+    }
+
+    /** Returns an exact value. Throws IllegalArgumentException if the text is not JSON. */
     static Object parse(String text) {
-        return parse(text, Object.class);
+        return parse(EXACT, text, Object.class);
+    }
+
+    /** A copy of an exact value for the program, in which most fractions are a Double. */
+    @SuppressWarnings("unchecked")
+    static <T> T plain(T value) {
+        if (value instanceof Map<?, ?> fields) {
+            Map<Object, Object> copy = new LinkedHashMap<>(fields);
+            copy.replaceAll((name, item) -> plain(item));
+            return (T) copy;
+        }
+        if (value instanceof List<?> items) {
+            List<Object> copy = new ArrayList<>(items);
+            copy.replaceAll(Json::plain);
+            return (T) copy;
+        }
+        return value instanceof Number number ? (T) JsonNumbers.plain(number) : value;
     }
 
     /** Throws IllegalArgumentException if the text is not the JSON of this type. */
     static <T> T parse(String text, Type type) {
+        return parse(GSON, text, type);
+    }
+
+    private static <T> T parse(Gson gson, String text, Type type) {
         try {
-            return GSON.fromJson(text, type);
+            return gson.fromJson(text, type);
         } catch (JsonParseException failure) {
             throw new IllegalArgumentException(
                     "not the JSON of a " + name(type) + ": " + reason(failure), failure);
@@ -79,8 +108,12 @@ final class Json {
      * constructors quote the value, and this one does not.
      */
     static <T> T parseSealed(String text, Type type) {
+        return parseSealed(GSON, text, type);
+    }
+
+    private static <T> T parseSealed(Gson gson, String text, Type type) {
         try {
-            return GSON.fromJson(text, type);
+            return gson.fromJson(text, type);
         } catch (RuntimeException withContent) {
             throw new IllegalArgumentException(
                     "not the JSON of a " + name(type) + " (no details, because it is sealed)");
@@ -93,7 +126,11 @@ final class Json {
 
     /** The first line of what Gson says. The next one is a link for developers of Gson. */
     static String reason(RuntimeException failure) {
-        Throwable cause = failure.getCause() == null ? failure : failure.getCause();
+        // The cause of a wrong number does not have its place.
+        boolean hasBetterCause =
+                failure.getCause() != null
+                        && !(failure.getCause() instanceof NumberFormatException);
+        Throwable cause = hasBetterCause ? failure.getCause() : failure;
         if (cause instanceof IOException) {
             return "it is not JSON";
         }
@@ -114,16 +151,27 @@ final class Json {
     }
 
     /** Converts a decoded value to the type that the program expects. */
-    @SuppressWarnings("unchecked")
     static <T> T as(Object value, Type type, boolean isSealed) {
+        return as(GSON, value, type, isSealed);
+    }
+
+    /** Converts a value that {@link #normalized} has made, possibly in an earlier run. */
+    static <T> T restored(Object value, Type type, boolean isSealed) {
+        return as(STORED, value, type, isSealed);
+    }
+
+    @SuppressWarnings("unchecked")
+    private static <T> T as(Gson gson, Object value, Type type, boolean isSealed) {
         if (value == null || type instanceof Class<?> known && known.isInstance(value)) {
-            return (T) value;
+            return (T) (type == BigDecimal.class ? value : plain(value));
         }
         if (type == byte[].class && value instanceof String text) {
             return (T) text.getBytes(StandardCharsets.UTF_8);
         }
         try {
-            return isSealed ? parseSealed(write(value), type) : parse(write(value), type);
+            return isSealed
+                    ? parseSealed(gson, write(value), type)
+                    : parse(gson, write(value), type);
         } catch (IllegalArgumentException failure) {
             throw Mq9Exception.invalidRequest("the value is " + failure.getMessage());
         }
@@ -131,7 +179,17 @@ final class Json {
 
     /** A value of the program as a later run gets it. */
     static Object normalized(Object value, String name) {
-        return parse(tree(value, name).toString());
+        return parse(tree(STORED, value, name).toString());
+    }
+
+    /** The JSON text of a value for a digest. */
+    static String digestedText(Object value, String name) {
+        return tree(DIGESTED, value, name).toString();
+    }
+
+    /** Parses JSON for a digest, in which each fraction is a Double. */
+    static Object parseDigested(String text) {
+        return parse(DIGESTED, text, Object.class);
     }
 
     /** The JSON text of the fields of a request. */
@@ -155,8 +213,12 @@ final class Json {
      * @param name what an error calls the value, for example {@code result}
      */
     static JsonElement tree(Object value, String name) {
+        return tree(GSON, value, name);
+    }
+
+    private static JsonElement tree(Gson gson, Object value, String name) {
         try {
-            return TREE.of(value, name);
+            return new JsonTree(gson).of(value, name);
         } catch (StackOverflowError failure) {
             throw Mq9Exception.invalidRequest(name + " contains itself, or is nested too deeply");
         }

@@ -13,17 +13,22 @@ import com.google.gson.stream.JsonReader;
 import com.google.gson.stream.JsonToken;
 import com.google.gson.stream.JsonWriter;
 import java.io.IOException;
+import java.lang.reflect.Field;
 import java.lang.reflect.ParameterizedType;
-import java.lang.reflect.RecordComponent;
 import java.lang.reflect.Type;
 import java.time.DateTimeException;
 import java.time.Instant;
 import java.time.ZoneId;
+import java.time.ZonedDateTime;
+import java.util.ArrayList;
 import java.util.Calendar;
 import java.util.Date;
+import java.util.LinkedHashMap;
 import java.util.List;
+import java.util.Map;
 import java.util.Optional;
-import java.util.stream.Stream;
+import java.util.function.Function;
+import java.util.regex.Pattern;
 
 /**
  * The JSON of classes that Gson does not support, or only in a form that other programs
@@ -32,6 +37,22 @@ import java.util.stream.Stream;
  */
 final class JsonAdapters implements TypeAdapterFactory {
     private static final Gson PLAIN = new Gson();
+    private static final Pattern FULL_MINUTE = Pattern.compile("^([-+\\d]+T)?\\d\\d:\\d\\d(?!:)");
+    private static final Pattern ZONE_NAME = Pattern.compile("\\[[^\\[\\]]+]$");
+    private static final String PATH = "path $"; // precedes the place in the errors of Gson
+
+    private final JsonNames names;
+    private final Function<Object, String> writeTime;
+
+    JsonAdapters(JsonNames names, Function<Object, String> writeTime) {
+        this.names = names;
+        this.writeTime = writeTime;
+    }
+
+    /** Java omits the seconds of a full minute, but RFC 3339 requires them. */
+    static String withSeconds(Object time) {
+        return FULL_MINUTE.matcher(time.toString()).replaceFirst("$0:00");
+    }
 
     @Override
     @SuppressWarnings("unchecked")
@@ -47,12 +68,10 @@ final class JsonAdapters implements TypeAdapterFactory {
                             : Object.class;
             return (TypeAdapter<T>) optional(gson.getAdapter(TypeToken.get(item)));
         }
-        if (type.isRecord()) {
-            return withOptionals(gson.getDelegateAdapter(this, token), type);
-        }
+
         boolean isTime = type.getPackageName().equals("java.time") && !type.isEnum();
         if (isTime || ZoneId.class.isAssignableFrom(type)) {
-            return (TypeAdapter<T>) text(Object::toString, text -> parsed(type, text));
+            return (TypeAdapter<T>) text(writeTime, text -> parsed(type, text));
         }
         if (Date.class.isAssignableFrom(type)) {
             return (TypeAdapter<T>) text(value -> written((Date) value), text -> date(type, text));
@@ -67,7 +86,7 @@ final class JsonAdapters implements TypeAdapterFactory {
                                 return calendar;
                             });
         }
-        return null;
+        return forObject(gson, token);
     }
 
     private interface Parse {
@@ -75,8 +94,7 @@ final class JsonAdapters implements TypeAdapterFactory {
     }
 
     /** Values that are a text in JSON. */
-    private static TypeAdapter<Object> text(
-            java.util.function.Function<Object, String> write, Parse parse) {
+    private static TypeAdapter<Object> text(Function<Object, String> write, Parse parse) {
         return new TypeAdapter<>() {
             @Override
             public void write(JsonWriter writer, Object value) throws IOException {
@@ -88,8 +106,10 @@ final class JsonAdapters implements TypeAdapterFactory {
                 String text = reader.nextString();
                 try {
                     return parse.parse(text);
-                } catch (ReflectiveOperationException | DateTimeException failure) {
-                    throw new JsonParseException("not a date or time: " + text, failure);
+                } catch (ReflectiveOperationException
+                        | DateTimeException
+                        | JsonParseException failure) {
+                    throw JsonScalars.misfit(text, "of this date or time", reader);
                 }
             }
         }.nullSafe();
@@ -97,9 +117,12 @@ final class JsonAdapters implements TypeAdapterFactory {
 
     /** All classes of java.time have a method that reads their text. */
     private static Object parsed(Class<?> type, String text) throws ReflectiveOperationException {
-        return ZoneId.class.isAssignableFrom(type)
-                ? ZoneId.of(text)
-                : type.getMethod("parse", CharSequence.class).invoke(null, text);
+        if (ZoneId.class.isAssignableFrom(type)) {
+            return ZoneId.of(text);
+        }
+        String readable =
+                type == ZonedDateTime.class ? text : ZONE_NAME.matcher(text).replaceFirst("");
+        return type.getMethod("parse", CharSequence.class).invoke(null, readable);
     }
 
     /** java.sql.Date and java.sql.Time have no time zone, and all other dates are instants. */
@@ -116,7 +139,7 @@ final class JsonAdapters implements TypeAdapterFactory {
             return type.getMethod("valueOf", String.class).invoke(null, text);
         }
         try {
-            Instant time = java.time.OffsetDateTime.parse(text).toInstant();
+            Instant time = ZonedDateTime.parse(text).toInstant();
             return type.getMethod("from", Instant.class).invoke(null, time);
         } catch (DateTimeException other) {
             return PLAIN.fromJson(
@@ -147,33 +170,61 @@ final class JsonAdapters implements TypeAdapterFactory {
     }
 
     /**
-     * An absent field is an empty Optional, and not null. Returns null for a record without such a
-     * field.
+     * A field can have further names, and an absent Optional of a record is empty, and not null.
+     * Returns null for a class that needs neither.
      */
-    private static <T> TypeAdapter<T> withOptionals(TypeAdapter<T> adapter, Class<?> type) {
-        List<String> names =
-                Stream.of(type.getRecordComponents())
-                        .filter(component -> component.getType() == Optional.class)
-                        .map(RecordComponent::getName)
-                        .toList();
-        return names.isEmpty()
-                ? null
-                : new TypeAdapter<>() {
-                    @Override
-                    public void write(JsonWriter writer, T value) throws IOException {
-                        adapter.write(writer, value);
-                    }
+    private <T> TypeAdapter<T> forObject(Gson gson, TypeToken<T> token) {
+        Map<String, String> aliases = new LinkedHashMap<>();
+        List<String> written = new ArrayList<>();
+        List<String> optionals = new ArrayList<>();
+        for (Field field : ResultType.fieldsOf(token.getRawType())) {
+            List<String> accepted = names.of(field);
+            accepted.forEach(name -> aliases.put(name, accepted.get(0)));
+            written.add(accepted.get(0));
+            if (token.getRawType().isRecord() && field.getType() == Optional.class) {
+                optionals.add(accepted.get(0));
+            }
+        }
+        written.forEach(aliases::remove);
+        if (aliases.isEmpty() && optionals.isEmpty()) {
+            return null;
+        }
+        TypeAdapter<T> adapter = gson.getDelegateAdapter(this, token);
+        return new TypeAdapter<>() {
+            @Override
+            public void write(JsonWriter writer, T value) throws IOException {
+                // Gson looks for a subclass only if the declared type has no adapter like this one.
+                if (value != null
+                        && value.getClass() != token.getRawType()
+                        && token.getType() instanceof Class) {
+                    gson.toJson(value, value.getClass(), writer);
+                } else {
+                    adapter.write(writer, value);
+                }
+            }
 
-                    @Override
-                    public T read(JsonReader reader) {
-                        JsonElement tree = JsonParser.parseReader(reader);
-                        if (tree instanceof JsonObject fields) {
-                            names.stream()
-                                    .filter(name -> !fields.has(name))
-                                    .forEach(name -> fields.add(name, JsonNull.INSTANCE));
-                        }
-                        return adapter.fromJsonTree(tree);
-                    }
-                };
+            @Override
+            public T read(JsonReader reader) {
+                JsonElement tree = JsonParser.parseReader(reader);
+                if (tree instanceof JsonObject object) {
+                    Map<String, JsonElement> fields = object.asMap();
+                    aliases.forEach(
+                            (alias, name) ->
+                                    fields.computeIfAbsent(name, absent -> fields.get(alias)));
+                    optionals.forEach(name -> fields.putIfAbsent(name, JsonNull.INSTANCE));
+                }
+                return readPart(adapter, tree, reader);
+            }
+        };
+    }
+
+    /** Converts the part that the reader has just returned. An error has the whole path. */
+    private static <T> T readPart(TypeAdapter<T> adapter, JsonElement part, JsonReader reader) {
+        try {
+            return adapter.fromJsonTree(part);
+        } catch (JsonParseException failure) {
+            throw new JsonParseException(
+                    Json.reason(failure).replace(PATH, "path " + reader.getPreviousPath()));
+        }
     }
 }

@@ -74,7 +74,7 @@ final class MailboxPattern {
                     isFinished.set();
                 });
         isFinished.await();
-        Parallel.each(executor, last, Consumer::close);
+        Parallel.each(executor, last, Consumer::closeNow);
     }
 
     /** The next message of a loop, or null at the end. The mailboxes take turns. */
@@ -143,7 +143,7 @@ final class MailboxPattern {
         List<String> addresses = List.of(Json.as(reply.map().get("addresses"), String[].class));
         members.values().stream()
                 .filter(member -> !addresses.contains(member.mailAddress))
-                .forEach(member -> executor.execute(member::close));
+                .forEach(member -> executor.execute(member::closeNow));
         addresses.forEach(this::start);
         return Duration.ofMillis(reply.number("again_ms"));
     }

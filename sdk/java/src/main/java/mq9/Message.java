@@ -152,11 +152,7 @@ public final class Message {
         if (type == Mq9File.class) {
             return file();
         }
-        byte[] data =
-                isByReference()
-                        ? Download.load(
-                                client, ObjectReference.parse(payload), "open() or save(path)")
-                        : content();
+        byte[] data = wholeContent();
         if (type == byte[].class) {
             return data;
         }
@@ -165,6 +161,18 @@ public final class Message {
         }
         String text = new String(data, StandardCharsets.UTF_8);
         return type == String.class ? text : json(text, type);
+    }
+
+    /** The value with the scale of its numbers, for a later conversion to a type. */
+    Object loadExact() {
+        byte[] data = wholeContent();
+        return withFiles(() -> Values.decode(data, headers, Json::parse));
+    }
+
+    private byte[] wholeContent() {
+        return isByReference()
+                ? Download.load(client, ObjectReference.parse(payload), "open() or save(path)")
+                : content();
     }
 
     boolean isByReference() {
@@ -197,9 +205,9 @@ public final class Message {
     }
 
     /**
-     * What the sender has sent: a String, Long, BigInteger, Double, Boolean, Map or List, {@code
-     * byte[]} or null. If the sender has encoded it as bytes, JSON objects and lists are decoded
-     * too.
+     * What the sender has sent: a String, Long, BigInteger, Double, BigDecimal, Boolean, Map or
+     * List, {@code byte[]} or null. If the sender has encoded it as bytes, JSON objects and lists
+     * are decoded too.
      */
     public Object value() {
         return withFiles(() -> Values.decode(content(), headers));

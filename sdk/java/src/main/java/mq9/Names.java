@@ -18,11 +18,14 @@ final class Names {
 
     private final Commands client;
     private final Map<String, String> addresses;
+    private final Set<String> confirmedByPeers;
 
     /** Creates names that share what they know with {@code other}, which can be null. */
     Names(Commands client, Names other) {
         this.client = client;
         this.addresses = other == null ? new ConcurrentHashMap<>() : other.addresses;
+        this.confirmedByPeers =
+                other == null ? ConcurrentHashMap.newKeySet() : other.confirmedByPeers;
     }
 
     /** The address that the latest request for this text has used. */
@@ -47,6 +50,23 @@ final class Names {
     String verify(String text) {
         String address = addresses.get(text);
         return address == null ? lookUp(text) : address;
+    }
+
+    /**
+     * Resolves the name of a subtask, whose address must never change. For a name in another
+     * cluster, throws UNAVAILABLE while the broker can neither ask that cluster, nor knows its last
+     * reply.
+     */
+    String verifyForSubtask(String text) {
+        boolean isRemoteName = text.contains("@") && !isPlain(text);
+        boolean isConfirmed = addresses.containsKey(text) && confirmedByPeers.contains(text);
+        if (!isRemoteName || isConfirmed || !known(text).equals(text)) {
+            return verify(text);
+        }
+        String address = lookUp(text, Map.of("name", text, "wait", true));
+        confirmedByPeers.add(text);
+        confirmedByPeers.retainAll(addresses.keySet());
+        return address;
     }
 
     /**
@@ -118,6 +138,10 @@ final class Names {
     }
 
     private String lookUp(String text) {
+        return lookUp(text, Map.of("name", text));
+    }
+
+    private String lookUp(String text, Map<String, Object> request) {
         if (text.isEmpty()
                 || text.contains("~")
                 || text.startsWith("$")
@@ -126,7 +150,7 @@ final class Names {
         }
         String address = text;
         try {
-            Fields reply = client.call("AGENT.RESOLVE", Map.of("name", text));
+            Fields reply = client.call("AGENT.RESOLVE", request);
             address = reply.has("mail_address") ? reply.text("mail_address") : text;
         } catch (
                 Mq9Exception.RequestError

@@ -41,7 +41,7 @@ final class RegistryWatch<T> extends BatchIterator<WatchUpdate<T>> {
     }
 
     static RegistryWatch<Map<String, Object>> ofAgents(Commands client, String prefix) {
-        return new RegistryWatch<>(client, "AGENT.WATCH", "agents", Fields::map, prefix);
+        return new RegistryWatch<>(client, "AGENT.WATCH", "agents", Fields::plain, prefix);
     }
 
     static RegistryWatch<PublicMailbox> ofMailboxes(Commands client, String prefix) {

@@ -37,7 +37,7 @@ final class ResultType {
 
     private static List<String> examine(Type type) {
         try {
-            Json.GSON.getAdapter(TypeToken.get(type));
+            Json.STORED.getAdapter(TypeToken.get(type));
         } catch (JsonParseException | IllegalArgumentException failure) {
             throw refusal(type, Json.reason(failure));
         }

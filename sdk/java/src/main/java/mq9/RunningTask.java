@@ -119,12 +119,12 @@ public final class RunningTask {
 
     /** What an earlier run has saved, or null. */
     public <T> T snapshot(Class<T> type) {
-        return Json.as(readSnapshot(), type, link.isSealed());
+        return Json.restored(readSnapshot(), type, link.isSealed());
     }
 
     /** Returns the snapshot as a type with parameters. */
     public <T> T snapshot(JsonType<T> type) {
-        return Json.as(readSnapshot(), type.type, link.isSealed());
+        return Json.restored(readSnapshot(), type.type, link.isSealed());
     }
 
     private Object readSnapshot() {

@@ -34,10 +34,10 @@ final class Send {
                 options.recipient == null
                         ? mailAddress
                         : link.repeat(lease -> link.client.names.verify(mailAddress));
-        Values.Encoded encoded = Values.encode(payload);
+        Values.Encoded encoded = Values.encodeForJournal(payload);
         SendItem item = new SendItem(address, encoded, options, link.client);
         // A hash would let the broker guess a sealed payload.
-        byte[] input = options.recipient == null ? encoded.data() : CallNames.NO_INPUT;
+        byte[] input = options.recipient == null ? encoded.digested() : CallNames.NO_INPUT;
         Map<String, String> headers = new HashMap<>(options.headers);
         return new Send(
                 item,

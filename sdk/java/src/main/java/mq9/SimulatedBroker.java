@@ -1,12 +1,16 @@
 package mq9;
 
+import java.time.Duration;
 import java.time.Instant;
 import java.util.ArrayList;
 import java.util.Base64;
+import java.util.Comparator;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Queue;
+import java.util.Set;
+import java.util.TreeMap;
 
 /**
  * Answers the commands of a running task from memory, for a {@link Simulation}. Its clock jumps to
@@ -15,12 +19,23 @@ import java.util.Queue;
 final class SimulatedBroker extends Connection {
     static final String ADDRESS = "simulation";
 
+    private static final long NEVER = Long.MAX_VALUE;
+    private static final Set<String> CANCELABLE =
+            Set.of(Row.STEP, Row.SLEEP, Row.WAIT, Row.SIGNAL, Row.SUBTASK);
+
+    /** A scripted signal. Its delay counts from the start of the task. */
+    record Signal(String name, Object value, long delayMs) {}
+
+    /** The scripted answer to an open question. */
+    private record Answer(Object value, long dueMs) {}
+
     /** What the broker knows of a task. */
     static final class Stored {
         final String name;
         final List<Map<String, Object>> rows = new ArrayList<>();
         int runs;
         Object result;
+        volatile Mq9Exception.TaskFailed end; // if the broker has ended the task
         private final Map<String, String> headers;
         private Object snapshot;
         private Fields lastUpdate;
@@ -39,11 +54,16 @@ final class SimulatedBroker extends Connection {
     final Stored task = new Stored("task", Map.of());
     final Stored cleanup = new Stored("cleanup", Map.of(Cleanup.HEADER, task.name));
     final Map<String, List<Object>> sent = new HashMap<>(); // by address
-    volatile Runnable onRow;
+    volatile java.util.function.Consumer<String> onRow;
+    volatile Runnable onCanceled;
     private final Values.Encoded input;
     private final Map<Object, Queue<Object>> answers;
     private final Map<Object, Queue<Object>> subtasks;
-    private final List<Map<String, Object>> signals;
+    private final List<Signal> signals; // in the order of their arrival
+    private final String cancelAt; // or null
+    private final Map<List<Object>, Answer> openQuestions = new HashMap<>();
+    private final Map<String, Integer> counts = new TreeMap<>();
+    private final long startMs = System.currentTimeMillis();
     private final Map<String, Map<String, Object>> children =
             new HashMap<>(); // their states, by their names
     private long skippedMs;
@@ -53,12 +73,14 @@ final class SimulatedBroker extends Connection {
             Object payload,
             Map<Object, Queue<Object>> answers,
             Map<Object, Queue<Object>> subtasks,
-            List<Map<String, Object>> signals) {
+            List<Signal> signals,
+            String cancelAt) {
         super(ADDRESS);
         this.input = Values.encode(payload);
         this.answers = answers;
         this.subtasks = subtasks;
-        this.signals = signals;
+        this.signals = signals.stream().sorted(Comparator.comparing(Signal::delayMs)).toList();
+        this.cancelAt = cancelAt;
     }
 
     private long nowMs() {
@@ -67,6 +89,29 @@ final class SimulatedBroker extends Connection {
 
     synchronized void advance(long durationMs) {
         skippedMs += Math.max(durationMs, 0);
+    }
+
+    synchronized Duration elapsed() {
+        return Duration.ofMillis(skippedMs);
+    }
+
+    /** How often each step, subtask, question and message has happened. */
+    synchronized Map<String, Integer> counts() {
+        return new TreeMap<>(counts);
+    }
+
+    private void count(String action) {
+        counts.merge(action, 1, Integer::sum);
+    }
+
+    boolean isCanceled() {
+        return task.end != null && task.end.state().equals("canceled");
+    }
+
+    private void onReached(Stored stored, Object name) {
+        if (stored == task && cancelAt != null && cancelAt.equals(name)) {
+            task.end = new Mq9Exception.TaskFailed("the test has canceled the task", "canceled");
+        }
     }
 
     synchronized void checkScript() {
@@ -107,40 +152,101 @@ final class SimulatedBroker extends Connection {
         }
         Fields wait = update.object("wait");
         boolean isAsking = update.text("state").equals("input-required");
-        stored.next = isAsking ? answerTo(update, wait.number("until_ms")) : null;
-        if (stored.next != null) {
+        long waitEndMs = endOf(wait);
+        if (isAsking && endQuestion(stored, waitEndMs)) {
             return;
         }
-        stored.next = with(input, Snapshot.CONTINUED);
-        boolean hasNews =
-                wait.has("children")
-                        || (wait.has("signals") && wait.number("signals_after") < signals.size());
-        if (!hasNews && wait.has("until_ms")) {
-            advance(wait.number("until_ms") - nowMs());
-        } else if (!hasNews) {
+        if (waitEndMs == NEVER) {
             missing =
                     isAsking
                             ? "answer to " + update.map().get("event")
                             : "signal " + wait.map().get("signals");
             checkScript();
         }
+        advance(waitEndMs - nowMs());
+        stored.next = with(input, Snapshot.CONTINUED);
     }
 
-    /** Returns the scripted answer, or null if there is none before the end of another wait. */
-    private Values.Encoded answerTo(Fields update, long untilMs) {
+    /** The time at which a child, a signal or a deadline continues the task. */
+    private long endOf(Fields wait) {
+        if (wait.has("children")) {
+            return nowMs();
+        }
+        List<String> names = wait.items("signals", String.class);
+        return signals.stream()
+                .skip(wait.number("signals_after"))
+                .filter(signal -> names.contains(signal.name))
+                .mapToLong(signal -> startMs + signal.delayMs)
+                .reduce(wait.has("until_ms") ? wait.number("until_ms") : NEVER, Math::min);
+    }
+
+    /** Returns false if the question stays open, because another wait ends first. */
+    private boolean endQuestion(Stored stored, long waitEndMs) {
+        Fields update = stored.lastUpdate;
         List<Fields> marks = update.object("snapshot").object(Snapshot.RECORD).list("marks");
-        String name = marks.isEmpty() ? "" : marks.get(marks.size() - 1).text("name");
-        Queue<Object> scripted = answers.getOrDefault(name, answers.get(update.map().get("event")));
-        if (scripted != null && !scripted.isEmpty()) {
-            return Values.encode(scripted.remove());
+        Fields mark = marks.isEmpty() ? new Fields(Map.of()) : marks.get(marks.size() - 1);
+        Object wording = update.map().get("event");
+        onReached(stored, mark.text("name"));
+        onReached(stored, wording);
+        if (stored.end != null) {
+            return true;
         }
+
+        List<Object> key = List.of(stored.name, mark.number("call"));
+        Answer answer =
+                openQuestions.computeIfAbsent(
+                        key, opened -> nextAnswer(mark.text("name"), wording));
         Fields rules = update.object("ask");
-        boolean isInterrupted = untilMs != 0 && untilMs < nowMs() + rules.number("timeout_ms");
-        if (isInterrupted || !rules.map().containsKey("default")) {
-            return null;
+        boolean hasDefault = rules.map().containsKey("default");
+        // Without a default and without a late answer, the script has forgotten the question.
+        boolean canExpire = rules.has("timeout_ms") && (hasDefault || answer.dueMs != NEVER);
+        long endMs =
+                Math.min(answer.dueMs, canExpire ? nowMs() + rules.number("timeout_ms") : NEVER);
+        if (endMs == NEVER || endMs > Math.max(waitEndMs, nowMs())) {
+            return false;
         }
-        advance(rules.number("timeout_ms"));
-        return with(Values.encode(rules.map().get("default")), Snapshot.IS_DEFAULT);
+
+        openQuestions.remove(key);
+        advance(endMs - nowMs());
+        if (endMs == answer.dueMs) {
+            stored.next = Values.encode(answer.value);
+        } else if (hasDefault) {
+            stored.next = with(Values.encode(rules.map().get("default")), Snapshot.IS_DEFAULT);
+        } else {
+            stored.end = new Mq9Exception.TaskFailed("nobody has answered the question in time");
+        }
+        return true;
+    }
+
+    private Answer nextAnswer(String name, Object wording) {
+        count("questions");
+        Queue<Object> scripted = answers.getOrDefault(name, answers.get(wording));
+        if (scripted == null || scripted.isEmpty()) {
+            return new Answer(null, NEVER);
+        }
+        Simulation.After timed = Simulation.After.of(scripted.remove());
+        return new Answer(timed.value(), nowMs() + timed.delay().toMillis());
+    }
+
+    /** The signals that have arrived, behind the one with this number. */
+    private List<Object> signalsAfter(int number) {
+        List<Object> items = new ArrayList<>();
+        for (Signal signal : signals.subList(number, signals.size())) {
+            long timeMs = startMs + signal.delayMs;
+            if (timeMs <= nowMs()) {
+                items.add(
+                        Map.of(
+                                "number",
+                                number + items.size() + 1,
+                                "name",
+                                signal.name,
+                                "value",
+                                signal.value,
+                                "time_ms",
+                                signal.delayMs == 0 ? 0 : timeMs));
+            }
+        }
+        return items;
     }
 
     private static Values.Encoded with(Values.Encoded content, String header) {
@@ -166,16 +272,22 @@ final class SimulatedBroker extends Connection {
         }
         Fields body = Fields.of(Json.parseUtf8(payload));
         boolean isWaiting = command.equals("TASK.SIGNALS") && body.number("max_wait_ms") > 0;
-        if (isWaiting) { // no further signal arrives
+        if (isWaiting) { // the clock jumps to the next signal when the run has ended
             Event.sleep(Wire.duration(body.number("max_wait_ms") / 1000.0));
         }
         byte[] reply = reply(command, tokens.get(tokens.size() - 1), body);
-        // After a failed try, a crash would let the step begin again for ever.
-        boolean hasRow =
-                body.list("steps").stream()
-                        .anyMatch(row -> !row.has("error") && !row.text("kind").equals(Row.CALLS));
-        if (hasRow && !body.has("wait") && !body.has("state")) {
-            onRow.run();
+        if (body.has("wait") || body.has("state")) {
+            return reply;
+        }
+        if (isCanceled() && cleanup.runs == 0) {
+            onCanceled.run();
+            return reply;
+        }
+        for (Fields row : body.list("steps")) {
+            // After a failed try, a crash would let the step begin again for ever.
+            if (!row.has("error") && !row.text("kind").equals(Row.CALLS)) {
+                onRow.accept(row.text("kind") + " '" + row.text("name") + "'");
+            }
         }
         return reply;
     }
@@ -187,9 +299,8 @@ final class SimulatedBroker extends Connection {
         switch (command) {
             case "TASK.UPDATE" -> reply.put("last_step", update(stored, body));
             case "TASK.STEPS" -> reply.put("steps", stored.rows);
-            case "TASK.SIGNALS" ->
-                    reply.put("signals", signals.stream().skip(body.number("after")).toList());
-            case "TASK.SUBMIT" -> reply.putAll(submit(body));
+            case "TASK.SIGNALS" -> reply.put("signals", signalsAfter((int) body.number("after")));
+            case "TASK.SUBMIT" -> reply.putAll(submit(stored, body));
             case "TASK.STREAM" -> reply.put("ended", true);
             case "TASK.GET" -> {
                 reply.put("snapshot", stored.snapshot);
@@ -218,8 +329,15 @@ final class SimulatedBroker extends Connection {
                             ? nowMs() + item.number("delay_ms")
                             : item.number("at_ms"));
             stored.rows.add(row);
+            if (item.text("kind").equals(Row.STEP)) {
+                count("the step '" + item.text("name") + "'");
+            }
+            if (CANCELABLE.contains(item.text("kind"))) {
+                onReached(stored, item.text("name"));
+            }
         }
         for (Fields item : body.list("sends")) {
+            count("messages to " + recipientOf(item));
             String text = item.text("payload");
             byte[] data =
                     item.text("encoding").equals("base64")
@@ -236,10 +354,11 @@ final class SimulatedBroker extends Connection {
         return stored.rows.size();
     }
 
-    private Map<String, Object> submit(Fields body) {
+    private Map<String, Object> submit(Stored parent, Fields body) {
         Fields item = body.list("sends").get(0);
         String address = recipientOf(item);
         String name = Head.idFrom(address + " " + body.text("key"));
+        onReached(parent, address);
         Queue<Object> results = subtasks.get(address);
         if (results == null || results.isEmpty()) {
             missing = "subtask for " + address;
@@ -247,6 +366,7 @@ final class SimulatedBroker extends Connection {
         }
         boolean isKnown = children.containsKey(name);
         if (!isKnown) {
+            count("subtasks for " + address);
             Object result = results.size() > 1 ? results.remove() : results.element();
             if (result == Simulation.NO_AGENT) {
                 return Map.of("error", "no agent fits " + address, "code", Mq9Exception.NO_AGENT);

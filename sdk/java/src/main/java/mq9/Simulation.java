@@ -1,6 +1,7 @@
 package mq9;
 
 import java.lang.reflect.Type;
+import java.time.Duration;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.HashMap;
@@ -9,6 +10,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Queue;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.IntSupplier;
 import mq9.Mq9Exception.TaskFailed;
 
 /**
@@ -28,6 +30,25 @@ public final class Simulation {
     public static final Object NO_AGENT = new Object();
 
     private static final int RUNS_MAX = 10_000; // a function with more probably never ends
+
+    /**
+     * An answer or a signal that comes late.
+     *
+     * @param delay counts from the question, or for a signal from the start of the task
+     * @param value the answer, or the value of the signal
+     */
+    public record After(Duration delay, Object value) {
+        /** The delay must not be negative. */
+        public After {
+            if (delay.isNegative()) {
+                throw Mq9Exception.invalidRequest("the delay must not be negative: " + delay);
+            }
+        }
+
+        static After of(Object scripted) {
+            return scripted instanceof After late ? late : new After(Duration.ZERO, scripted);
+        }
+    }
 
     /** What has happened to a task. */
     public static final class Outcome {
@@ -65,12 +86,25 @@ public final class Simulation {
             return Json.as(broker.task.result, type, false);
         }
 
+        /** "completed", "failed", "rejected" or "canceled". */
+        public String state() {
+            if (failure instanceof TaskFailed failed) {
+                return failed.state();
+            }
+            return failure == null ? "completed" : "failed";
+        }
+
+        /** The time that the simulation has skipped. */
+        public Duration elapsed() {
+            return broker.elapsed();
+        }
+
         /** What the function has stored, as in {@link Task#steps}. */
         public List<TaskStep> steps() {
             return broker.task.steps();
         }
 
-        /** Returns the steps of the clean-up of a task that has failed. */
+        /** Returns the steps of the clean-up of a task that has failed or was canceled. */
         public List<TaskStep> cleanup() {
             return broker.cleanup.steps();
         }
@@ -89,7 +123,8 @@ public final class Simulation {
     private final WorkFunction function;
     private final Map<Object, List<Object>> answers = new HashMap<>();
     private final Map<Object, List<Object>> subtasks = new HashMap<>();
-    private final List<Map<String, Object>> signals = new ArrayList<>();
+    private final List<SimulatedBroker.Signal> signals = new ArrayList<>();
+    private String cancelAt;
 
     /** A simulation of this function, with an empty script. */
     public Simulation(WorkFunction function) {
@@ -98,7 +133,7 @@ public final class Simulation {
 
     /**
      * The answers to the questions with this name, or else with this text, in order. A further
-     * question gets its default.
+     * question gets its default. An {@link After} comes late.
      */
     public Simulation answer(String question, Object... values) {
         answers.put(question, Arrays.asList(values));
@@ -110,28 +145,38 @@ public final class Simulation {
      * {@link TaskFailed} is a failure.
      */
     public Simulation subtask(String mailAddress, Object... results) {
+        if (Arrays.stream(results).anyMatch(After.class::isInstance)) {
+            throw Mq9Exception.invalidRequest("only answers and signals can be an After");
+        }
         subtasks.put(
                 Capability.is(mailAddress) ? Capability.of(mailAddress).description() : mailAddress,
                 Arrays.asList(results));
         return this;
     }
 
-    /** A signal that has arrived before the task begins. */
+    /**
+     * A signal that has arrived before the task begins, or later if its value is an {@link After}.
+     */
     public Simulation signal(String name, Object value) {
+        After timed = After.of(value);
         signals.add(
-                Map.of(
-                        "number",
-                        signals.size() + 1,
-                        "name",
-                        name,
-                        "value",
-                        Json.tree(value, "value")));
+                new SimulatedBroker.Signal(
+                        name, Json.tree(timed.value, "value"), timed.delay.toMillis()));
+        return this;
+    }
+
+    /**
+     * Cancels the task when it has stored the step with this name, or begins this sleep, wait,
+     * question or subtask. Then its clean-up runs.
+     */
+    public Simulation cancelAt(String name) {
+        cancelAt = name;
         return this;
     }
 
     /** Runs a task with this input until it has ended. */
     public Outcome run(Object payload) {
-        return simulate(payload, false);
+        return simulate(payload, new CrashPlan(CrashPlan.NEVER));
     }
 
     /**
@@ -139,17 +184,82 @@ public final class Simulation {
      * stores. So code outside steps runs again and again, and the test can count its effects.
      */
     public Outcome runWithCrashes(Object payload) {
-        return simulate(payload, true);
+        return simulate(payload, new CrashPlan(CrashPlan.ALWAYS));
     }
 
-    private Outcome simulate(Object payload, boolean hasCrashes) {
+    /** Runs the task without a crash, and then once for each step, with a crash after it. */
+    public CrashReport crashReport(Object payload) {
+        return crashReport(payload, Map.of());
+    }
+
+    /**
+     * The same with effects, whose counts the report compares: {@code Map.of("e-mails",
+     * outbox::size)}.
+     */
+    public CrashReport crashReport(Object payload, Map<String, IntSupplier> effects) {
+        Counted calm = count(payload, effects, new CrashPlan(CrashPlan.NEVER));
+        if (calm.outcome.failure != null
+                && cancelAt == null) { // a function with a bug repeats nothing
+            throw new AssertionError("the task fails without any crash", calm.outcome.failure);
+        }
+        List<String> crashes = new ArrayList<>();
+        List<CrashReport.Repeat> repeats = new ArrayList<>();
+        List<String> differences = new ArrayList<>();
+        for (int number = 1; ; number++) {
+            CrashPlan plan = new CrashPlan(number);
+            try {
+                Counted crashed = count(payload, effects, plan);
+                if (plan.point() == null) {
+                    return new CrashReport(calm.outcome, crashes, repeats, differences);
+                }
+                repeats.addAll(crashed.beyond(calm, plan.point()));
+            } catch (AssertionError misfit) {
+                if (plan.point() == null) {
+                    throw misfit;
+                }
+                differences.add(misfit.getMessage() + " (with a crash after " + plan.point() + ")");
+            }
+            crashes.add(plan.point());
+        }
+    }
+
+    /** One simulation, and how often each action has happened in it. */
+    private record Counted(Outcome outcome, Map<String, Integer> counts) {
+        List<CrashReport.Repeat> beyond(Counted calm, String point) {
+            return counts.keySet().stream()
+                    .map(
+                            what ->
+                                    new CrashReport.Repeat(
+                                            what,
+                                            point,
+                                            counts.get(what),
+                                            calm.counts.getOrDefault(what, 0)))
+                    .filter(each -> each.times() > each.expected())
+                    .toList();
+        }
+    }
+
+    private Counted count(Object payload, Map<String, IntSupplier> effects, CrashPlan plan) {
+        Map<String, Integer> before = new HashMap<>();
+        effects.forEach((name, count) -> before.put(name, count.getAsInt()));
+        Outcome outcome = simulate(payload, plan);
+        Map<String, Integer> counts = outcome.broker.counts();
+        effects.forEach((name, count) -> counts.put(name, count.getAsInt() - before.get(name)));
+        counts.put("the state " + outcome.state(), 1);
+        return new Counted(outcome, counts);
+    }
+
+    private Outcome simulate(Object payload, CrashPlan crashes) {
         SimulatedBroker broker =
-                new SimulatedBroker(payload, queues(answers), queues(subtasks), signals);
-        Throwable failure = runToEnd(broker, broker.task, hasCrashes);
+                new SimulatedBroker(payload, queues(answers), queues(subtasks), signals, cancelAt);
+        Throwable failure = runToEnd(broker, broker.task, crashes);
+        if (cancelAt != null && !broker.isCanceled()) {
+            throw new AssertionError("the task has ended without reaching " + cancelAt, failure);
+        }
         boolean needsCleanup =
                 broker.task.steps().stream().anyMatch(step -> step.kind().equals(Row.CLEANUP));
         if (failure != null && needsCleanup) {
-            Throwable problem = runToEnd(broker, broker.cleanup, hasCrashes);
+            Throwable problem = runToEnd(broker, broker.cleanup, crashes);
             if (problem != null && problem != failure) {
                 failure.addSuppressed(problem);
             }
@@ -168,7 +278,7 @@ public final class Simulation {
 
     /** Returns why the task has failed, or null. */
     private Throwable runToEnd(
-            SimulatedBroker broker, SimulatedBroker.Stored stored, boolean hasCrashes) {
+            SimulatedBroker broker, SimulatedBroker.Stored stored, CrashPlan crashes) {
         Sealer sealer = new Sealer(new ConnectOptions());
         Commands client =
                 new Commands(
@@ -183,23 +293,34 @@ public final class Simulation {
             RunningTask task =
                     new RunningTask(place, broker.deliver(stored), function, started -> {});
             AtomicBoolean hasCrashed = new AtomicBoolean();
+            // The run begins nothing new, and steps that run at the same time still end.
+            Runnable stop = () -> task.ownRun().waits.close();
+            broker.onCanceled = stop;
             broker.onRow =
-                    () -> {
-                        if (hasCrashes) { // the run begins nothing new, and steps that run at the
-                            // same time still end
+                    point -> {
+                        if (crashes.crashesAfter(point)) {
                             hasCrashed.set(true);
-                            task.ownRun().waits.close();
+                            stop.run();
                         }
                     };
             task.run();
             broker.checkScript();
             Throwable failure = task.failure() == null ? null : Failures.unwrapped(task.failure());
+            if (stored.end != null) {
+                return stored.end;
+            }
             if (task.isSuspended()) {
                 broker.endWait(stored);
+                if (stored.end != null) {
+                    return stored.end;
+                }
             } else if (failure instanceof RetryLater later) {
                 broker.advance(task.link.withinTimeouts(later).pause.toMillis());
-            } else if (!hasCrashed.get()) {
-                return failure == null ? complete(task) : failure;
+            } else if (!hasCrashed.get() && failure != null) {
+                return failure;
+            } else if (!hasCrashed.get() && !crashes.crashesAfter(CrashPlan.LAST_LINE)) {
+                Throwable refusal = complete(task);
+                return stored.end == null ? refusal : stored.end;
             }
         }
         throw new AssertionError("the task has not ended after " + RUNS_MAX + " runs");

@@ -289,7 +289,7 @@ final class Snapshot {
         }
         last.isUnread = true;
         last.timeMs = link.current.createTime().toEpochMilli();
-        last.row.value = Row.valueOf(link.current.load(Object.class), "answer");
+        last.row.value = Row.valueOf(link.current.loadExact(), "answer");
         if (link.current.has(IS_DEFAULT) && !link.isSealed()) {
             last.row.value.put(DEFAULT, true);
         }

@@ -270,7 +270,12 @@ final class Step {
         if (run.link.keyReason(failure) != null) {
             return false;
         }
-        boolean isError = reason instanceof Exception && !(reason instanceof RetryLater);
+        boolean isOfClient =
+                reason instanceof RetryLater
+                        || reason instanceof Waits.Suspended
+                        || reason instanceof Block.Canceled;
+        // Without attempts, an Error has no row: it ends the attempt of the task, like a crash.
+        boolean isError = !isOfClient && (reason instanceof Exception || plan.attempts != 0);
         return isError && !Failures.isInterrupt(failure) && !run.link.isStopped();
     }
 

@@ -72,7 +72,8 @@ final class StoredException {
             keep(fields, getter, () -> Class.forName(SQL).getMethod(getter).invoke(failure));
         }
         stored.put("fields", fields);
-        if (failure.getCause() instanceof Exception cause && causes > 0) {
+        Throwable cause = failure.getCause();
+        if ((cause instanceof Exception || cause instanceof Error) && causes > 0) {
             stored.put("cause", of(cause, loader, causes - 1));
         }
         return stored;
@@ -112,7 +113,9 @@ final class StoredException {
     static Throwable restore(Fields stored, ClassLoader loader) throws ClassGone {
         List<String> names = new ArrayList<>(List.of(stored.text("type")));
         names.addAll(stored.items("bases", String.class));
-        if (!names.contains(Exception.class.getName())) { // a client in another language wrote it
+        boolean isOfJava =
+                names.contains(Exception.class.getName()) || names.contains(Error.class.getName());
+        if (!isOfJava) {
             return new RuntimeException(stored.text("message"));
         }
         boolean wasHidden = Boolean.FALSE.equals(stored.map().get(GLOBAL));
@@ -150,7 +153,7 @@ final class StoredException {
     /** Returns the exception class with this name, or null if there is no such exception class. */
     private static Class<?> find(String name, ClassLoader loader) {
         try {
-            return Class.forName(name, false, loader).asSubclass(Exception.class);
+            return Class.forName(name, false, loader).asSubclass(Throwable.class);
         } catch (ClassNotFoundException | ClassCastException | LinkageError unknown) {
             return null;
         }
@@ -170,7 +173,7 @@ final class StoredException {
      */
     private static Throwable allocate(Class<?> type, Fields stored)
             throws ReflectiveOperationException {
-        Constructor<?> base = Exception.class.getConstructor(String.class);
+        Constructor<?> base = Throwable.class.getConstructor(String.class);
         Object[] arguments = {stored.map().get("message")};
         if (classesOf(type).anyMatch(each -> each.getName().equals(SQL))) {
             Fields fields = stored.object("fields");
@@ -198,7 +201,7 @@ final class StoredException {
                 if (values.has(field.getName())) {
                     field.set(
                             failure,
-                            Json.as(
+                            Json.restored(
                                     values.map().get(field.getName()),
                                     field.getGenericType(),
                                     true));

@@ -108,7 +108,7 @@ final class StoredResult {
         try {
             Type actual = actualType(value);
             return classes.isEmpty()
-                    ? Json.as(Row.resultIn(value), actual, isSealed)
+                    ? Json.restored(Row.resultIn(value), actual, isSealed)
                     : new SubclassReader(classes, loader).read(Row.resultIn(value), actual);
         } catch (ClassNotFoundException | RuntimeException unfit) { // as can a constructor
             throw new IllegalArgumentException(textOf(unfit));

@@ -53,7 +53,7 @@ final class SubclassReader implements TypeAdapterFactory {
             }
             element.getAsJsonObject().addProperty(TAG, index);
         }
-        return Json.GSON
+        return Json.STORED
                 .newBuilder()
                 .registerTypeAdapterFactory(this)
                 .create()

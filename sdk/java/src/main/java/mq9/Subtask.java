@@ -128,7 +128,7 @@ final class Subtask extends Task {
         }
         boolean isPlain =
                 !status.resultFiles() && !status.resultObject(); // others stay with the child
-        end(opened, endMs, isPlain ? Row.valueOf(status.result(), "result") : Map.of());
+        end(opened, endMs, isPlain ? Row.valueOf(status.exactResult(), "result") : Map.of());
         return status;
     }
 

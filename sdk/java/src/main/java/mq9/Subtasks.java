@@ -73,7 +73,8 @@ final class Subtasks {
         link.warnIfPlain(mailAddress, options);
         Supplier<Request> request =
                 () -> {
-                    String address = link.repeat(lease -> client.names.verify(mailAddress));
+                    String address =
+                            link.repeat(lease -> client.names.verifyForSubtask(mailAddress));
                     return new Request(
                             address, client.inputOf(address, payload, options, link), options);
                 };
@@ -433,7 +434,7 @@ final class Subtasks {
     }
 
     private static Object decoded(Values.Encoded input) {
-        return Values.decode(input.data(), input.headers());
+        return Values.decode(input.digested(), input.headers(), Json::parseDigested);
     }
 
     private static String hash(Values.Encoded input) {

@@ -283,7 +283,13 @@ public sealed class Task permits Subtask {
             return null;
         }
         return new TaskQuestion(
-                asked.id(), opened.value(), opened.sender(), List.of(), "", null, asked.deadline());
+                asked.id(),
+                Json.plain(opened.value()),
+                opened.sender(),
+                List.of(),
+                "",
+                null,
+                asked.deadline());
     }
 
     /** Whether the question is one of this subtask, which asks another one or none. */
@@ -315,7 +321,7 @@ public sealed class Task permits Subtask {
         if (asked == null || seal == null) {
             return asked;
         }
-        Object value = client.sealer.openValue(asked.value(), "event", seal).value();
+        Object value = Json.plain(client.sealer.openValue(asked.value(), "event", seal).value());
         return new TaskQuestion(
                 asked.id(), value, asked.agent(), List.of(), "", null, asked.deadline());
     }
@@ -485,6 +491,9 @@ public sealed class Task permits Subtask {
     private TaskStatus withCluster(TaskStatus status) {
         if (status.resultObject() || status.resultFiles()) {
             ObjectReference.nameCluster(status.result(), ObjectReference.clusterOf(id));
+            if (status.exactResult() != status.result()) {
+                ObjectReference.nameCluster(status.exactResult(), ObjectReference.clusterOf(id));
+            }
         }
         return status;
     }
@@ -562,7 +571,7 @@ public sealed class Task permits Subtask {
                 Bytes.utf8(
                         status.result() instanceof String text
                                 ? text
-                                : Json.write(status.result())));
+                                : Json.write(status.exactResult())));
     }
 
     /**
@@ -586,7 +595,7 @@ public sealed class Task permits Subtask {
         Object value =
                 status.resultObject()
                         ? read(() -> load(ObjectReference.from(status.result()), type))
-                        : status.result();
+                        : status.exactResult();
         if (status.resultObject() && status.resultFiles()) {
             ObjectReference.nameCluster(value, ObjectReference.clusterOf(id));
         }
@@ -608,7 +617,7 @@ public sealed class Task permits Subtask {
         }
         return type == byte[].class || type == Object.class
                 ? content
-                : Values.decode(content, Map.of());
+                : Values.decode(content, Map.of(), Json::parse);
     }
 
     /** Sends the requests for live output or a large result. */
@@ -722,7 +731,7 @@ public sealed class Task permits Subtask {
     }
 
     private TaskEvent event(Fields item) {
-        Object value = item.map().get("event");
+        Object value = Json.plain(item.map().get("event"));
         if (item.has("message")) {
             WireMessage message = Json.as(item.map().get("message"), WireMessage.class);
             Map<String, String> headers = message.headers() == null ? Map.of() : message.headers();
@@ -730,7 +739,7 @@ public sealed class Task permits Subtask {
             boolean isFile = Wire.header(headers, ObjectReference.HEADER, null) != null;
             value = isSealed || isFile ? null : Values.decode(message.data(), headers);
         } else if (seal != null && value != null) {
-            value = client.sealer.openValue(value, "event", seal).value();
+            value = Json.plain(client.sealer.openValue(value, "event", seal).value());
         }
         return new TaskEvent(
                 item.number("generation"),
@@ -810,7 +819,7 @@ public sealed class Task permits Subtask {
      */
     private Part part(Fields item) {
         String kind = item.text("kind");
-        Object value = item.map().get("value");
+        Object value = Json.plain(item.map().get("value"));
         long omitted = item.number("omitted");
         if (kind.equals("question")) {
             knowsOwnQuestion = ownGeneration(item.object("value").text("id")) != 0;
@@ -823,7 +832,10 @@ public sealed class Task permits Subtask {
             case "summary" -> new Part(kind, "", omitted);
             case "restart" -> new Part(kind, null, omitted);
             default ->
-                    new Part("part", client.sealer.openValue(value, "part", seal).value(), omitted);
+                    new Part(
+                            "part",
+                            Json.plain(client.sealer.openValue(value, "part", seal).value()),
+                            omitted);
         };
     }
 

@@ -2,6 +2,7 @@ package mq9;
 
 import java.time.Instant;
 import java.util.List;
+import java.util.Map;
 
 /**
  * An open question of a task or one of its subtasks.
@@ -23,13 +24,14 @@ public record TaskQuestion(
         Object defaultAnswer,
         Instant deadline) {
     static TaskQuestion from(Fields item) {
+        Map<String, Object> fields = item.plain();
         return new TaskQuestion(
                 item.text("id"),
-                item.map().get("question"),
+                fields.get("question"),
                 item.text("agent"),
-                item.map().get("choices") instanceof List<?> choices ? choices : List.of(),
+                fields.get("choices") instanceof List<?> choices ? choices : List.of(),
                 item.text("type"),
-                item.map().get("default"),
+                fields.get("default"),
                 item.timeMs("deadline_ms"));
     }
 }

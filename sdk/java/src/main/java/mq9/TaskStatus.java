@@ -4,6 +4,7 @@ import java.time.Instant;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
 import java.util.Set;
 
 /**
@@ -41,6 +42,7 @@ public record TaskStatus(
     private static final AddedFields<TaskStatus, Boolean> RESULT_FILES = new AddedFields<>(false);
     private static final AddedFields<TaskStatus, Fields> REPLY =
             new AddedFields<>(new Fields(Map.of()));
+    private static final AddedFields<TaskStatus, Object> EXACT_RESULT = new AddedFields<>(null);
     private static final AddedFields<TaskStatus, Routing> ROUTING = new AddedFields<>(null);
 
     /** The {@link #state} as a constant, for a {@code switch}. */
@@ -119,6 +121,12 @@ public record TaskStatus(
         return RESULT_FILES.of(this);
     }
 
+    /** The result with the scale of its numbers, for a conversion to a type. */
+    Object exactResult() {
+        Object exact = EXACT_RESULT.of(this);
+        return exact == null ? result : exact;
+    }
+
     /**
      * Whether {@link #result} is only the reference to a file or a large value. The methods of
      * {@link Task} read it.
@@ -133,6 +141,7 @@ public record TaskStatus(
     }
 
     static TaskStatus from(String id, Fields reply) {
+        Object exactResult = reply.map().get("result");
         TaskStatus status =
                 new TaskStatus(
                         id,
@@ -145,7 +154,10 @@ public record TaskStatus(
                         reply.timeMs("deadline_ms"),
                         reply.text("reason"),
                         reply.text("session"),
-                        reply.map().get("result"));
+                        Json.plain(exactResult));
+        if (!Objects.equals(exactResult, status.result)) {
+            EXACT_RESULT.attach(status, exactResult);
+        }
         boolean isObject = reply.flag("result_object") && !Sealer.isSealedValue(status.result);
         boolean isPassedOn =
                 reply.flag("result_files")

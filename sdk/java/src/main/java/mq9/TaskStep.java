@@ -71,7 +71,7 @@ public record TaskStep(
                 Duration.ofMillis(item.number("duration_ms")),
                 item.timeMs("due_ms"),
                 item.text("error"),
-                resultIn(item.map().get("value")));
+                resultIn(Json.plain(item.map().get("value"))));
     }
 
     /** A worker without an mq9 client can store a value of any form. */

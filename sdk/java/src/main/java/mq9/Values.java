@@ -2,6 +2,7 @@ package mq9;
 
 import java.nio.charset.StandardCharsets;
 import java.util.Map;
+import java.util.function.Function;
 
 /**
  * Values and their bytes: a value arrives as it was sent. docs/design/clients.md#values gives the
@@ -21,8 +22,13 @@ final class Values {
      * The payload for a value.
      *
      * @param headers those that describe it: its type, and its objects
+     * @param digested the payload as a journal knows it: see {@link #encodeForJournal}
      */
-    record Encoded(byte[] data, Map<String, String> headers) {
+    record Encoded(byte[] data, Map<String, String> headers, byte[] digested) {
+        Encoded(byte[] data, Map<String, String> headers) {
+            this(data, headers, data);
+        }
+
         Encoded(byte[] data, String type) {
             this(data, type.isEmpty() ? Map.of() : Map.of(TYPE, type));
         }
@@ -51,8 +57,24 @@ final class Values {
         return new Encoded(text.getBytes(StandardCharsets.UTF_8), startsLikeJson(text) ? "" : JSON);
     }
 
+    /** Encodes the payload of a subtask or a message, which a later run recognizes by a digest. */
+    static Encoded encodeForJournal(Object value) {
+        Encoded encoded = encode(value);
+        if (value instanceof Encoded || value instanceof byte[] || value instanceof CharSequence) {
+            return encoded;
+        }
+        return new Encoded(
+                encoded.data, encoded.headers, Bytes.utf8(Json.digestedText(value, "payload")));
+    }
+
     /** The value that the sender has sent: JSON, text or bytes. */
     static Object decode(byte[] payload, Map<String, String> headers) {
+        return decode(payload, headers, text -> Json.parse(text, Object.class));
+    }
+
+    /** The same with another parser for JSON. */
+    static Object decode(
+            byte[] payload, Map<String, String> headers, Function<String, Object> parse) {
         String text = Json.decode(payload);
         if (text == null) {
             return payload;
@@ -60,7 +82,7 @@ final class Values {
         String type = Wire.header(headers, TYPE, "");
         if (!text.isBlank() && (type.equals(JSON) || !type.equals(TEXT) && startsLikeJson(text))) {
             try {
-                return Json.parse(text);
+                return parse.apply(text);
             } catch (IllegalArgumentException notJson) {
                 return text;
             }

@@ -384,6 +384,11 @@ final class Driver {
                 break;
             case "move", "delayed_move":
                 return move(target, args, options).toEpochMilli();
+            case "agent_exclude":
+                if (options.get("successor") != null) {
+                    args.add(options.remove("successor"));
+                }
+                break;
             case "agent_unregister":
                 if (!args.isEmpty()) {
                     options.put("mailbox", args.remove(0));

@@ -94,6 +94,7 @@ final class Habits {
             Concurrency.run(client);
             Forms.run(client);
             StoredValues.run();
+            ExactValues.run(client);
             ResultTypes.run(client);
             PassedOnTraces.run(client);
             types(client);

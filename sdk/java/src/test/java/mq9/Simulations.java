@@ -26,6 +26,107 @@ final class Simulations {
         caughtEnd();
         missingScript();
         fallbackWithoutAnAgent();
+        cancellation();
+        lateAnswers();
+        lateSignals();
+        reportOfRepeats();
+        errorUsesTheAttemptsOfItsStep();
+    }
+
+    private static void cancellation() {
+        for (String point : List.of("hotel", "rest", "paid", "Fly?", "airline")) {
+            List<String> effects = new ArrayList<>();
+            Simulation simulation =
+                    new Simulation(
+                            task -> {
+                                task.onAbort("cancel hotel", () -> effects.add("canceled"));
+                                task.step("hotel", () -> effects.add("booked"));
+                                task.sleep("rest", DAY);
+                                task.waitFor("paid", Integer.class, DAY, 0);
+                                task.approve("Fly?");
+                                task.call("airline", "seat", String.class);
+                                task.step("mail", () -> effects.add("mailed"));
+                                return null;
+                            });
+            simulation.answer("Fly?", true).subtask("airline", "7A").cancelAt(point);
+            checkEqual("canceled", simulation.run("go").state());
+            checkEqual(point + "[booked, canceled]", point + effects);
+        }
+    }
+
+    private static void lateAnswers() {
+        Simulation simulation =
+                new Simulation(
+                        task -> {
+                            try {
+                                return task.timeout(
+                                        "review", DAY, () -> task.ask("Who?", String.class));
+                            } catch (TimeoutExpiredException late) {
+                                return task.ask(
+                                        "Who?", String.class, new AskOptions().timeout(DAY));
+                            }
+                        });
+        Object soon = new Simulation.After(DAY.dividedBy(2), "soon");
+        Object late = new Simulation.After(DAY.multipliedBy(2), "late");
+        checkEqual("soon", simulation.answer("Who?", soon).run("go").result(String.class));
+        checkEqual("soon", simulation.answer("Who?", late, soon).run("go").result(String.class));
+        checkEqual("failed", simulation.answer("Who?", late, late).run("go").state());
+    }
+
+    private static void lateSignals() {
+        Simulation simulation =
+                new Simulation(
+                        task -> {
+                            int reminders = 0;
+                            while (task.waitFor("paid", Integer.class, DAY, 0) == 0) {
+                                reminders++;
+                            }
+                            return reminders;
+                        });
+        simulation.signal("paid", new Simulation.After(Duration.ofHours(60), 20));
+        checkEqual(2, simulation.run("go").result(Integer.class));
+        checkEqual(2L, simulation.runWithCrashes("go").elapsed().toDays());
+    }
+
+    private static void reportOfRepeats() {
+        AtomicInteger charges = new AtomicInteger();
+        AtomicInteger mails = new AtomicInteger();
+        Simulation simulation =
+                new Simulation(
+                        task -> {
+                            mails.incrementAndGet();
+                            return task.step("charge", Integer.class, charges::incrementAndGet);
+                        });
+        CrashReport report =
+                simulation.crashReport("go", Map.of("charges", charges::get, "mails", mails::get));
+        checkEqual(
+                List.of(
+                        new CrashReport.Repeat("mails", "step 'charge'", 2, 1),
+                        new CrashReport.Repeat("mails", "the last line", 2, 1)),
+                report.repeats());
+        checkEqual(List.of(), report.differences());
+    }
+
+    private static void errorUsesTheAttemptsOfItsStep() {
+        AtomicInteger tries = new AtomicInteger();
+        Simulation simulation =
+                new Simulation(
+                        task -> {
+                            try {
+                                return task.step(
+                                        "parse",
+                                        String.class,
+                                        new StepOptions().attempts(3),
+                                        () -> {
+                                            throw new AssertionError(
+                                                    "try " + tries.incrementAndGet());
+                                        });
+                            } catch (Mq9Exception.TaskFailed failure) {
+                                task.sleep("forces a replay", DAY);
+                                return failure.getCause().toString();
+                            }
+                        });
+        checkEqual("java.lang.AssertionError: try 3", simulation.run("go").result(String.class));
     }
 
     /** A replay must not get the agent that has appeared meanwhile. */

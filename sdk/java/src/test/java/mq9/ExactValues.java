@@ -1,0 +1,190 @@
+package mq9;
+
+import static mq9.Habits.check;
+import static mq9.Habits.checkEqual;
+
+import com.fasterxml.jackson.annotation.JsonAlias;
+import com.fasterxml.jackson.annotation.JsonProperty;
+import com.fasterxml.jackson.databind.PropertyNamingStrategies;
+import com.fasterxml.jackson.databind.annotation.JsonNaming;
+import java.math.BigDecimal;
+import java.time.Duration;
+import java.time.Instant;
+import java.time.LocalDateTime;
+import java.time.ZoneId;
+import java.time.ZonedDateTime;
+import java.util.List;
+import java.util.Map;
+import java.util.Optional;
+
+/** A value arrives as it was sent, or an error names its field. {@link Habits} runs these tests. */
+final class ExactValues {
+    private enum Level {
+        @JsonProperty("low")
+        LOW,
+        HIGH
+    }
+
+    private record Invoice(
+            @JsonProperty("total_due") @JsonAlias("sum") BigDecimal total,
+            LocalDateTime due,
+            Level level) {}
+
+    @JsonNaming(PropertyNamingStrategies.SnakeCaseStrategy.class)
+    private record Customer(long accountID, Optional<String> nickName) {}
+
+    private record Scalars(
+            byte tiny,
+            short small,
+            int count,
+            long id,
+            float ratio,
+            double size,
+            boolean paid,
+            Level level,
+            Instant time,
+            BigDecimal total,
+            Optional<String> note) {}
+
+    private static class Payment {
+        private int cents = 1;
+
+        @JsonProperty("amount_cents")
+        int getCents() {
+            return cents;
+        }
+    }
+
+    private static final class CardPayment extends Payment {
+        String card = "4111";
+    }
+
+    private record Sale(Payment payment) {}
+
+    private static final LocalDateTime HALF_PAST = LocalDateTime.of(2027, 1, 4, 9, 30);
+    private static final Invoice INVOICE =
+            new Invoice(new BigDecimal("19.90"), HALF_PAST, Level.LOW);
+
+    private ExactValues() {}
+
+    static void run(Client client) {
+        amountsKeepDigitsAndScale(client);
+        fractionsWithoutAType();
+        misfitsNameTheirField();
+        timesHaveSecondsAndZones();
+        namesOfJackson();
+        digestsOfRelease09();
+    }
+
+    private static void amountsKeepDigitsAndScale(Client client) {
+        String parent = client.mailboxCreate().address();
+        String child = client.mailboxCreate().address();
+        client.work(child, task -> task.input(BigDecimal.class));
+        client.work(
+                parent,
+                task -> {
+                    BigDecimal input = task.input(BigDecimal.class);
+                    return List.of(
+                            task.step("total", BigDecimal.class, () -> input),
+                            task.call(child, input, BigDecimal.class),
+                            task.waitFor("paid", BigDecimal.class),
+                            task.ask(INVOICE, BigDecimal.class));
+                });
+        for (String text : List.of("19.90", "25000000.00", "98765432109876543.21")) {
+            BigDecimal amount = new BigDecimal(text);
+            Task task = client.submit(parent, amount);
+            task.signal("paid", amount);
+            for (TaskEvent event : task.events()) {
+                if (event.taskState() == Task.State.INPUT_REQUIRED) {
+                    checkEqual(19.9, ((Map<?, ?>) event.value()).get("total_due"));
+                    task.answer(amount);
+                }
+            }
+            checkEqual(
+                    List.of(amount, amount, amount, amount),
+                    task.result(new JsonType<List<BigDecimal>>() {}));
+            checkEqual(task.result(Object.class), task.status().result());
+        }
+    }
+
+    private static void fractionsWithoutAType() {
+        String json = "[19.90, 1e-05, 2e23, 0.10000000000000001, -0.0, 98765432109876543.21]";
+        List<Object> expected =
+                List.of(19.9, 1e-5, 2e23, 0.1, -0.0, new BigDecimal("98765432109876543.21"));
+        checkEqual(expected, Json.parse(json, Object.class));
+        checkEqual(expected, Json.as(Json.parse(json), List.class));
+    }
+
+    private static void misfitsNameTheirField() {
+        String misfits =
+                "tiny=200 small=40000 count=4294967297 count=1.5 id=9223372036854775808 id=1e999999999"
+                        + " ratio=16777217 ratio=1e39 size=1323460789004140544 size=98765432109876543.21"
+                        + " size=1e-400 paid=\"yes\" paid=1 level=\"other\" time=\"today\" total=\"much\"";
+        for (String misfit : misfits.split(" ")) {
+            String[] parts = misfit.split("=");
+            try {
+                Json.parse("[{}, {\"" + parts[0] + "\": " + parts[1] + "}]", Scalars[].class);
+                check(false, misfit);
+            } catch (IllegalArgumentException refusal) {
+                check(refusal.getMessage().contains("$[1]." + parts[0]), refusal);
+            }
+        }
+        String fitting =
+                "{'count': 2.0, 'id': '7', 'ratio': 0.123456789012, 'size': 100000000000000000000}";
+        Scalars read = Json.parse(fitting.replace('\'', '"'), Scalars.class);
+        checkEqual(
+                List.of(2, 7L, 0.12345679f, 1e20),
+                List.of(read.count, read.id, read.ratio, read.size));
+    }
+
+    private static void timesHaveSecondsAndZones() {
+        ZonedDateTime zoned = HALF_PAST.atZone(ZoneId.of("Europe/Berlin"));
+        checkEqual(
+                List.of("2027-01-04T09:30:00+01:00[Europe/Berlin]", "09:30:00", "+01:00", "PT1M"),
+                Json.parse(
+                        Json.write(
+                                List.of(
+                                        zoned,
+                                        zoned.toLocalTime(),
+                                        zoned.getOffset(),
+                                        Duration.ofMinutes(1)))));
+        checkEqual(zoned, Json.parse(Json.write(zoned), ZonedDateTime.class));
+        checkEqual(zoned.toInstant(), Json.parse(Json.write(zoned), Instant.class));
+    }
+
+    private static void namesOfJackson() {
+        String json = Json.write(INVOICE);
+        checkEqual("{'total_due':19.90,'due':'2027-01-04T09:30:00','level':'low'}", quoted(json));
+        for (String name : List.of("total_due", "sum", "total")) {
+            checkEqual(INVOICE, Json.parse(json.replace("total_due", name), Invoice.class));
+        }
+        checkEqual(
+                new Customer(7, Optional.empty()),
+                Json.parse("{\"account_id\": 7}", Customer.class));
+        Sale sale = new Sale(new CardPayment());
+        checkEqual("{'payment':{'card':'4111','amount_cents':1}}", quoted(Json.write(sale)));
+        Concurrency.checkReplay(INVOICE, task -> task.step("bill", Invoice.class, () -> INVOICE));
+        Concurrency.checkReplay(
+                "4111",
+                task -> ((CardPayment) task.step("sell", Sale.class, () -> sale).payment).card);
+        // A snapshot without a journal knows a question only by its JSON.
+        AskOptions unanswered = new AskOptions().timeout(Duration.ofDays(1)).defaultAnswer("late");
+        checkEqual(
+                2,
+                new Simulation(task -> task.ask(INVOICE, String.class, unanswered)).run("").runs());
+    }
+
+    /** Suspended tasks know their steps, subtasks and messages by these texts. */
+    private static void digestsOfRelease09() {
+        checkEqual(
+                "{'due':'2027-01-04T09:30','level':'LOW','total':19.9}",
+                quoted(Json.decode(CallNames.input(INVOICE))));
+        checkEqual(
+                "{'total':19.90,'due':'2027-01-04T09:30','level':'LOW'}",
+                quoted(Json.decode(Values.encodeForJournal(INVOICE).digested())));
+    }
+
+    private static String quoted(String json) {
+        return json.replace('"', '\'');
+    }
+}
