@@ -23,7 +23,7 @@ use crate::message::{
     public_address,
 };
 use crate::options::{
-    Ack, AckOptions, CreateMailbox, Discover, Fetch, FetchOptions, Headers, ListMailboxes,
+    Ack, AckOptions, CreateMailbox, Discover, Exclude, Fetch, FetchOptions, Headers, ListMailboxes,
     MailboxOptions, MailboxSettings, Nack, Reply, SendMessage, SendOptions, Unregister,
     UpdateMailbox,
 };
@@ -869,6 +869,57 @@ impl Client {
                 .await
                 .map(drop)
         })
+    }
+
+    /// Take an agent out of routing and discovery, until [`agent_restore`](Self::agent_restore).
+    /// Messages to its address still arrive.
+    pub fn agent_exclude(&self, name: &str) -> Exclude<Reply<()>> {
+        let (client, name) = (self.clone(), name.to_owned());
+        Exclude::call(move |options| async move {
+            match options.successor {
+                None => client.set_exclusion(&name, "excluded", None).await,
+                successor => client.set_exclusion(&name, "replaced", successor).await,
+            }
+        })
+    }
+
+    /// Exclude an agent, and fix its state at `revoked`.
+    pub async fn agent_revoke(&self, name: &str) -> Result<(), Error> {
+        self.set_exclusion(name, "revoked", None).await
+    }
+
+    /// Undo [`agent_exclude`](Self::agent_exclude) or [`agent_revoke`](Self::agent_revoke).
+    pub async fn agent_restore(&self, name: &str) -> Result<(), Error> {
+        self.set_exclusion(name, "none", None).await
+    }
+
+    async fn set_exclusion(
+        &self,
+        name: &str,
+        exclusion: &str,
+        successor: Option<String>,
+    ) -> Result<(), Error> {
+        let request = |mailbox: Option<String>| {
+            let mut fields = json!({"name": name, "exclusion": exclusion, "successor": successor});
+            fields["mailbox"] = mailbox.into();
+            self.call(
+                "AGENT.EXCLUDE",
+                &[],
+                self.core.own_agents.with_owner(fields),
+            )
+        };
+        let reply = match request(None).await {
+            // Without access control, the agent key of this user may show that it owns the agent.
+            Err(refusal) if refusal.code() == "FORBIDDEN" => {
+                let mailbox = self.mailbox_info(name).await.map_err(|_| refusal)?;
+                request(Some(mailbox.mail_address)).await?
+            }
+            reply => reply?,
+        };
+        if reply["known"] == false {
+            tracing::warn!("no agent {name} is registered; only tasks that wait for it will move");
+        }
+        Ok(())
     }
 
     /// Find agents that can do what the query describes, the best match first. Without a query: all agents, newest first.

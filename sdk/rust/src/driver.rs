@@ -416,6 +416,9 @@ async fn call_client(request: &Request, client: Client) -> Result<Value, Error> 
         "delete" => client.delete(address, request.args[1].as_i64().unwrap()).await.map(nothing),
         "agent_register" => client.agent_register(&request.args[0]).await.map(nothing),
         "agent_report" => client.agent_report(&request.args[0]).await.map(nothing),
+        "agent_exclude" => with_options!(request, client.agent_exclude(address)).await.map(nothing),
+        "agent_revoke" => client.agent_revoke(address).await.map(nothing),
+        "agent_restore" => client.agent_restore(address).await.map(nothing),
         "agent_unregister" => {
             let call = with_options!(request, client.agent_unregister());
             (if address.is_empty() { call } else { call.mailbox(address) }).await.map(nothing)

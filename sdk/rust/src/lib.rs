@@ -61,6 +61,7 @@ mod keys;
 mod leases;
 mod live_output;
 mod logs;
+mod long_numbers;
 mod message;
 mod missing_keys;
 mod names;
@@ -117,6 +118,7 @@ pub mod testing;
 mod time_limits;
 mod times;
 mod tls;
+mod typed;
 mod unordered_journal;
 mod values;
 mod waits;
@@ -143,8 +145,8 @@ pub use message::{
     Receipt, json,
 };
 pub use options::{
-    Ack, ChangeTasks, CheckReplay, Connect, Consume, CountTasks, CreateMailbox, Discover, Fetch,
-    FindTask, ListMailboxes, ListTasks, Move, Nack, Query, ReadStream, Receive, Reply,
+    Ack, ChangeTasks, CheckReplay, Connect, Consume, CountTasks, CreateMailbox, Discover, Exclude,
+    Fetch, FindTask, ListMailboxes, ListTasks, Move, Nack, Query, ReadStream, Receive, Reply,
     RetryWithInput, Route, SelectSchedule, SendMessage, SendSignal, SetSchedule, SetWebhook,
     StartAgent, TaskResult, Unregister, UpdateMailbox, Watch, WatchRegistry,
 };

@@ -23,10 +23,12 @@ use crate::finite::check;
 use crate::inflight::Handled;
 use crate::leases::Lease;
 use crate::logs::report;
+use crate::long_numbers;
 use crate::missing_keys;
 use crate::options::{AckOptions, Nack, Reply};
 use crate::reference::too_large;
 use crate::sealing::{Head, without_content};
+use crate::typed;
 use crate::values::{Decoded, type_of_json, type_of_text};
 
 /// The urgency of a message. The broker delivers the messages of a mailbox in this order.
@@ -156,7 +158,7 @@ impl Json {
     /// Converts a value to JSON. An error calls the value `name`.
     pub(crate) fn named<T: Serialize + ?Sized>(value: &T, name: &str) -> Result<Self, Error> {
         check(value, name)?;
-        serde_json::to_value(value)
+        long_numbers::to_value(value)
             .map(Self::plain)
             .map_err(not_json)
     }
@@ -165,7 +167,7 @@ impl Json {
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, Error> {
         let invalid = |failure| Error::invalid_request(format_args!("unexpected JSON: {failure}"));
         without_content(
-            reading_files(self.2.clone(), || T::deserialize(&self.0)).map_err(invalid),
+            reading_files(self.2.clone(), || typed::from_value(&self.0)).map_err(invalid),
             self.1,
         )
     }
@@ -179,21 +181,33 @@ impl PartialEq for Json {
 
 impl fmt::Debug for Json {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let shown = long_numbers::rounded(&self.0);
         formatter
             .debug_tuple("Json")
-            .field(if self.1 { &"(sealed)" } else { &self.0 })
+            .field(if self.1 { &"(sealed)" } else { &*shown })
             .finish()
     }
 }
 
 impl fmt::Display for Json {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(formatter)
+        let json = if formatter.alternate() {
+            format!("{:#}", self.0)
+        } else {
+            self.0.to_string()
+        };
+        formatter.write_str(&long_numbers::restored(json))
     }
 }
 
 impl Serialize for Json {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if let Some(place) = long_numbers::first_in(&self.0) {
+            let place = if self.1 { "" } else { &place };
+            return Err(serde::ser::Error::custom(format_args!(
+                "serde would round the number at ${place}"
+            )));
+        }
         match &self.2 {
             Some(origin) => passed_on(self.0.clone(), origin).serialize(serializer),
             None => self.0.serialize(serializer),
@@ -312,7 +326,7 @@ impl Message {
             |failure| Error::invalid_request(format_args!("unexpected payload: {failure}"));
         reading_files(self.origin(), || {
             without_content(
-                serde_json::from_slice(self.content()?).map_err(invalid),
+                typed::from_slice(self.content()?).map_err(invalid),
                 self.is_sealed(),
             )
         })

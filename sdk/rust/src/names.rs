@@ -21,6 +21,11 @@ fn may_be_name(text: &str) -> bool {
     !(text.is_empty() || text.contains('~') || text.starts_with('$') || is_capability(text))
 }
 
+fn looks_like_address(text: &str) -> bool {
+    text.bytes()
+        .all(|each| matches!(each, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'@'))
+}
+
 impl Client {
     /// The address for a text, as far as the client knows.
     pub(crate) fn known_address(&self, text: &str) -> String {
@@ -44,11 +49,7 @@ impl Client {
 
     /// The address for a text. One that looks like an ordinary address costs no request.
     pub(crate) async fn resolve(&self, text: &str) -> Result<String, Error> {
-        if text
-            .bytes()
-            .all(|each| matches!(each, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'@'))
-            || !may_be_name(text)
-        {
+        if looks_like_address(text) || !may_be_name(text) {
             return Ok(self.known_address(text));
         }
         Box::pin(self.look_up(text)).await // in a box, because each call moves this future
@@ -84,6 +85,25 @@ impl Client {
         match Box::pin(self.look_up(text)).await {
             Ok(other) if other != address && other != text => call(other).await,
             _ => Err(failure),
+        }
+    }
+
+    /// Makes sure that the broker has resolved a name in another cluster. Errors are retryable.
+    pub(crate) async fn confirm_at_peer(&self, text: &str) -> Result<(), Error> {
+        let is_remote_name = text.contains('@') && may_be_name(text) && !looks_like_address(text);
+        if !is_remote_name || self.known_address(text) != text {
+            return Ok(());
+        }
+        match self
+            .call("AGENT.RESOLVE", &[], json!({"name": text, "wait": true}))
+            .await
+        {
+            Err(failure) if failure.is_retryable() => Err(failure),
+            _ => {
+                // During the outage, the client may have taken the name for an address.
+                self.forget(text, Result::is_ok);
+                Ok(())
+            }
         }
     }
 

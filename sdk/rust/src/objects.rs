@@ -20,6 +20,7 @@ use crate::client::Client;
 use crate::commands::Request;
 use crate::errors::Error;
 use crate::file::{File, Stream, finding_files, replace_parts};
+use crate::long_numbers;
 use crate::message::{Payload, Receipt, json, not_json, public_address};
 use crate::options::{Headers, Reply, SendMessage, SendOptions};
 use crate::reference::{FILES, OBJECT, Reference, cluster_of, hex, too_large};
@@ -45,7 +46,7 @@ pub(crate) struct WithFiles {
 
 impl WithFiles {
     pub fn of_result(result: &impl Serialize) -> Result<Self, Error> {
-        let (value, files) = finding_files(result, "result", serde_json::to_value);
+        let (value, files) = finding_files(result, "result", long_numbers::to_value);
         Ok(Self {
             value: value?,
             files,
@@ -209,7 +210,7 @@ impl Client {
         self.check_options(options)?;
         let input = WithFiles {
             files: take(&mut payload.files),
-            value: serde_json::from_slice(payload.bytes()?).map_err(not_json)?,
+            value: long_numbers::parse(payload.bytes()?).map_err(not_json)?,
         };
         if let Some(file) = input.whole_file() {
             *payload = Box::pin(self.file_payload(address, file, options, parent))
@@ -223,6 +224,7 @@ impl Client {
         let (value, header) = Box::pin(input.store(cluster_of(address), is_sealed, upload)).await?;
         options.headers.get_or_insert_default().extend(header);
         *payload = json(&value);
+        payload.data = Ok(long_numbers::json_text(&value).into_bytes());
         Ok(())
     }
 

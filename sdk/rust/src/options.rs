@@ -422,6 +422,11 @@ calls! {
         /// The name of the agent.
         name: String,
     }
+    /// Takes an agent out of routing: [`Client::agent_exclude`](crate::Client::agent_exclude).
+    Exclude, ExcludeOptions {
+        /// The agent that gets its routed requests and waiting tasks.
+        successor: String,
+    }
     /// Finds agents: [`Client::agent_discover`](crate::Client::agent_discover).
     Discover, DiscoverOptions {
         /// Compare only words, and not the meaning.

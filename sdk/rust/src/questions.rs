@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::consent::consent_in;
 use crate::errors::Error;
+use crate::long_numbers;
 use crate::message::Json;
 use crate::options::Reply;
 use crate::running_task::RunningTask;
@@ -113,7 +114,7 @@ impl Rules {
         let Decoded::Json(answer) = answer else {
             return choices.is_empty() && kind.is_none();
         };
-        let has_kind = kind.is_none_or(|kind| match answer {
+        let has_kind = kind.is_none_or(|kind| match &*long_numbers::rounded(answer) {
             Value::Null => false,
             Value::Bool(_) => kind == "boolean",
             Value::Number(number) => {

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use crate::errors::Error;
 use crate::keys::hex_digest;
+use crate::long_numbers;
 use crate::replay::journal::Event;
 use crate::sealing::stored_name;
 use crate::step_store::without_empty;
@@ -108,7 +109,7 @@ pub(crate) fn digest(secret: &str, input: &[u8]) -> String {
 
 /// Bytes that are equal for equal values, also in another process.
 pub(crate) fn input_json(value: &Value) -> Vec<u8> {
-    let mut value = value.clone();
+    let mut value = long_numbers::rounded(value).into_owned();
     value.sort_all_objects();
     value.to_string().into()
 }

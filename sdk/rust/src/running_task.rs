@@ -90,7 +90,7 @@ impl RunningTask {
         }
         let _work = run.waits.enter().await?;
         link.own_call(
-            run.keeping_cause(link.update(json!({"event": event})))
+            run.keeping_cause(link.update(json!({"event": event.0})))
                 .await,
         )
     }

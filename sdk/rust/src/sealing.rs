@@ -18,6 +18,7 @@ use crate::context::CONTEXT;
 use crate::envelope::{Reason, seal, unseal};
 use crate::errors::Error;
 use crate::keys::{Key, hex_digest, known_keys, may_be_key};
+use crate::long_numbers;
 use crate::message::{Message, not_json};
 use crate::missing_keys::NO_KEYS;
 use crate::options::{Headers, SendOptions};
@@ -330,7 +331,7 @@ impl Sealer {
 
     /// A result, an event or a snapshot as the broker gets it.
     pub fn seal_value(&self, name: &str, head: &Head, value: &Value) -> Result<Value, Error> {
-        let (label, envelope) = self.seal(name, head, value.to_string().as_bytes())?;
+        let (label, envelope) = self.seal(name, head, long_numbers::json_text(value).as_bytes())?;
         Ok(json!({VALUE: format!("{label} {}", BASE64.encode(envelope))}))
     }
 
@@ -354,8 +355,8 @@ impl Sealer {
         if head.kind != "question" || head.re != root.id {
             return Err(Error::not_sealed("the question belongs to another task"));
         }
-        let question = serde_json::from_slice(&body)
-            .map_err(|_| Error::not_sealed("the question is altered"))?;
+        let question =
+            long_numbers::parse(&body).map_err(|_| Error::not_sealed("the question is altered"))?;
         let asker = TaskSeal {
             address: head.to,
             id: head.id,
@@ -383,7 +384,7 @@ impl Sealer {
             .transpose()
             .map_err(Error::not_sealed)?;
         Ok((
-            serde_json::from_slice(&body).map_err(|_| invalid("is altered"))?,
+            long_numbers::parse(&body).map_err(|_| invalid("is altered"))?,
             head,
         ))
     }

@@ -177,6 +177,13 @@ pub(crate) fn name_of_question(stored: &Value) -> Option<&str> {
     list(&stored[RECORD]["marks"]).last()?["name"].as_str()
 }
 
+/// The id of the call that asks the last question of a stored snapshot; 0 without a journal.
+pub(crate) fn call_of_question(stored: &Value) -> i64 {
+    list(&stored[RECORD]["marks"])
+        .last()
+        .map_or(0, |marks| integer(&marks["call"]))
+}
+
 /// Get the snapshot, and tell the link its first message. The error is NOT_SEALED if they do not belong together.
 pub(crate) async fn load_snapshot(link: &Link) -> Result<Snapshot, Error> {
     let (current, mut reply) = (&link.current, Value::Null);

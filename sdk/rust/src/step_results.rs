@@ -26,7 +26,7 @@ pub(crate) type Encode<T> = fn(&T, bool) -> Value;
 /// The value of the row of a step.
 pub(crate) fn step_value<T: Serialize + DeserializeOwned>(result: &T, is_sealed: bool) -> Value {
     let encode = || match Json::named(result, "result") {
-        Ok(stored) if comes_back(result, &stored.0) => json!({"result": stored}),
+        Ok(stored) if comes_back(result, &stored.0) => json!({"result": stored.0}),
         Ok(stored) => lost::<T>(
             stored.0,
             "it would come back as another variant, or without a field: give the enum a tag",

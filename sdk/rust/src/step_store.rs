@@ -9,6 +9,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::errors::Error;
+use crate::long_numbers;
 use crate::options::Headers;
 use crate::reference::{OBJECT, damaged};
 use crate::replay::journal::FORMAT;
@@ -223,7 +224,7 @@ impl StepStore {
             for (name, time) in times.into_iter().filter(|(_, time)| !time.is_null()) {
                 item[name] = time;
             }
-            let json = item["value"].to_string();
+            let json = long_numbers::json_text(&item["value"]);
             if !items.is_empty() && (json.len() > room || extras.sends.is_some()) {
                 break;
             }

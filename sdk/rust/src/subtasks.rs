@@ -214,7 +214,7 @@ async fn submit(
         run.waits.become_durable();
     }
     let work = run.waits.enter().await?;
-    let mailbox = recipient_name(&client.look_up(to).await?); // a name can stand for the own mailbox
+    let mailbox = recipient_name(&Box::pin(run.link.address_of_subtask(to)).await?); // a name can stand for the own mailbox
     client.resolve_option(&mut options.session).await?;
     let holder = if is_capability(to) {
         public_address(run.link.consumer.mail_address())

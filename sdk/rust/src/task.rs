@@ -16,6 +16,7 @@ use crate::commands::Request;
 use crate::content::Content;
 use crate::errors::Error;
 use crate::file::File;
+use crate::long_numbers;
 use crate::message::{Json, Payload, public_address};
 use crate::options::{Move, Reply, SendOptions, TaskResult};
 use crate::reference::{BYTES, OBJECT, Reference, cluster_of, damaged, name_cluster};
@@ -465,10 +466,11 @@ impl Task {
         TaskResult::call(move |options| async move {
             let status = task.wait_for_result(options.timeout).await?;
             let is_stored = status.result_object || status.file().is_some();
+            let is_long_number = long_numbers::digits_of(&status.result.0).is_some();
             Ok(match status.result.0 {
                 value if is_stored => Content::stored(&task.client, Reference::from_value(&value)?),
-                Value::String(text) => Content::inline(text.into()),
-                value => Content::inline(value.to_string().into()),
+                Value::String(text) if !is_long_number => Content::inline(text.into()),
+                value => Content::inline(long_numbers::json_text(&value).into()),
             })
         })
     }
@@ -497,7 +499,7 @@ impl Task {
         let mut value = match reference.kind.as_str() {
             _ if is_file => return Ok(Decoded::Bytes(content)),
             TEXT => String::from_utf8(content).ok().map(Value::from),
-            _ => serde_json::from_slice(&content).ok(),
+            _ => long_numbers::parse(&content).ok(),
         };
         if let Some(result) = value.as_mut().filter(|_| status.has_files) {
             name_cluster(result, cluster_of(&self.id));

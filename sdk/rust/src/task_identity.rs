@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use crate::client::Client;
 use crate::errors::Error;
+use crate::long_numbers;
 use crate::message::{Json, Payload, public_address};
 use crate::options::{FindTask, Reply, SendMessage, SendOptions};
 use crate::sealing::{MessageSeal, TaskSeal};
@@ -123,5 +124,8 @@ pub(crate) fn ascii_json(value: &Value) -> String {
             format!("\\u{unit:04x}")
         }
     };
-    value.to_string().encode_utf16().map(escaped).collect()
+    long_numbers::json_text(value)
+        .encode_utf16()
+        .map(escaped)
+        .collect()
 }

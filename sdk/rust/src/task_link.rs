@@ -20,6 +20,7 @@ use crate::errors::Error;
 use crate::file::File;
 use crate::leases::Lease;
 use crate::live_output::Output;
+use crate::long_numbers;
 use crate::message::Message;
 use crate::objects::{Reader, WithFiles};
 use crate::options::{AckOptions, Headers};
@@ -306,7 +307,7 @@ impl Link {
                 }
                 let (content, kind) = match value {
                     Value::String(text) => (text, TEXT),
-                    value => (value.to_string(), JSON),
+                    value => (long_numbers::json_text(&value), JSON),
                 };
                 (File::from_reader(Cursor::new(content)), kind)
             }
@@ -473,7 +474,7 @@ impl Link {
 
     /// Repeat an update that was too large, with its snapshot as an object.
     async fn update_by_reference(&self, mut fields: Value, too_large: Error) -> Result<(), Error> {
-        let snapshot = fields["snapshot"].to_string();
+        let snapshot = long_numbers::json_text(&fields["snapshot"]);
         if snapshot.len() <= REFERENCE_BYTES {
             return Err(too_large);
         }
@@ -514,7 +515,7 @@ impl Link {
                     pauses.pause().await
                 }
                 content => {
-                    return serde_json::from_slice(&content?)
+                    return long_numbers::parse(&content?)
                         .map_err(|_| damaged("a stored value is not JSON"));
                 }
             }
@@ -553,6 +554,19 @@ impl Link {
             Duration::ZERO,
         )
         .await
+    }
+
+    /// The address of a subtask, which must never change. For a name in another cluster, this
+    /// waits while the broker can neither ask that cluster, nor knows its last reply.
+    pub async fn address_of_subtask(&self, text: &str) -> Result<String, Error> {
+        let mut pauses = Backoff::new();
+        loop {
+            match self.client().confirm_at_peer(text).await {
+                Ok(()) => return self.client().look_up(text).await,
+                Err(failure) if self.lease().is_none() => return Err(failure),
+                Err(_) => sleep(pauses.next(rand::random())).await,
+            }
+        }
     }
 
     /// The lease of the message, or `None` if it has ended.

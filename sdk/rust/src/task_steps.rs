@@ -131,7 +131,7 @@ impl Client {
     ) -> Result<Value, Error> {
         check_name(name, "signal")?;
         let mut fields =
-            json!({"name": stored_name(seal.map_or("", |seal| &seal.id), name), "value": value});
+            json!({"name": stored_name(seal.map_or("", |seal| &seal.id), name), "value": value.0});
         if let Some(seal) = seal {
             let head = Head::new("signal", &seal.address, &new_id(), &seal.id);
             fields["value"] = self.core.sealer.seal_value(&seal.agent, &head, &fields)?;

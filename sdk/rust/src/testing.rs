@@ -17,6 +17,7 @@
 //! # }
 //! ```
 
+mod crashes;
 mod script;
 mod stand_in;
 
@@ -27,7 +28,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use self::script::{Script, address_key};
+pub use self::crashes::{CrashReport, Repeat};
+use self::script::{Crashes, Script, Timed, address_key};
 use self::stand_in::{ADDRESS, StandIn};
 use crate::client::{Client, Core};
 use crate::connection::Connection;
@@ -51,6 +53,23 @@ pub struct Simulation {
     start_worker: Box<dyn Fn(&Client) -> Worker + Send + Sync>,
     input: Payload,
     script: Script,
+    effects: Vec<(String, Count)>,
+}
+
+type Count = Box<dyn Fn() -> usize + Send + Sync>;
+
+/// One execution of a simulation.
+struct Trial {
+    /// The error says why the script does not fit.
+    outcome: Result<Outcome, String>,
+    crash_point: Option<String>,
+}
+
+impl Trial {
+    fn fitting(self) -> Outcome {
+        self.outcome
+            .unwrap_or_else(|problem| panic!("the script does not fit the function: {problem}"))
+    }
 }
 
 impl Simulation {
@@ -77,12 +96,20 @@ impl Simulation {
             start_worker,
             input: payload.into(),
             script: Script::default(),
+            effects: Vec::new(),
         }
     }
 
     /// The answer to the question with this name, or else with this text.
-    pub fn answer(mut self, question: &str, answer: impl Serialize) -> Self {
-        self.script.answers.add(question, Some(scripted(answer)));
+    pub fn answer(self, question: &str, answer: impl Serialize) -> Self {
+        self.answer_after(question, Duration::ZERO, answer)
+    }
+
+    /// An answer that comes so long after its question.
+    pub fn answer_after(mut self, question: &str, delay: Duration, answer: impl Serialize) -> Self {
+        self.script
+            .answers
+            .add(question, Some(timed(delay, answer)));
         self
     }
 
@@ -109,8 +136,16 @@ impl Simulation {
     }
 
     /// A signal that has arrived before the task begins. Without one, a wait ends with its timeout.
-    pub fn signal(mut self, name: &str, value: impl Serialize) -> Self {
-        self.script.signals.push((name.into(), scripted(value)));
+    pub fn signal(self, name: &str, value: impl Serialize) -> Self {
+        self.signal_after(name, Duration::ZERO, value)
+    }
+
+    /// A signal that arrives so long after the start of the task.
+    pub fn signal_after(mut self, name: &str, delay: Duration, value: impl Serialize) -> Self {
+        self.script.signals.push((name.into(), timed(delay, value)));
+        self.script
+            .signals
+            .sort_by_key(|(_, signal)| signal.delay_ms);
         self
     }
 
@@ -123,7 +158,7 @@ impl Simulation {
     /// The worker crashes after each step, so the function repeats all that it does outside its steps. As in a real crash, steps
     /// that are running at this moment run again.
     pub fn with_crashes(mut self) -> Self {
-        self.script.has_crashes = true;
+        self.script.crashes = Crashes::AfterEachStep;
         self
     }
 
@@ -135,7 +170,15 @@ impl Simulation {
     /// permit, a wait that nothing ends, a `cancel_at` that is never reached, or more than 1,000 runs. Also if a replay differs
     /// from the first run so much that the task would pause.
     pub async fn run(self) -> Outcome {
-        let stand_in = Arc::new(Mutex::new(StandIn::new(self.input, self.script)));
+        self.run_with(self.script.crashes).await.fitting()
+    }
+
+    async fn run_with(&self, crashes: Crashes) -> Trial {
+        let script = Script {
+            crashes,
+            ..self.script.clone()
+        };
+        let stand_in = Arc::new(Mutex::new(StandIn::new(&self.input, script)));
         for _ in 0..RUNS_MAX {
             let has_ended = Arc::new(Event::new());
             let connection = Connection::in_memory(StandIn::server(&stand_in, &has_ended));
@@ -147,13 +190,22 @@ impl Simulation {
             let _worker = (self.start_worker)(&client);
             has_ended.wait().await;
             client.close().await;
-            match stand_in.lock().unwrap().outcome() {
-                Some(Ok(outcome)) => return outcome,
-                Some(Err(problem)) => panic!("the script does not fit the function: {problem}"),
-                None => {}
+            let mut stand_in = stand_in.lock().unwrap();
+            if let Some(outcome) = stand_in.outcome() {
+                return Trial {
+                    outcome,
+                    crash_point: stand_in.crash_point.take(),
+                };
             }
         }
         panic!("the task has not ended after {RUNS_MAX} runs");
+    }
+}
+
+fn timed(delay: Duration, value: impl Serialize) -> Timed {
+    Timed {
+        delay_ms: delay.as_millis().try_into().unwrap_or(i64::MAX),
+        value: scripted(value),
     }
 }
 

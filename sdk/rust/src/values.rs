@@ -8,7 +8,9 @@ use serde::de::{DeserializeOwned, value};
 use serde_json::Value;
 
 use crate::errors::Error;
+use crate::long_numbers;
 use crate::options::Headers;
+use crate::typed;
 use crate::wire::header;
 
 pub(crate) const TYPE: &str = "mq9-type";
@@ -48,7 +50,7 @@ impl Decoded {
         };
         let kind = header(headers, TYPE).unwrap_or_default();
         let is_json = kind == JSON || (kind != TEXT && starts_like_json(payload));
-        let value = is_json.then(|| serde_json::from_str(text).ok()).flatten();
+        let value = is_json.then(|| long_numbers::parse(payload).ok()).flatten();
         Self::Json(value.unwrap_or_else(|| text.into()))
     }
 
@@ -62,11 +64,13 @@ impl Decoded {
             }
         };
         let other = || match value {
-            Value::String(text) => serde_json::from_str(text).ok(),
+            Value::String(text) if long_numbers::digits_of(value).is_none() => {
+                typed::from_slice(text.as_bytes()).ok()
+            }
             Value::Object(_) | Value::Array(_) | Value::Null => None,
-            scalar => T::deserialize(Value::String(scalar.to_string())).ok(),
+            scalar => T::deserialize(Value::String(long_numbers::json_text(scalar))).ok(),
         };
-        T::deserialize(value).or_else(|failure| other().ok_or_else(|| unexpected(&failure)))
+        typed::from_value(value).or_else(|failure| other().ok_or_else(|| unexpected(&failure)))
     }
 
     /// Returns the value as JSON. Bytes are a list of numbers, which serde reads as `Vec<u8>`.

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use crate::context::{CONTEXT, context_header};
 use crate::errors::Error;
+use crate::long_numbers;
 use crate::message::{Message, Payload, Priority};
 use crate::options::{Headers, SendOptions};
 use crate::routing::{capability_headers, is_capability};
@@ -65,7 +66,7 @@ pub(crate) const VALUES: [&str; 3] = ["event", "result", "snapshot"];
 /// An object as JSON, without the options that are null: they are absent. Values, answers and the values of signals stay.
 pub(crate) fn body(fields: &Value) -> Vec<u8> {
     let Value::Object(fields) = fields else {
-        return fields.to_string().into_bytes();
+        return long_numbers::json_text(fields).into_bytes();
     };
     let is_value = |name: &str| VALUES.contains(&name) || ["answer", "value"].contains(&name);
     let present = fields
@@ -74,7 +75,8 @@ pub(crate) fn body(fields: &Value) -> Vec<u8> {
     let mut json = serde_json::Serializer::new(Vec::with_capacity(128));
     json.collect_map(present)
         .expect("JSON can represent each `Value`");
-    json.into_inner()
+    let text = String::from_utf8(json.into_inner()).expect("serde_json writes UTF-8");
+    long_numbers::restored(text).into_bytes()
 }
 
 /// An empty list means that the option is absent.
@@ -320,6 +322,14 @@ pub(crate) fn message_fields(data: Vec<u8>, headers: &Headers) -> Value {
     }
 }
 
+/// Keeps the long numbers of tasks. One in the card of a foreign agent must not fail a search.
+fn with_long_numbers(reply: Value, data: &[u8]) -> Value {
+    if reply.get("agents").is_some() {
+        return reply;
+    }
+    long_numbers::marked(data).unwrap_or(reply)
+}
+
 /// The fields of a JSON reply, or the error that it contains.
 pub(crate) fn reply_fields(data: &[u8]) -> Result<Value, Error> {
     let reply: Value = serde_json::from_slice(data).unwrap_or_default();
@@ -330,7 +340,7 @@ pub(crate) fn reply_fields(data: &[u8]) -> Result<Value, Error> {
     }
     let text = reply["error"].as_str().unwrap_or_default();
     if text.is_empty() {
-        return Ok(reply);
+        return Ok(with_long_numbers(reply, data));
     }
     // The v1 dialect has numbers instead of codes; a CREATE with `public` gets such a reply.
     let by_number = match reply["code"].as_i64() {

@@ -8,18 +8,39 @@ use crate::agent_names::address_of;
 use crate::message::public_address;
 use crate::routing::{CAPABILITY, capability_headers};
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Script {
     /// `None`: nobody answers.
-    pub answers: InOrder<Option<Value>>,
+    pub answers: InOrder<Option<Timed>>,
     /// The result, or the reason of a failure.
     pub subtasks: InOrder<Result<Value, String>>,
-    pub signals: Vec<(String, Value)>,
+    /// In the order of their arrival.
+    pub signals: Vec<(String, Timed)>,
     pub cancel_at: Option<String>,
-    pub has_crashes: bool,
+    pub crashes: Crashes,
+}
+
+/// An answer with its delay after the question, or a signal with that after the start of the task.
+#[derive(Clone)]
+pub(super) struct Timed {
+    pub delay_ms: i64,
+    pub value: Value,
+}
+
+/// When the worker crashes.
+#[derive(Clone, Copy, Default)]
+pub(super) enum Crashes {
+    #[default]
+    Never,
+    AfterEachStep,
+    /// After so many points without a crash. The last point is the return of the function.
+    Once {
+        skipped: usize,
+    },
 }
 
 /// Values by name. The last one of a name stays for all later calls.
+#[derive(Clone)]
 pub(super) struct InOrder<T>(HashMap<String, VecDeque<T>>);
 
 impl<T> Default for InOrder<T> {

@@ -12,9 +12,10 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::Outcome;
-use super::script::{Script, address_key};
+use super::script::{Crashes, Script, Timed, address_key};
 use crate::cleanup::CLEANUP_OF;
 use crate::connection::InMemory;
+use crate::long_numbers;
 use crate::message::{Json, Payload};
 use crate::options::Headers;
 use crate::questions::Rules;
@@ -23,7 +24,7 @@ use crate::replay::journal::FORMAT;
 use crate::retry::Event;
 use crate::routing::CAPABILITY;
 use crate::rows::{CALLS, CLEANUP, STEP};
-use crate::snapshots::{CONTINUED, name_of_question};
+use crate::snapshots::{CONTINUED, call_of_question, name_of_question};
 use crate::task_steps::StoredStep;
 use crate::times::duration_s;
 use crate::values::{Decoded, JSON, TYPE};
@@ -63,10 +64,13 @@ pub(super) struct StandIn {
     parts: Vec<(i64, Value)>,
     outcome: Outcome,
     problem: Option<String>,
+    start_ms: i64,
+    late_answers: HashMap<i64, (i64, Value)>, // with their times, by the calls of open questions
+    pub crash_point: Option<String>,
 }
 
 impl StandIn {
-    pub fn new(input: Payload, script: Script) -> Self {
+    pub fn new(input: &Payload, script: Script) -> Self {
         let data = input
             .bytes()
             .unwrap_or_else(|failure| panic!("{failure}"))
@@ -81,6 +85,7 @@ impl StandIn {
             script,
             input: (data, headers),
             tasks: vec![task],
+            start_ms: unix_ms(SystemTime::now()),
             ..Self::default()
         }
     }
@@ -92,7 +97,7 @@ impl StandIn {
         Box::new(move |subject, headers, payload| {
             let (mut stand_in, fields) = (
                 stand_in.lock().unwrap(),
-                serde_json::from_slice(payload).unwrap_or(Value::Null),
+                long_numbers::parse(payload).unwrap_or(Value::Null),
             );
             let (command, target) = split_subject(subject);
             let response = match command {
@@ -115,7 +120,7 @@ impl StandIn {
                     }
                     Response::Silence | Response::End => pending().await,
                 };
-                reply.to_string().into()
+                long_numbers::json_text(&reply).into()
             })
         })
     }
@@ -255,13 +260,20 @@ impl StandIn {
         Response::Reply(json!({}))
     }
 
-    fn signals(&self, after: i64) -> Response {
+    /// The signals behind this number, also those that have not arrived yet.
+    fn signals_after(&self, after: i64) -> impl Iterator<Item = Value> {
         let newer = (1..)
             .zip(&self.script.signals)
-            .filter(|(number, _)| *number > after);
-        let signals = Vec::from_iter(newer.map(
-            |(number, (name, value))| json!({"number": number, "name": name, "value": value}),
-        ));
+            .filter(move |(number, _)| *number > after);
+        newer.map(|(number, (name, Timed { delay_ms, value }))| {
+            let time_ms = (*delay_ms > 0).then(|| self.start_ms.saturating_add(*delay_ms));
+            json!({"number": number, "name": name, "value": value, "time_ms": time_ms})
+        })
+    }
+
+    fn signals(&self, after: i64) -> Response {
+        let has_arrived = |signal: &Value| integer(&signal["time_ms"]) <= self.now_ms();
+        let signals = Vec::from_iter(self.signals_after(after).take_while(has_arrived));
         let reply = json!({"signals": signals, "now_ms": self.now_ms()});
         if signals.is_empty() {
             Response::Late(reply)
@@ -310,6 +322,9 @@ impl StandIn {
     }
 
     fn update(&mut self, fields: &Value, has_object: bool) -> Response {
+        if fields["state"] == "completed" && self.crashes_once("the last line".into()) {
+            return Response::End;
+        }
         let (now_ms, rows) = (self.now_ms(), list(&fields["steps"]));
         let sent = Vec::from_iter(
             list(&fields["sends"])
@@ -348,9 +363,7 @@ impl StandIn {
                 self.on_problem(format!("a replay pauses the task: {}", fields["pause"]))
             }
             None if fields.get("wait").is_some() => self.wait(&fields["wait"]),
-            None if self.script.has_crashes && rows.iter().any(|row| row["kind"] == STEP) => {
-                Response::End
-            }
+            None if self.crashes_after(rows) => Response::End,
             None => Response::Reply(
                 json!({"last_step": self.task().rows.len(), "now_ms": now_ms, "journal": FORMAT}),
             ),
@@ -358,6 +371,25 @@ impl StandIn {
     }
 
     // --- The end of a run -------------------------------------------------------------------------------------------
+
+    fn crashes_after(&mut self, rows: &[Value]) -> bool {
+        rows.iter().filter(|row| row["kind"] == STEP).any(|row| {
+            matches!(self.script.crashes, Crashes::AfterEachStep)
+                || self.crashes_once(format!("step '{}'", text(&row["name"])))
+        })
+    }
+
+    fn crashes_once(&mut self, point: String) -> bool {
+        let Crashes::Once { skipped } = &mut self.script.crashes else {
+            return false;
+        };
+        if *skipped > 0 {
+            *skipped -= 1;
+            return false;
+        }
+        (self.script.crashes, self.crash_point) = (Crashes::Never, Some(point));
+        true
+    }
 
     fn is_canceled_at(&mut self, name: &str) -> bool {
         self.script
@@ -372,6 +404,12 @@ impl StandIn {
             .as_str()
             .map_or_else(|| question.to_string(), Into::into);
         let name = name_of_question(&fields["snapshot"]).unwrap_or(&wording);
+        if let Some((due_ms, answer)) = self
+            .late_answers
+            .remove(&call_of_question(&fields["snapshot"]))
+        {
+            return self.answer_at(due_ms, answer, name, fields);
+        }
         self.outcome.questions.push(Json::plain(question.clone()));
         if self.is_canceled_at(name) {
             return self.end("canceled", "");
@@ -382,10 +420,12 @@ impl StandIn {
             .next(name)
             .or_else(|| self.script.answers.next(&wording))
         {
-            Some(Some(answer)) if rules.permit(&Decoded::Json(answer.clone())) => {
-                self.continue_with_answer(&answer, false)
+            Some(Some(Timed { delay_ms, value }))
+                if rules.permit(&Decoded::Json(value.clone())) =>
+            {
+                self.answer_at(self.now_ms().saturating_add(delay_ms), value, name, fields)
             }
-            Some(Some(answer)) => self.on_problem(format!(
+            Some(Some(Timed { value: answer, .. })) => self.on_problem(format!(
                 "the question {name:?} does not permit the answer {answer}"
             )),
             Some(None) => self.wait_in_vain(name, &rules.0, &fields["wait"]),
@@ -393,13 +433,32 @@ impl StandIn {
         }
     }
 
-    /// The question ends at its deadline, unless a sleep beside it ends earlier.
+    /// Gives the answer, unless the deadline of its question or another wait ends before it.
+    fn answer_at(&mut self, due_ms: i64, answer: Value, name: &str, fields: &Value) -> Response {
+        let (now_ms, rules, wait) = (self.now_ms(), &fields["ask"], &fields["wait"]);
+        let deadline_ms = rules["timeout_ms"]
+            .as_i64()
+            .map_or(i64::MAX, |timeout_ms| now_ms + timeout_ms);
+        let is_earlier = |end_ms: i64| end_ms.max(now_ms) < due_ms.min(deadline_ms);
+        if self.end_of(wait).is_some_and(is_earlier) {
+            self.late_answers
+                .insert(call_of_question(&fields["snapshot"]), (due_ms, answer));
+            return self.wait(wait);
+        }
+        if deadline_ms < due_ms {
+            return self.wait_in_vain(name, rules, wait);
+        }
+        self.jump_to(due_ms);
+        self.continue_with_answer(&answer, false)
+    }
+
+    /// The question ends at its deadline, unless a wait beside it ends earlier.
     fn wait_in_vain(&mut self, name: &str, rules: &Value, wait: &Value) -> Response {
         let deadline_ms = rules["timeout_ms"]
             .as_i64()
             .map(|timeout_ms| self.now_ms() + timeout_ms);
-        if wait["until_ms"]
-            .as_i64()
+        if self
+            .end_of(wait)
             .is_some_and(|until_ms| deadline_ms.is_none_or(|deadline_ms| until_ms < deadline_ms))
         {
             return self.wait(wait);
@@ -417,14 +476,24 @@ impl StandIn {
     fn continue_with_answer(&mut self, answer: &Value, is_default: bool) -> Response {
         let mut headers = Headers::from([(TYPE.into(), JSON.into())]);
         headers.extend(is_default.then(|| ("mq9-default".into(), "true".into())));
-        self.task().next_message = (answer.to_string().into(), headers);
+        self.task().next_message = (long_numbers::json_text(answer).into(), headers);
         Response::End
     }
 
-    /// All children have ended, and all signals have arrived. So only a time can end a wait for a signal.
+    /// The time at which a child, a signal or a deadline continues the task. Children end at once.
+    fn end_of(&self, wait: &Value) -> Option<i64> {
+        if wait.get("children").is_some() {
+            return Some(self.now_ms());
+        }
+        self.signals_after(integer(&wait["signals_after"]))
+            .filter(|signal| list(&wait["signals"]).contains(&signal["name"]))
+            .map(|signal| integer(&signal["time_ms"]))
+            .chain(wait["until_ms"].as_i64())
+            .min()
+    }
+
     fn wait(&mut self, wait: &Value) -> Response {
-        match wait["until_ms"].as_i64() {
-            _ if wait.get("children").is_some() => {}
+        match self.end_of(wait) {
             Some(until_ms) => self.jump_to(until_ms),
             None => {
                 return self.on_problem(format!(

@@ -1,0 +1,386 @@
+//! Converts JSON to a type of the program: a value arrives as it was sent, or the error names its
+//! field. serde_json alone would round an id to a float, and its errors have no place.
+//!
+//! It also reads two habits of other languages: Go's null for an empty list or map, and the name of
+//! a zone behind a time of Java.
+
+use std::any::type_name;
+use std::fmt::{self, Display};
+use std::iter::Enumerate;
+use std::slice;
+use std::str::FromStr;
+
+use serde::de::value::{BorrowedStrDeserializer, MapAccessDeserializer};
+use serde::de::{
+    self, DeserializeOwned, DeserializeSeed, Error as _, MapAccess, SeqAccess, Visitor,
+};
+use serde::{Deserializer, forward_to_deserialize_any};
+use serde_json::{Map, Value, map};
+
+use crate::long_numbers::{self, digits_of, significant_digits};
+
+const FLOAT_CHARS_MAX: usize = 7; // an `f32` keeps every integer of this length
+
+/// Converts a value, which can have long numbers.
+pub(crate) fn from_value<T: DeserializeOwned>(value: &Value) -> Result<T, Misfit> {
+    // A visitor can be used only once, so each type that refuses a zone costs another pass.
+    let mut zoneless = Vec::new();
+    loop {
+        match T::deserialize(Reader {
+            value,
+            zoneless: &zoneless,
+        }) {
+            Err(Misfit {
+                refuses_zone: Some(visitor),
+                ..
+            }) => zoneless.push(visitor),
+            result => return result,
+        }
+    }
+}
+
+/// Converts JSON. The direct result has priority, because only it keeps the order of fields.
+pub(crate) fn from_slice<T: DeserializeOwned>(json: &[u8]) -> Result<T, Misfit> {
+    let direct = serde_json::from_slice(json).map_err(Misfit::custom);
+    if direct.is_ok()
+        && long_numbers::long_or_scaled(json, FLOAT_CHARS_MAX)
+            .next()
+            .is_none()
+    {
+        return direct;
+    }
+    let Ok(value) = long_numbers::parse(json) else {
+        return direct;
+    };
+    let checked = from_value(&value)?;
+    Ok(direct.unwrap_or(checked))
+}
+
+/// Why a value does not fit its type, and where.
+#[derive(Debug)]
+pub(crate) struct Misfit {
+    reason: String,
+    place: String,
+    refuses_zone: Option<&'static str>, // the type of the visitor
+}
+
+impl Misfit {
+    fn inside(mut self, place: impl Display) -> Self {
+        self.place = format!("{place}{}", self.place);
+        self
+    }
+
+    fn changed(number: &str, target: &str) -> Self {
+        Self::custom(format_args!("{target} cannot hold the number {number:.60}"))
+    }
+}
+
+impl Display for Misfit {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.place.as_str() {
+            "" => formatter.write_str(&self.reason),
+            place => write!(formatter, "{} at ${place}", self.reason),
+        }
+    }
+}
+
+impl std::error::Error for Misfit {}
+
+impl de::Error for Misfit {
+    fn custom<T: Display>(reason: T) -> Self {
+        Self {
+            reason: reason.to_string(),
+            place: String::new(),
+            refuses_zone: None,
+        }
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Reader<'a> {
+    value: &'a Value,
+    zoneless: &'a [&'static str], // the visitors that get a time without the name of its zone
+}
+
+impl<'a> Reader<'a> {
+    fn number(self) -> Option<String> {
+        match self.value {
+            Value::Number(number) => Some(number.to_string()),
+            other => digits_of(other).map(Into::into),
+        }
+    }
+
+    fn visit_text<V: Visitor<'a>>(self, text: &'a str, visitor: V) -> Result<V::Value, Misfit> {
+        match without_zone(text) {
+            None => visitor.visit_borrowed_str(text),
+            Some(time) if self.zoneless.contains(&type_name::<V>()) => {
+                visitor.visit_borrowed_str(time)
+            }
+            Some(_) => visitor.visit_borrowed_str(text).map_err(|misfit| Misfit {
+                refuses_zone: Some(type_name::<V>()),
+                ..misfit
+            }),
+        }
+    }
+
+    fn visit_items<V: Visitor<'a>>(
+        self,
+        items: &'a [Value],
+        visitor: V,
+    ) -> Result<V::Value, Misfit> {
+        let mut access = Items(self, items.iter().enumerate());
+        let result = visitor.visit_seq(&mut access)?;
+        if access.1.next().is_some() {
+            return Err(Misfit::invalid_length(items.len(), &"fewer elements"));
+        }
+        Ok(result)
+    }
+
+    fn fields(self, fields: &'a Map<String, Value>) -> Fields<'a> {
+        Fields {
+            owner: self,
+            rest: fields.iter(),
+            current: None,
+        }
+    }
+}
+
+/// The start of a text such as `2027-01-04T09:30:00+01:00[Europe/Berlin]`.
+fn without_zone(text: &str) -> Option<&str> {
+    let (time, _) = text.strip_suffix(']')?.split_once('[')?;
+    let is_time =
+        time.contains('T') && time.bytes().all(|each| b"0123456789-+:.TZ".contains(&each));
+    is_time.then_some(time)
+}
+
+/// The nearest float, unless it changes the whole digits of an id or an amount.
+fn nearest<F: FromStr + Display + Copy + Into<f64>>(number: &str, exact_bits: u32) -> Option<F> {
+    let float: F = number.parse().ok()?;
+    let size = float.into().abs();
+    if size == 0.0 {
+        return significant_digits(number).is_empty().then_some(float);
+    }
+    let is_at_risk = size >= f64::from(exact_bits).exp2() && !number.contains(['e', 'E']);
+    let prints_again = || {
+        // The second form is how a `Value` stores an `f32`.
+        significant_digits(&float.to_string()) == significant_digits(number)
+            || Value::from(float.into()).to_string().as_str() == number
+    };
+    (size.is_finite() && (!is_at_risk || prints_again())).then_some(float)
+}
+
+macro_rules! floats {
+    ($($method:ident $visit:ident $kind:ident),*) => {$(
+        fn $method<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value, Misfit> {
+            let Some(number) = self.number() else {
+                return self.deserialize_any(visitor);
+            };
+            let float = nearest(&number, $kind::MANTISSA_DIGITS);
+            visitor.$visit(float.ok_or_else(|| Misfit::changed(&number, stringify!($kind)))?)
+        }
+    )*};
+}
+
+macro_rules! wide_integers {
+    ($($method:ident $visit:ident),*) => {$(
+        fn $method<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value, Misfit> {
+            // A round integer above 64 bits is a float, which prints its digits again.
+            let float = self.value.as_f64().filter(|_| self.value.is_f64());
+            let number = float.map(|float| float.to_string()).or_else(|| self.number());
+            match number.and_then(|number| number.parse().ok()) {
+                Some(integer) => visitor.$visit(integer),
+                None => self.deserialize_any(visitor),
+            }
+        }
+    )*};
+}
+
+impl<'a> Deserializer<'a> for Reader<'a> {
+    type Error = Misfit;
+
+    fn deserialize_any<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value, Misfit> {
+        if let Some(number) = digits_of(self.value) {
+            return Err(Misfit::changed(number, type_name::<V::Value>()));
+        }
+        match self.value {
+            Value::String(text) => self.visit_text(text, visitor),
+            Value::Array(items) => self.visit_items(items, visitor),
+            Value::Object(fields) => visitor.visit_map(self.fields(fields)),
+            scalar => scalar.deserialize_any(visitor).map_err(Misfit::custom),
+        }
+    }
+
+    fn deserialize_option<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value, Misfit> {
+        match self.value {
+            Value::Null => visitor.visit_none(),
+            _ => visitor.visit_some(self),
+        }
+    }
+
+    fn deserialize_seq<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value, Misfit> {
+        match self.value {
+            Value::Null => self.visit_items(&[], visitor),
+            _ => self.deserialize_any(visitor),
+        }
+    }
+
+    fn deserialize_map<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value, Misfit> {
+        match self.value {
+            Value::Null => Value::from(Map::new())
+                .deserialize_map(visitor)
+                .map_err(Misfit::custom),
+            _ => self.deserialize_any(visitor),
+        }
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'a>>(
+        self,
+        name: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Misfit> {
+        if !name.starts_with("$serde_json") {
+            return visitor.visit_newtype_struct(self);
+        }
+        // Only serde_json can make its `RawValue`.
+        let json = long_numbers::json_text(self.value);
+        serde_json::Deserializer::from_reader(json.as_bytes())
+            .deserialize_newtype_struct(name, visitor)
+            .map_err(Misfit::custom)
+    }
+
+    fn deserialize_enum<V: Visitor<'a>>(
+        self,
+        name: &'static str,
+        variants: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Misfit> {
+        match self.value {
+            Value::Object(fields) if fields.len() == 1 => {
+                visitor.visit_enum(MapAccessDeserializer::new(self.fields(fields)))
+            }
+            number if digits_of(number).is_some() => self.deserialize_any(visitor),
+            other => other
+                .deserialize_enum(name, variants, visitor)
+                .map_err(Misfit::custom),
+        }
+    }
+
+    fn deserialize_ignored_any<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value, Misfit> {
+        visitor.visit_unit()
+    }
+
+    floats! { deserialize_f32 visit_f32 f32, deserialize_f64 visit_f64 f64 }
+    wide_integers! { deserialize_i128 visit_i128, deserialize_u128 visit_u128 }
+
+    forward_to_deserialize_any! {
+        <V: Visitor<'a>>
+        bool i8 i16 i32 i64 u8 u16 u32 u64 char str string bytes byte_buf unit unit_struct tuple
+        tuple_struct struct identifier
+    }
+}
+
+struct Items<'a>(Reader<'a>, Enumerate<slice::Iter<'a, Value>>);
+
+impl<'a> SeqAccess<'a> for Items<'a> {
+    type Error = Misfit;
+
+    fn next_element_seed<S: DeserializeSeed<'a>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, Misfit> {
+        let Some((index, value)) = self.1.next() else {
+            return Ok(None);
+        };
+        seed.deserialize(Reader { value, ..self.0 })
+            .map(Some)
+            .map_err(|misfit| misfit.inside(format_args!("[{index}]")))
+    }
+}
+
+struct Fields<'a> {
+    owner: Reader<'a>,
+    rest: map::Iter<'a>,
+    current: Option<(&'a String, &'a Value)>,
+}
+
+impl<'a> MapAccess<'a> for Fields<'a> {
+    type Error = Misfit;
+
+    fn next_key_seed<S: DeserializeSeed<'a>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, Misfit> {
+        self.current = self.rest.next();
+        self.current
+            .map(|(name, _)| seed.deserialize(Key(name)))
+            .transpose()
+    }
+
+    fn next_value_seed<S: DeserializeSeed<'a>>(&mut self, seed: S) -> Result<S::Value, Misfit> {
+        let (name, value) = self
+            .current
+            .ok_or_else(|| Misfit::custom("a value has no key"))?;
+        seed.deserialize(Reader {
+            value,
+            ..self.owner
+        })
+        .map_err(|misfit| misfit.inside(format_args!(".{name}")))
+    }
+}
+
+/// The key of an object is text, also if it stands for a number or a boolean.
+struct Key<'a>(&'a str);
+
+macro_rules! parsed_keys {
+    ($($method:ident $visit:ident),*) => {$(
+        fn $method<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value, Misfit> {
+            match self.0.parse() {
+                Ok(parsed) => visitor.$visit(parsed),
+                Err(_) => self.deserialize_any(visitor),
+            }
+        }
+    )*};
+}
+
+impl<'a> Deserializer<'a> for Key<'a> {
+    type Error = Misfit;
+
+    fn deserialize_any<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value, Misfit> {
+        visitor.visit_borrowed_str(self.0)
+    }
+
+    fn deserialize_option<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value, Misfit> {
+        visitor.visit_some(self)
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'a>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Misfit> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    fn deserialize_enum<V: Visitor<'a>>(
+        self,
+        _: &'static str,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Misfit> {
+        visitor.visit_enum(BorrowedStrDeserializer::new(self.0))
+    }
+
+    parsed_keys! {
+        deserialize_bool visit_bool, deserialize_f32 visit_f32, deserialize_f64 visit_f64,
+        deserialize_i8 visit_i8, deserialize_i16 visit_i16, deserialize_i32 visit_i32,
+        deserialize_i64 visit_i64, deserialize_i128 visit_i128,
+        deserialize_u8 visit_u8, deserialize_u16 visit_u16, deserialize_u32 visit_u32,
+        deserialize_u64 visit_u64, deserialize_u128 visit_u128
+    }
+
+    forward_to_deserialize_any! {
+        <V: Visitor<'a>>
+        char str string bytes byte_buf unit unit_struct seq tuple tuple_struct map struct identifier
+        ignored_any
+    }
+}

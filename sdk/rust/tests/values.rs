@@ -1,0 +1,178 @@
+//! A value arrives as it was sent, or an error names its field. Also the script of a simulation.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::time::Duration;
+
+use mq9::testing::Simulation;
+use mq9::{Error, RunningTask};
+use serde::de::{self, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::Value;
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+/// Refuses the name of a zone, as the types of chrono do.
+#[derive(Default, Serialize)]
+struct Time(String);
+
+impl<'de> Deserialize<'de> for Time {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_str(Self::default())
+    }
+}
+
+impl Visitor<'_> for Time {
+    type Value = Self;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a time")
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<Self, E> {
+        if text.ends_with(']') {
+            return Err(E::custom("trailing input"));
+        }
+        Ok(Self(text.into()))
+    }
+}
+
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default)]
+struct Order {
+    count: i32,
+    ratio: f32,
+    size: f64,
+    paid: bool,
+    note: String,
+    time: Time,
+    tags: Vec<String>,
+    prices: HashMap<u32, Result<u8, String>>,
+    extra: Value,
+}
+
+async fn read(field: &str, json: &str) -> Result<Value, Error> {
+    async fn echo(task: RunningTask) -> Result<Vec<Order>, Error> {
+        let orders = task.message.value();
+        assert_eq!(orders.is_ok(), task.message.json::<Vec<Order>>().is_ok());
+        orders
+    }
+    let input = format!("[{{\"{field}\": {json}, \"unused\": 98765432109876543.21}}]");
+    let orders: Value = Simulation::new(echo, input.as_bytes())
+        .run()
+        .await
+        .result()?;
+    Ok(orders[0][field].clone())
+}
+
+#[tokio::test]
+async fn misfit_names_its_field() {
+    for (field, json) in [
+        ("count", "4294967297"),
+        ("ratio", "16777217"),
+        ("ratio", "1e39"),
+        ("size", "1323460789004140544"),
+        ("size", "98765432109876543.21"),
+        ("size", "1e-400"),
+        ("paid", "\"yes\""),
+        ("note", "123456789012345678901234567890"),
+        ("extra", "123456789012345678901234567890"),
+        ("extra", "1.234567890123456789"),
+    ] {
+        let failure = read(field, json).await.expect_err(json).to_string();
+        assert!(failure.contains(&format!("$[0].{field}")), "{failure}");
+    }
+}
+
+#[tokio::test]
+async fn values_of_other_languages_fit() {
+    let zoned = "\"2027-01-04T09:30:00+01:00[Europe/Berlin]\"";
+    let quoted = r#""\" 98765432109876543.21""#;
+    for (field, json, expected) in [
+        ("size", "100000000000000000000", "1e20"),
+        ("size", "0.50000000000000000001", "0.5"),
+        ("extra", "0.10000000000000001", "0.1"),
+        ("extra", "1323460789004140544", "1323460789004140544"),
+        ("tags", "null", "[]"),
+        ("prices", "null", "{}"),
+        ("prices", r#"{"7": {"Ok": 1}}"#, r#"{"7": {"Ok": 1}}"#),
+        ("time", zoned, "\"2027-01-04T09:30:00+01:00\""),
+        ("note", zoned, zoned),
+        ("note", quoted, quoted),
+    ] {
+        assert_eq!(
+            read(field, json).await.unwrap(),
+            expected.parse::<Value>().unwrap()
+        );
+    }
+}
+
+#[tokio::test]
+async fn wide_integer_passes_through_all_calls() {
+    async fn collect(task: RunningTask) -> Result<[u128; 4], Error> {
+        let input: u128 = task.message.value()?;
+        Ok([
+            task.step("keep", || async { Ok::<_, Error>(input) })
+                .await?,
+            task.call("desk", mq9::json(&input)).name("child").await?,
+            task.ask_for("Which?").await?,
+            task.wait_for("paid").await?,
+        ])
+    }
+    let id = u128::MAX - 1;
+    let simulation = Simulation::new(collect, mq9::json(&id))
+        .subtask("desk", id)
+        .answer("Which?", id)
+        .signal_after("paid", DAY, id);
+    let outcome = simulation.with_crashes().run().await;
+    assert_eq!(outcome.result::<[u128; 4]>().unwrap(), [id; 4]);
+}
+
+#[tokio::test]
+async fn late_answers_and_signals_miss_their_deadlines() {
+    async fn wait(task: RunningTask) -> Result<(Option<u8>, bool), Error> {
+        Ok((
+            task.wait_for_within("paid", DAY).await?,
+            task.approve("Ship?").timeout(DAY).await?,
+        ))
+    }
+    for (delay, expected) in [(DAY / 2, (Some(5), true)), (DAY * 2, (None, false))] {
+        let simulation = Simulation::new(wait, "go")
+            .signal_after("paid", delay, 5)
+            .answer_after("Ship?", delay, true);
+        assert_eq!(
+            simulation
+                .run()
+                .await
+                .result::<(Option<u8>, bool)>()
+                .unwrap(),
+            expected
+        );
+    }
+}
+
+#[tokio::test]
+async fn report_names_the_effect_outside_a_step() {
+    static MAILS: AtomicUsize = AtomicUsize::new(0);
+    static CHARGES: AtomicUsize = AtomicUsize::new(0);
+    async fn charge(task: RunningTask) -> Result<usize, Error> {
+        MAILS.fetch_add(1, SeqCst);
+        task.step("charge", || async {
+            Ok::<_, Error>(CHARGES.fetch_add(1, SeqCst))
+        })
+        .await
+    }
+    let simulation = Simulation::new(charge, "go")
+        .effect("mails", || MAILS.load(SeqCst))
+        .effect("charges", || CHARGES.load(SeqCst));
+    let report = simulation.crash_report().await;
+    let repeats = report
+        .repeats
+        .iter()
+        .map(|each| (&*each.what, &*each.after, each.times));
+    assert_eq!(
+        Vec::from_iter(repeats),
+        [("mails", "step 'charge'", 2), ("mails", "the last line", 2)]
+    );
+}
