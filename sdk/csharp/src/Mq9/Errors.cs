@@ -137,6 +137,9 @@ public sealed class TaskFailedException : Mq9Exception
 
     /// <summary>The exception that the client has replaced by this one.</summary>
     internal Exception? Origin { get; init; }
+
+    /// <summary>The cause is the exception of a step, and says nothing about a replay.</summary>
+    internal bool IsOfLastTry { get; init; }
 }
 
 /// <summary>The function of a worker throws this if it cannot work now, for example because a service is not available.</summary>

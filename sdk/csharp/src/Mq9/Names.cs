@@ -26,6 +26,18 @@ public sealed partial class Mq9Client
             ? LookUpAsync(text, cancellation)
             : Task.FromResult(KnownAddress(text));
 
+    /// <summary>
+    /// Resolves a name in another cluster for a subtask, whose address must never change. Throws
+    /// UNAVAILABLE while the broker can neither ask that cluster, nor knows its last reply.
+    /// </summary>
+    internal Task<string> ConfirmAtPeerAsync(string text, CancellationToken cancellation)
+    {
+        var isUnresolved = text.Contains('@') && NeedsLookup(text) && KnownAddress(text) == text;
+        return isUnresolved
+            ? LookUpAsync(text, new() { ["name"] = text, ["wait"] = true }, cancellation)
+            : Task.FromResult(KnownAddress(text));
+    }
+
     /// <summary>Runs a request for a mailbox. If that seems to be missing, repeats it for the agent with this name.</summary>
     internal async Task<T> AtMailboxAsync<T>(
         string text,
@@ -130,12 +142,19 @@ public sealed partial class Mq9Client
         }
     }
 
-    private async Task<string> LookUpAsync(string text, CancellationToken cancellation)
+    private Task<string> LookUpAsync(string text, CancellationToken cancellation) =>
+        LookUpAsync(text, new() { ["name"] = text }, cancellation);
+
+    private async Task<string> LookUpAsync(
+        string text,
+        JsonObject request,
+        CancellationToken cancellation
+    )
     {
         string address;
         try
         {
-            var command = new Command("AGENT.RESOLVE", new() { ["name"] = text });
+            var command = new Command("AGENT.RESOLVE", request);
             var reply = await CallExactlyAsync(command, WireJson.Default.SentReply, cancellation)
                 .ConfigureAwait(false);
             address = reply.MailAddress ?? text;

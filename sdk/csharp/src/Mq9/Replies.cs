@@ -23,6 +23,7 @@ namespace Mq9;
 [JsonSerializable(typeof(OtherReply))]
 [JsonSerializable(typeof(MailboxesReply))]
 [JsonSerializable(typeof(SentReply))]
+[JsonSerializable(typeof(ExclusionReply))]
 [JsonSerializable(typeof(RoutingReply))]
 [JsonSerializable(typeof(MessagesReply))]
 [JsonSerializable(typeof(TasksReply))]

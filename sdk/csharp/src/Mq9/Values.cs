@@ -54,6 +54,7 @@ internal sealed class Values
 
     private readonly JsonSerializerOptions _options;
     private readonly bool _hasReflection;
+    private readonly JsonSerializerOptions? _given;
 
     [UnconditionalSuppressMessage(
         "Trimming",
@@ -65,8 +66,9 @@ internal sealed class Values
         "IL3050",
         Justification = "Only if the program has reflection."
     )]
-    public Values(JsonSerializerOptions? options)
+    public Values(JsonSerializerOptions? options, bool isForDigests = false)
     {
+        _given = options is null ? null : new(options);
         _options = options is null
             ? new(JsonSerializerDefaults.Web) { IncludeFields = true, MaxDepth = DepthMax }
             : new(options);
@@ -83,8 +85,15 @@ internal sealed class Values
             _options.TypeInfoResolver,
             PlainJson.Default
         );
+        if (!isForDigests)
+        {
+            AddConverters(_options.Converters);
+        }
         _options.MakeReadOnly();
     }
+
+    /// <summary>The rules for the digests of calls. Their output must never change.</summary>
+    public Values ForDigests => field ??= new(_given, isForDigests: true);
 
     /// <summary>The rules for the results of steps.</summary>
     public StepResults Results =>
@@ -201,7 +210,7 @@ internal sealed class Values
             case JsonElement json:
                 return typeof(T) == typeof(string)
                     ? (T)(object)json.GetRawText()
-                    : json.Deserialize(TypeInfo<T>())!;
+                    : Deserialize<T>(json);
             case string text when typeof(T) == typeof(byte[]):
                 return (T)(object)Encoding.UTF8.GetBytes(text);
             case string text:
@@ -272,7 +281,24 @@ internal sealed class Values
                 $"the client does not know the type {type.Name}: add it to a JsonSerializerContext, and set ConnectOptions.Json"
             );
 
-    private T Deserialize<T>(string json) => JsonSerializer.Deserialize(json, TypeInfo<T>())!;
+    /// <summary>Those of the program come first, so they have priority.</summary>
+    private static void AddConverters(IList<JsonConverter> converters)
+    {
+        converters.Add(new BigIntegerConverter());
+        converters.Add(new ZonedTimeConverter<DateTime>(JsonMetadataServices.DateTimeConverter));
+        converters.Add(
+            new ZonedTimeConverter<DateTimeOffset>(JsonMetadataServices.DateTimeOffsetConverter)
+        );
+    }
+
+    private T Deserialize<T>(string json) => Deserialize<T>(JsonElement.Parse(json, Reading));
+
+    private T Deserialize<T>(JsonElement json)
+    {
+        var value = json.Deserialize(TypeInfo<T>())!;
+        ExactNumbers.Check(json, TypeInfo<T>());
+        return value;
+    }
 
     private ReadOnlyMemory<byte> Serialize(object? value, string name)
     {

@@ -41,6 +41,7 @@ internal static class Habits
         ReplyTokensDiffer();
         await Simulations.RunAllAsync();
         await StoredValues.RunAllAsync();
+        await ExactValues.RunAllAsync();
         await ExplicitForms.RunAllAsync();
         await LoopRounds.RunAllAsync();
         await using var client = await Mq9Client.ConnectAsync(null, Quiet);

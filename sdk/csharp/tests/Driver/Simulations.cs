@@ -16,12 +16,103 @@ internal static class Simulations
         await DeadlinesAsync();
         await CleanupAsync();
         await CaughtEndAsync();
+        await CancellationAsync();
+        await LateAnswersAndSignalsAsync();
+        await ReportOfRepeatsAsync();
+        await CauseOfTheLastTryAsync();
         await FallbackWithoutAnAgentAsync();
         await FailsAsync<ScriptException>(
             () =>
                 new Simulation().RunAsync((task, stop) => task.AskAsync<bool>("Pay?", stop), "go"),
             "no answer to Pay?"
         );
+    }
+
+    private static async Task CancellationAsync()
+    {
+        foreach (var point in "hotel rest paid Fly? airline".Split(' '))
+        {
+            var effects = point;
+            var simulation = new Simulation
+            {
+                CancelAt = point,
+                Answers = { ["Fly?"] = [true] },
+                Subtasks = { ["airline"] = ["7A"] },
+            };
+            var outcome = await simulation.RunAsync(BookAsync, "go");
+            Equal((outcome.State, effects), (TaskState.Canceled, $"{point} booked canceled"));
+
+            Task<string> ActAsync(string effect) => Task.FromResult(effects += $" {effect}");
+
+            async Task BookAsync(RunningTask task, CancellationToken stop)
+            {
+                await task.OnAbortAsync("cancel hotel", _ => ActAsync("canceled"), null, stop);
+                await task.StepAsync("hotel", _ => ActAsync("booked"), null, stop);
+                await task.SleepAsync("rest", Day, stop);
+                await task.WaitForAsync("paid", Day, 0, stop);
+                await task.AskAsync<bool>("Fly?", stop);
+                await task.CallAsync<string>("airline", "seat", null, stop);
+                await task.StepAsync("mail", _ => ActAsync("mailed"), null, stop);
+            }
+        }
+    }
+
+    private static async Task LateAnswersAndSignalsAsync()
+    {
+        foreach (var (delay, expected) in new[] { (Day / 2, "5 Ana"), (Day * 2, "0 nobody") })
+        {
+            var simulation = new Simulation
+            {
+                Signals = { ["paid"] = [new After(delay, 5)] },
+                Answers = { ["Who?"] = [new After(delay, "Ana")] },
+            };
+            Equal((await simulation.RunAsync(WaitAsync, "go")).Result<string>(), expected);
+        }
+
+        static async Task<string> WaitAsync(RunningTask task, CancellationToken stop)
+        {
+            var paid = await task.WaitForAsync("paid", Day, 0, stop);
+            var rules = new AskOptions { Timeout = Day, Default = "nobody" };
+            return $"{paid} {await task.AskAsync<string>("Who?", rules, stop)}";
+        }
+    }
+
+    private static async Task ReportOfRepeatsAsync()
+    {
+        var (mails, charges) = (0, 0);
+        var simulation = new Simulation
+        {
+            Effects = { ["mails"] = () => mails, ["charges"] = () => charges },
+        };
+        var report = await simulation.CrashReportAsync(ChargeAsync, "go");
+        Equal(report.Repeats.Count, 2);
+        Equal(report.Repeats[0], new("mails", "step 'charge'", 2, 1));
+        Equal(report.Repeats[1], new("mails", "the last line", 2, 1));
+
+        async Task ChargeAsync(RunningTask task, CancellationToken stop)
+        {
+            mails++;
+            await task.StepAsync("charge", _ => Task.FromResult(++charges), null, stop);
+        }
+    }
+
+    private static async Task CauseOfTheLastTryAsync()
+    {
+        Equal((await new Simulation().RunAsync(PayAsync, "go")).Result<string>(), "declined");
+
+        static async Task<string> PayAsync(RunningTask task, CancellationToken stop)
+        {
+            try
+            {
+                var declined = Task.FromException<string>(new IOException("declined"));
+                return await task.StepAsync("pay", _ => declined, new() { Attempts = 2 }, stop);
+            }
+            catch (TaskFailedException failure) when (failure.InnerException is IOException cause)
+            {
+                await task.SleepAsync("forces a replay", Day, stop);
+                return cause.Message;
+            }
+        }
     }
 
     /// <summary>A replay must not get the agent that has appeared meanwhile.</summary>

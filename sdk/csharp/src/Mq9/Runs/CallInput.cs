@@ -15,7 +15,7 @@ internal static class CallInput
     /// represent it.
     /// </summary>
     public static byte[] Of(Values values, object? value) =>
-        Of(RowValue.Of(values, value, "input").Result);
+        Of(RowValue.Of(values.ForDigests, value, "input").Result);
 
     private static string Json(JsonElement value) =>
         value.ValueKind switch

@@ -12,6 +12,7 @@ internal static class Failures
         failure switch
         {
             null => [],
+            TaskFailedException { IsOfLastTry: true } => [failure],
             AggregateException group => group.InnerExceptions.SelectMany(Chain).Prepend(failure),
             _ => Chain((failure as TaskFailedException)?.Origin ?? failure.InnerException)
                 .Prepend(failure),

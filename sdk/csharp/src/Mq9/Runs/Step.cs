@@ -305,15 +305,15 @@ internal sealed class Step<T>(Run run, StepPlan plan, CancellationToken cancella
     }
 
     /// <summary>What the caller gets if the step has no further try.</summary>
-    private TaskFailedException? FinalFailure(Exception reason, int number) =>
-        reason as TaskFailedException
-        ?? (
-            number >= plan.Options.Attempts
-                ? new(
-                    $"the step {plan.Name} has failed in try {number}: {Failures.Describe(reason)}"
-                )
-                : null
-        );
+    private TaskFailedException? FinalFailure(Exception reason, int number)
+    {
+        if (reason is TaskFailedException own)
+        {
+            return own;
+        }
+        var text = $"the step {plan.Name} has failed in try {number}: {Failures.Describe(reason)}";
+        return number >= plan.Options.Attempts ? new(text, reason) { IsOfLastTry = true } : null;
+    }
 
     /// <summary>The step is inside another one, or there is no task.</summary>
     private async Task<T> TryWithoutRowsAsync()

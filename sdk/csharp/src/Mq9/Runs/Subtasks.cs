@@ -110,6 +110,8 @@ internal sealed class Subtasks(Run run)
             cancellation
         );
         var stop = ending.Token;
+        await Link.RepeatAsync(_ => Client.ConfirmAtPeerAsync(given.Address, stop), stop)
+            .ConfigureAwait(false);
         var input = await Client
             .InputOfAsync(given with { Parent = Link }, stop)
             .ConfigureAwait(false);

@@ -60,6 +60,9 @@ internal sealed class SimulatedTask(string name)
 
     public int Runs { get; set; }
 
+    /// <summary>Set if the broker has ended the task.</summary>
+    public TaskFailedException? End { get; set; }
+
     public JsonElement? Snapshot { get; set; }
 
     public RequestBody? LastUpdate { get; set; }
@@ -73,7 +76,11 @@ internal sealed class SimulatedTask(string name)
 /// <summary>Answers the commands of a running task from memory. Its clock jumps to the end of each wait.</summary>
 internal sealed class SimulatedBroker : IWorkplace
 {
+    private const long Never = long.MaxValue;
+
     private readonly Lock _gate = new();
+    private readonly string? _cancelAt;
+    private readonly Dictionary<(string Task, long Call), (object? Value, long DueMs)> _open = [];
     private readonly Lease _lease;
     private readonly object? _payload;
     private readonly Dictionary<string, Queue<object?>> _answers;
@@ -97,16 +104,12 @@ internal sealed class SimulatedBroker : IWorkplace
             each => each.Key,
             each => new Queue<object?>(each.Value)
         );
-        var signals = script.Signals.SelectMany(
-            each => each.Value,
-            (each, value) => (Name: each.Key, Value: value)
-        );
-        _signals =
-        [
-            .. signals.Select(
-                (each, index) => new WireSignal(index + 1, each.Name, JsonOf(each.Value), 0)
-            ),
-        ];
+        if (script.Subtasks.Values.Any(results => results.OfType<After>().Any()))
+        {
+            throw new ScriptException("Only answers and signals can be an After.");
+        }
+        _cancelAt = script.CancelAt;
+        _signals = [.. InOrderOfArrival(script.Signals)];
     }
 
     public Mq9Client Client { get; }
@@ -126,7 +129,16 @@ internal sealed class SimulatedBroker : IWorkplace
     public List<(string MailAddress, object? Value)> Sent { get; } = [];
 
     /// <summary>It is called when a run has stored a row, and continues.</summary>
-    public Action? OnRow { get; set; }
+    public Action<string>? OnRow { get; set; }
+
+    public Action? OnCanceled { get; set; }
+
+    public bool IsCanceled => Main.End?.State == TaskState.Canceled;
+
+    public TimeSpan Elapsed => TimeSpan.FromMilliseconds(_skippedMs);
+
+    /// <summary>How often each step, subtask, question and message has happened.</summary>
+    public SortedDictionary<string, int> Counts { get; } = new(StringComparer.Ordinal);
 
     private long NowMs => DateTimeOffset.UtcNow.ToUnixTimeMilliseconds() + _skippedMs;
 
@@ -175,50 +187,115 @@ internal sealed class SimulatedBroker : IWorkplace
             throw new ScriptException($"The task is paused: {pause}");
         }
         var isAsking = update.State == Words.Of(TaskState.InputRequired);
-        if (isAsking && AnswerTo(update) is { } answer)
+        var waitEndMs = EndOf(update.Wait);
+        if (isAsking && EndQuestion(task, waitEndMs))
         {
-            task.Next = answer;
             return;
         }
-        task.Next = (_payload, TaskSnapshot.ContinuedHeader);
-        var wait = update.Wait;
-        var hasNews =
-            wait?.Children is not null
-            || (wait?.Signals is not null && wait.SignalsAfter < _signals.Length);
-        if (!hasNews && wait?.UntilMs is { } untilMs)
-        {
-            Advance(untilMs - NowMs);
-        }
-        else if (!hasNews)
+        if (waitEndMs == Never)
         {
             _missing = isAsking
                 ? $"answer to {update.Event}"
-                : $"signal {string.Join(" or ", wait?.Signals ?? [])}";
+                : $"signal {string.Join(" or ", update.Wait?.Signals ?? [])}";
             CheckScript();
+        }
+        Advance(waitEndMs - NowMs);
+        task.Next = (_payload, TaskSnapshot.ContinuedHeader);
+    }
+
+    private IEnumerable<WireSignal> InOrderOfArrival(Dictionary<string, object?[]> script)
+    {
+        var (startMs, number) = (NowMs, 0);
+        var signals = script.SelectMany(
+            each => each.Value,
+            (each, value) => (Name: each.Key, Timed: After.Of(value))
+        );
+        foreach (var (name, timed) in signals.OrderBy(each => each.Timed.Delay))
+        {
+            var timeMs = timed.DelayMs > 0 ? startMs + timed.DelayMs : 0;
+            yield return new(++number, name, JsonOf(timed.Value), timeMs);
         }
     }
 
-    /// <summary>Null if there is none before the end of another wait.</summary>
-    private (object? Value, string? Header)? AnswerTo(RequestBody update)
+    /// <summary>The time at which a child, a signal or a deadline continues the task.</summary>
+    private long EndOf(WaitFields? wait)
     {
-        var name = TaskSnapshot.RecordIn(update.Snapshot)?.Marks?[^1].Name ?? "";
-        if (
-            (_answers.GetValueOrDefault(name) ?? _answers.GetValueOrDefault($"{update.Event}")) is
-            { Count: > 0 } scripted
-        )
+        if (wait?.Children is not null)
         {
-            return (scripted.Dequeue(), null);
+            return NowMs;
         }
-        if (
-            update.Ask is not { Default.ValueKind: not JsonValueKind.Undefined } rules
-            || update.Wait?.UntilMs < NowMs + rules.TimeoutMs
-        )
-        {
-            return null;
-        }
-        Advance(rules.TimeoutMs);
-        return (Values.FromJson(rules.Default), TaskSnapshot.DefaultHeader);
+        return _signals
+            .Skip(wait?.SignalsAfter ?? 0)
+            .Where(signal => wait?.Signals?.Contains(signal.Name!) == true)
+            .Select(signal => signal.TimeMs)
+            .Append(wait?.UntilMs ?? Never)
+            .Min();
     }
+
+    /// <summary>False if the question stays open, because another wait ends first.</summary>
+    private bool EndQuestion(SimulatedTask task, long waitEndMs)
+    {
+        var update = task.LastUpdate!;
+        var marks = TaskSnapshot.RecordIn(update.Snapshot)?.Marks?[^1] ?? new();
+        OnReached(task, marks.Name);
+        OnReached(task, $"{update.Event}");
+        if (task.End is not null)
+        {
+            return true;
+        }
+
+        if (!_open.Remove((task.Name, marks.Call), out var answer))
+        {
+            answer = NextAnswer(marks.Name ?? "", $"{update.Event}");
+        }
+        var rules = update.Ask ?? new(0, default);
+        var hasDefault = rules.Default.ValueKind != JsonValueKind.Undefined;
+        // Without a default and without a late answer, the script has forgotten the question.
+        var canExpire = rules.TimeoutMs > 0 && (hasDefault || answer.DueMs != Never);
+        var endMs = Math.Min(answer.DueMs, canExpire ? NowMs + rules.TimeoutMs : Never);
+        if (endMs == Never || endMs > Math.Max(waitEndMs, NowMs))
+        {
+            _open[(task.Name, marks.Call)] = answer;
+            return false;
+        }
+
+        Advance(endMs - NowMs);
+        if (endMs == answer.DueMs)
+        {
+            task.Next = (answer.Value, null);
+        }
+        else if (hasDefault)
+        {
+            task.Next = (Values.FromJson(rules.Default), TaskSnapshot.DefaultHeader);
+        }
+        else
+        {
+            task.End = new("nobody has answered the question in time");
+        }
+        return true;
+    }
+
+    private (object? Value, long DueMs) NextAnswer(string name, string wording)
+    {
+        Count("questions");
+        var scripted = _answers.GetValueOrDefault(name) ?? _answers.GetValueOrDefault(wording);
+        if (scripted is not { Count: > 0 })
+        {
+            return (null, Never);
+        }
+        var timed = After.Of(scripted.Dequeue());
+        return (timed.Value, NowMs + timed.DelayMs);
+    }
+
+    private void OnReached(SimulatedTask task, string? name)
+    {
+        if (task == Main && _cancelAt is not null && name == _cancelAt)
+        {
+            task.End = new("the test has canceled the task", TaskState.Canceled);
+        }
+    }
+
+    private void Count(string action) => Counts[action] = Counts.GetValueOrDefault(action) + 1;
 
     private JsonElement JsonOf(object? value) => Client.Values.ToJson(value, "value");
 
@@ -235,7 +312,7 @@ internal sealed class SimulatedBroker : IWorkplace
             request.Payload.Span,
             RequestJson.Default.RequestBody
         )!;
-        if (command == "SIGNALS") // no further signal arrives
+        if (command == "SIGNALS") // the clock jumps to the next signal when the run has ended
         {
             await Task.Delay(body.MaxWaitMs, attempts.Cancellation).ConfigureAwait(false);
         }
@@ -246,15 +323,28 @@ internal sealed class SimulatedBroker : IWorkplace
             reply["now_ms"] = NowMs;
             reply["journal"] = Journal.Format;
         }
-        // After a failed try, a crash would let the step begin again for ever.
-        if (body is { Steps: { } rows, Wait: null, State: null } && rows.Any(IsProgress))
+        if (body is { Wait: null, State: null })
         {
-            OnRow?.Invoke();
+            NotifyRun(body.Steps ?? []);
         }
         return Wire.Body(reply);
+    }
 
-        static bool IsProgress(JsonElement row) =>
-            !row.TryGetProperty("error", out _) && !row.GetProperty("kind").ValueEquals(Kind.Calls);
+    private void NotifyRun(JsonElement[] rows)
+    {
+        if (IsCanceled && CleanupTask.Runs == 0)
+        {
+            OnCanceled?.Invoke();
+            return;
+        }
+        foreach (var row in rows.Select(each => each.Deserialize(RunJson.Default.WireRow)!))
+        {
+            // After a failed try, a crash would let the step begin again for ever.
+            if (row.Error is null && row.Kind != Kind.Calls)
+            {
+                OnRow?.Invoke($"{row.Kind} '{row.Name}'");
+            }
+        }
     }
 
     private JsonObject ReplyTo(string command, string name, RequestBody body)
@@ -273,11 +363,11 @@ internal sealed class SimulatedBroker : IWorkplace
             "SIGNALS" => new()
             {
                 ["signals"] = JsonSerializer.SerializeToNode(
-                    _signals[(int)body.After..],
+                    [.. _signals.Skip((int)body.After).TakeWhile(each => each.TimeMs <= NowMs)],
                     RunJson.Default.WireSignalArray
                 ),
             },
-            "SUBMIT" => Submit(body.Sends![0].Recipient(), body.Key),
+            "SUBMIT" => Submit(task, body.Sends![0].Recipient(), body.Key),
             "GET" when _children.TryGetValue(name, out var result) => result
                 is TaskFailedException failure
                 ? new() { ["state"] = Words.Of(failure.State), ["reason"] = failure.Reason }
@@ -301,6 +391,14 @@ internal sealed class SimulatedBroker : IWorkplace
                 : item.TryGetProperty("at_ms", out var at) ? at.GetInt64()
                 : 0;
             var row = item.Deserialize(RunJson.Default.WireRow)!;
+            if (row.Kind == Kind.Step)
+            {
+                Count($"the step '{row.Name}'");
+            }
+            if (row.Kind is Kind.Step or Kind.Sleep or Kind.Wait or Kind.Signal or Kind.Subtask)
+            {
+                OnReached(task, row.Name);
+            }
             task.Rows.Add(
                 row with
                 {
@@ -316,6 +414,7 @@ internal sealed class SimulatedBroker : IWorkplace
             var data = item.Encoding is null
                 ? Values.ContentOf(item.Payload).Content
                 : Convert.FromBase64String(item.Payload);
+            Count($"messages to {item.Recipient()}");
             Sent.Add((item.Recipient(), Values.Decode(data, item.Headers)));
         }
         task.Snapshot =
@@ -324,8 +423,9 @@ internal sealed class SimulatedBroker : IWorkplace
         return task.Rows.Count;
     }
 
-    private JsonObject Submit(string address, string? key)
+    private JsonObject Submit(SimulatedTask parent, string address, string? key)
     {
+        OnReached(parent, address);
         if (_subtasks.GetValueOrDefault(address) is not { Count: > 0 } results)
         {
             _missing = $"subtask for {address}";
@@ -335,6 +435,7 @@ internal sealed class SimulatedBroker : IWorkplace
         var isKnown = _children.ContainsKey(name);
         if (!isKnown)
         {
+            Count($"subtasks for {address}");
             var result = results.Count > 1 ? results.Dequeue() : results.Peek();
             _children[name] =
                 result == Simulation.NoAgent

@@ -7,19 +7,45 @@ namespace Mq9.Testing;
 /// <summary>The function needs something that the script of its <see cref="Simulation"/> lacks, or its task pauses.</summary>
 public sealed class ScriptException(string message) : Exception(message);
 
+/// <summary>An answer or a signal that comes late.</summary>
+/// <param name="Delay">Counts from the question, or for a signal from the start of the task.</param>
+/// <param name="Value">The answer, or the value of the signal.</param>
+public sealed record After(TimeSpan Delay, object? Value)
+{
+    internal long DelayMs => (long)Delay.TotalMilliseconds;
+
+    internal static After Of(object? scripted) => scripted as After ?? new(TimeSpan.Zero, scripted);
+}
+
 /// <summary>What has happened to the task of a <see cref="Simulation"/>.</summary>
 public sealed class SimulationOutcome
 {
     private readonly SimulatedBroker _broker;
-    private readonly Exception? _failure;
+    private readonly Exception? _thrown; // with the failure of the clean-up
 
-    internal SimulationOutcome(SimulatedBroker broker, Exception? failure) =>
-        (_broker, _failure) = (broker, failure);
+    internal SimulationOutcome(SimulatedBroker broker, Exception? failure, Exception? thrown) =>
+        (_broker, Failure, _thrown) = (broker, failure, thrown);
+
+    /// <summary>Completed, failed, rejected or canceled.</summary>
+    public TaskState State =>
+        Failure switch
+        {
+            null => TaskState.Completed,
+            TaskFailedException end => end.State,
+            _ => TaskState.Failed,
+        };
+
+    /// <summary>The time that the simulation has skipped.</summary>
+    public TimeSpan Elapsed => _broker.Elapsed;
+
+    internal Exception? Failure { get; }
+
+    internal SortedDictionary<string, int> Counts => _broker.Counts;
 
     /// <summary>What the function has stored, as in <see cref="Mq9Task.StepsAsync"/>.</summary>
     public IReadOnlyList<TaskStep> Steps => _broker.Main.Steps();
 
-    /// <summary>The same for the clean-up of a task that has failed.</summary>
+    /// <summary>The same for the clean-up of a task that has failed or was canceled.</summary>
     public IReadOnlyList<TaskStep> Cleanup => _broker.CleanupTask.Steps();
 
     /// <summary>The messages of <c>RunningTask.Send</c>. Each value is as in <see cref="Message.Value"/>.</summary>
@@ -31,9 +57,9 @@ public sealed class SimulationOutcome
     /// <summary>The result of the task. If it has none, this throws what the function has thrown.</summary>
     public T Result<T>()
     {
-        if (_failure is not null)
+        if (_thrown is not null)
         {
-            ExceptionDispatchInfo.Throw(_failure);
+            ExceptionDispatchInfo.Throw(_thrown);
         }
         return _broker.Client.Values.Convert<T>(Values.FromJson(_broker.Main.LastUpdate?.Result));
     }
@@ -41,7 +67,7 @@ public sealed class SimulationOutcome
 
 /// <summary>Runs the function of a worker in a unit test: without a broker, and with a script. Sleeps pass at once.</summary>
 /// <remarks>An exception of the function fails the task, without further attempts. Files and seals need a broker.</remarks>
-public sealed record Simulation
+public sealed partial record Simulation
 {
     /// <summary>For <see cref="Subtasks"/>: no agent fits this capability.</summary>
     public static object NoAgent { get; } = new();
@@ -49,7 +75,7 @@ public sealed record Simulation
     private const int RunsMax = 10_000; // a function with more probably never ends
 
     /// <summary>The answers to the questions with this name, or else with this text, in order.</summary>
-    /// <remarks>A further question gets its default.</remarks>
+    /// <remarks>A further question gets its default. An <see cref="After"/> comes late.</remarks>
     public Dictionary<string, object?[]> Answers { get; init; } = [];
 
     /// <summary>The results of the subtasks for this address or description, in order. The last one repeats.</summary>
@@ -57,7 +83,14 @@ public sealed record Simulation
     public Dictionary<string, object?[]> Subtasks { get; init; } = [];
 
     /// <summary>The values of the signals with this name. They have arrived before the task begins.</summary>
+    /// <remarks>An <see cref="After"/> arrives later.</remarks>
     public Dictionary<string, object?[]> Signals { get; init; } = [];
+
+    /// <summary>
+    /// Cancels the task when it has stored the step with this name, or begins this sleep, wait,
+    /// question or subtask. Then its clean-up runs.
+    /// </summary>
+    public string? CancelAt { get; init; }
 
     /// <summary>The worker crashes after each step, and after everything else that the function stores.</summary>
     /// <remarks>So code outside steps runs again and again, and the test can count its effects.</remarks>
@@ -68,30 +101,10 @@ public sealed record Simulation
 
     /// <summary>Runs a task with this input until it has ended.</summary>
     /// <exception cref="ScriptException">The function needs an answer, a subtask or a signal that is missing.</exception>
-    public async Task<SimulationOutcome> RunAsync<T>(
+    public Task<SimulationOutcome> RunAsync<T>(
         Func<RunningTask, CancellationToken, Task<T>> function,
         object? payload
-    )
-    {
-        var broker = new SimulatedBroker(this, payload);
-        WorkFunction work = async (task, stop) => await function(task, stop).ConfigureAwait(false);
-        var failure = await RunToEndAsync(broker, broker.Main, work).ConfigureAwait(false);
-        var needsCleanup =
-            failure is not null && broker.Main.Rows.Exists(row => row.Kind == Kind.Cleanup);
-        if (
-            needsCleanup
-            && await RunToEndAsync(broker, broker.CleanupTask, work).ConfigureAwait(false)
-                is { } problem
-        )
-        {
-            failure = new AggregateException(
-                "The task has failed, and so has its clean-up.",
-                failure!,
-                problem
-            );
-        }
-        return new(broker, failure);
-    }
+    ) => SimulateAsync(function, payload, new(Crashes ? CrashPlan.Always : CrashPlan.Never));
 
     /// <summary>The same for a function without a result.</summary>
     public Task<SimulationOutcome> RunAsync(
@@ -99,39 +112,77 @@ public sealed record Simulation
         object? payload
     ) => RunAsync((task, stop) => function(task, stop).WithoutResultAsync(), payload);
 
-    /// <summary>Returns why the task has failed.</summary>
-    private async Task<Exception?> RunToEndAsync(
-        SimulatedBroker broker,
-        SimulatedTask stored,
-        WorkFunction function
+    private async Task<SimulationOutcome> SimulateAsync<T>(
+        Func<RunningTask, CancellationToken, Task<T>> function,
+        object? payload,
+        CrashPlan plan
     )
     {
-        while (stored.Runs < RunsMax)
+        var broker = new SimulatedBroker(this, payload);
+        WorkFunction work = async (task, stop) => await function(task, stop).ConfigureAwait(false);
+        var failure = await RunToEndAsync(broker, broker.Main, work, plan).ConfigureAwait(false);
+        if (CancelAt is not null && !broker.IsCanceled)
+        {
+            throw new ScriptException($"The task has ended without reaching {CancelAt}. {failure}");
+        }
+        if (failure is null || !broker.Main.Rows.Exists(row => row.Kind == Kind.Cleanup))
+        {
+            return new(broker, failure, failure);
+        }
+        var problem = await RunToEndAsync(broker, broker.CleanupTask, work, plan)
+            .ConfigureAwait(false);
+        const string Both = "The task has failed, and so has its clean-up.";
+        var thrown = problem is null ? failure : new AggregateException(Both, failure, problem);
+        return new(broker, failure, thrown);
+    }
+
+    /// <summary>Returns why the task has failed.</summary>
+    private static async Task<Exception?> RunToEndAsync(
+        SimulatedBroker broker,
+        SimulatedTask stored,
+        WorkFunction function,
+        CrashPlan plan
+    )
+    {
+        while (stored.End is null && stored.Runs < RunsMax)
         {
             var (task, hasCrashed) = (new RunningTask(broker, broker.Deliver(stored)), false);
-            broker.OnRow = !Crashes
-                ? null
-                : () =>
+            // The run begins nothing new, and steps that run at the same time still end.
+            void Stop() => task.OwnRun.Waits.Close();
+            broker.OnCanceled = Stop;
+            broker.OnRow = point =>
+            {
+                if (plan.CrashesAfter(point))
                 {
                     hasCrashed = true;
-                    task.OwnRun.Waits.Close(); // the run begins nothing new, and steps that run at the same time still end
-                };
+                    Stop();
+                }
+            };
             Exception? failure = null;
             try
             {
                 var result = await Task.Run(() => task.ExecuteAsync(function))
                     .ConfigureAwait(false);
                 task.Link.HasEnded = true;
-                _ =
-                    hasCrashed
-                    || task.IsSuspended
-                    || await task.CompleteAsync(result).ConfigureAwait(false);
+                var hasReturned = !hasCrashed && !task.IsSuspended && stored.End is null;
+                if (hasReturned && plan.CrashesAfter(CrashPlan.LastLine))
+                {
+                    hasCrashed = true;
+                }
+                else if (hasReturned)
+                {
+                    await task.CompleteAsync(result).ConfigureAwait(false);
+                }
             }
             catch (Exception thrown) // the outcome has it
             {
                 failure = task.Link.Deciding(thrown);
             }
             broker.CheckScript();
+            if (stored.End is not null)
+            {
+                break;
+            }
             if (task.IsSuspended)
             {
                 broker.EndWait(stored);
@@ -145,6 +196,7 @@ public sealed record Simulation
                 return failure;
             }
         }
-        throw new ScriptException($"The task has not ended after {RunsMax} runs.");
+        return stored.End
+            ?? throw new ScriptException($"The task has not ended after {RunsMax} runs.");
     }
 }
