@@ -435,7 +435,9 @@ impl Dialer {
             }
             (None, _) if endpoint.needs_tls => return Err(SILENT.into()),
             (None, _) => {
-                return Err(format!("{SILENT}: if it expects TLS first, use tls://").into());
+                let hint = "if it expects TLS first, use tls://; \
+                    if this is its monitoring port, use its NATS port (4222 by default)";
+                return Err(format!("{SILENT}: {hint}").into());
             }
         };
         // async-nats makes at least one attempt to reconnect. This one fails at once, and then it closes the broken socket.

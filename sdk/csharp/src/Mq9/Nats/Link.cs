@@ -213,7 +213,8 @@ internal sealed class Link(Server server, IPAddress ip, TlsSettings tls, ILinkEv
             var hint =
                 server.IsWebSocket || tls.IsRequired(server)
                     ? ""
-                    : ": if it expects TLS first, use tls://";
+                    : ": if it expects TLS first, use tls://"
+                        + "; if this is its monitoring port, use its NATS port (4222 by default)";
             throw new IOException($"the server sent no greeting{hint}");
         }
     }

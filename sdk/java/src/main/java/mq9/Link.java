@@ -159,9 +159,10 @@ final class Link {
             return new IOException("no answer in time");
         }
         boolean mayNeedTls = !server.isWebSocket() && !tls.isRequired(server);
-        return new IOException(
-                "the server sent no greeting"
-                        + (mayNeedTls ? ": if it expects TLS first, use tls://" : ""));
+        String hint =
+                ": if it expects TLS first, use tls://"
+                        + "; if this is its monitoring port, use its NATS port (4222 by default)";
+        return new IOException("the server sent no greeting" + (mayNeedTls ? hint : ""));
     }
 
     /** A load balancer does this while it marks a broker as down. */
