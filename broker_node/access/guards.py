@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, NamedTuple
 
+from broker_node.access.guard_waits import GuardWait, GuardWaits
 from broker_node.access.referees import Answer, Question, Referee, RefereeLink, Role
 from broker_node.access.searches import Lane, SearchTicket
 from broker_node.base.callbacks import Done
@@ -47,6 +48,7 @@ class GuardTicket:
 
     answers: dict[GuardQuestion, Answer] = field(default_factory=dict)
     has_waited: bool = False
+    wait: GuardWait = field(default_factory=GuardWait)
     searches: SearchTicket = field(default_factory=SearchTicket)
 
 
@@ -75,6 +77,12 @@ class Guards:
         self._lanes: dict[Lane, deque[_Job]] = {}
         self._waiting = Shares(GUARD_QUEUE_BYTES_MAX)
         self._is_closed = False
+        self.waits = GuardWaits(clock)
+
+    @property
+    def referees(self) -> list[Referee]:
+        """The guards that this broker has asked."""
+        return list(self._referees.values())
 
     def require_answers(
         self, ticket: GuardTicket, lane: Lane, questions: Sequence[GuardQuestion], size_bytes: int
@@ -88,6 +96,8 @@ class Guards:
         def wait(resume: Done, _account: str) -> None:
             self._add(_Job(lane, ticket, set(missing), size_bytes, resume), missing)
 
+        if missing:
+            ticket.wait.begin(missing[0].guard.name)
         raise NotLoaded(wait)
 
     def is_mailbox_of_guard(self, address: bytes) -> bool:
@@ -108,6 +118,7 @@ class Guards:
     def _add(self, job: _Job, questions: list[GuardQuestion]) -> None:
         user = job.lane.user
         if self._is_closed or not self._waiting.has_room(user):
+            self.waits.on_refused(job.ticket.wait, "its queue is full")
             job.resume(error("UNAVAILABLE", reason="too many messages wait for guards; retry"))
             return
         self._waiting.add(user, job.size_bytes)
@@ -149,6 +160,7 @@ class Guards:
                 del self._lanes[lane]
             self._waiting.add(lane.user, -job.size_bytes)
             job.ticket.has_waited = True
+            job.ticket.wait.end()
             job.resume(None)
         self._resume_soon(lane)
 

@@ -378,6 +378,16 @@ class Request:
         need = Need("receive", mailbox.address, bool(self.owner_hash))
         return self.broker.access.refusal(self.author, [need]) is None
 
+    def note_guard_wait(self) -> None:
+        """If a worker's request waits for a guard, let the status of its task say so."""
+        scope = self.command.scope
+        is_by_worker = (
+            scope is Scope.ADDRESS_AND_ID and self.command.permission is Permission.RECEIVE
+        )
+        if is_by_worker and self.guard_ticket is not None:
+            address, task = address_in(scope, self.argument), id_in(self.argument)
+            self.broker.access.guards.waits.add(address, task, self.guard_ticket.wait)
+
     def request_id(self) -> bytes:
         """Return the stored form of the idempotency id, or empty. A SEND does not use this."""
         if not self.header:

@@ -723,6 +723,7 @@ class Broker:
                 elif request.client.presence.is_connected or not request.is_long_poll:
                     self.process(request)
 
+            request.note_guard_wait()
             failure.load(on_loaded, request.account.name)
             return
 

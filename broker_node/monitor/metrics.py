@@ -24,11 +24,12 @@ from prometheus_client.registry import Collector
 
 from broker_node.base.counters import BUCKETS_S, Durations
 from broker_node.base.latency import MEASURED, Cause
-from broker_node.monitor.pages import cluster_backlog, count_stops
+from broker_node.monitor.pages import cluster_backlog, count_stops, model_services
 from broker_node.monitor.server_extension import Measure
 from broker_node.storage import backup_age
 from broker_node.storage.commit import CHANGES_BUCKETS, SYNC_BUCKETS_S
 from mq9 import __version__
+from mq9.protocol.model_status import ModelState
 
 if TYPE_CHECKING:
     from broker_node.monitor.pages import Server
@@ -171,6 +172,7 @@ class BrokerCollector(Collector):
         yield from self._backlog()
         yield from self._commands()
         yield self._findings()
+        yield from self._model_services()
         yield GaugeMetricFamily(
             "mq9_stopped",
             "Background activities that lack a permission.",
@@ -230,6 +232,26 @@ class BrokerCollector(Collector):
         for (kind, action), count in sorted(self._server.broker.access.findings.items()):
             findings.add_metric((kind, str(action)), count)
         return findings
+
+    def _model_services(self) -> Iterator[Metric]:
+        states = GaugeMetricFamily(
+            "mq9_model_service_state",
+            "1 for the state of the embedding service, the judge or a guard: up, busy or down.",
+            labels=("role", "name", "state"),
+        )
+        errors = GaugeMetricFamily(
+            "mq9_model_service_last_error",
+            "Always 1; a label has the last error of a model service.",
+            labels=("role", "name", "error"),
+        )
+        for each in model_services(self._server):
+            service = each["role"], each["name"]
+            for state in ModelState:
+                states.add_metric((*service, state.value), int(state == each["state"]))
+            if each["last_error"]:
+                errors.add_metric((*service, each["last_error"]), 1)
+        yield states
+        yield errors
 
     def _backlog(self) -> Iterator[Metric]:
         """Yield the metrics that show whether anything is stuck.

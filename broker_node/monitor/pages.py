@@ -421,9 +421,29 @@ def summary(server: Server, query: Query | None = None) -> Page:
         "mem": resident_bytes(),
         **_disk(server),
         "held": _held(server),
+        "model_services": model_services(server),
         **_stopped(server),
         **(_served(server) if server.node is not None else {}),
     }
+
+
+def model_services(server: Server) -> list[Page]:
+    """The state and the last error of the embedding service, the judge and each guard."""
+    broker = server.broker
+    judge, checks = broker.judge.referee, broker.access.checks
+    statuses = {
+        ("embedding", server.settings.embedding_model): broker.registry.background.service_status,
+        ("judge", judge.role.name): judge.status,
+    }
+    for guard in broker.access.guards.referees:
+        is_in_use = checks is not None and guard.role.name in checks.guards
+        if is_in_use and guard.status is not None:
+            statuses["guard", guard.role.name] = guard.status
+    return [
+        {"role": role, "name": name, "state": status.state.value, "last_error": status.last_error}
+        for (role, name), status in statuses.items()
+        if status is not None
+    ]
 
 
 def _served(server: Server) -> Page:

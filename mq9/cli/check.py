@@ -22,6 +22,7 @@ from mq9.cli.parameters import Verbs, argument, option
 from mq9.cli.top import MonitorSession
 from mq9.errors import Mq9Error, RequestError, UnavailableError
 from mq9.protocol.address import HIDDEN
+from mq9.protocol.model_status import ModelState
 
 if TYPE_CHECKING:
     from mq9 import Client
@@ -157,12 +158,14 @@ def _check_certificate(result: _Result, end_s: float | None, warn_s: float | Non
 @command(app, "server")
 def server(session: MonitorSession) -> None:
     """Read the monitoring pages: critical if a broker does not reply, cannot serve its clients, or
-    has a full disk; warning if a disk, a mailbox or a quota is almost full, or a peer has no link.
+    has a full disk; warning if a disk, a mailbox or a quota is almost full, a peer has no link, or
+    a model service is down.
     """
     with _probe(session, "server") as result:
         urls = session.brokers
         almost_full: dict[str, int] = {}  # The brokers of a cluster report the same ones.
         unlinked: dict[str, str] = {}
+        models: dict[str, int] = {}
         for url in urls:
             try:
                 health = session.page(url, "/healthz")
@@ -172,6 +175,7 @@ def server(session: MonitorSession) -> None:
                 result.worsen(CRITICAL, failure.text)
                 continue
             almost_full |= _almost_full(backlog)
+            models |= _model_services(backlog)
             unlinked |= _unlinked_peers(backlog)
             problem = health.get("error") or health.get("warning")
             if problem:
@@ -182,7 +186,21 @@ def server(session: MonitorSession) -> None:
             result.worsen(WARNING, f"{name} is {percent} % full")
         for name, cause in unlinked.items():
             result.worsen(WARNING, f"there is no link to the cluster {name} ({cause})")
+        for text, level in models.items():
+            result.worsen(level, text)
         result.measure("brokers", len(urls), "")
+
+
+def _model_services(backlog: dict[str, Any]) -> dict[str, int]:
+    """Return a text and its level for each model service. Release 0.9 reports none."""
+    levels = {}
+    for broker in backlog.get("brokers", ()):
+        for each in broker.get("model_services", ()):
+            text = f"the {each['role']} service {each['name']!r} is {each['state']}"
+            if each["last_error"]:
+                text += f" (last error: {each['last_error']})"
+            levels[text] = WARNING if each["state"] == ModelState.DOWN else OK
+    return levels
 
 
 def _unlinked_peers(backlog: dict[str, Any]) -> dict[str, str]:

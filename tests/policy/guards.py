@@ -39,9 +39,12 @@ class ScriptedGuard(InProcessClient):
         self._fetch()
         host.loop.run()
 
-    def answer(self, task: dict[str, Any]) -> None:
+    def verdict_for(self, question: str) -> str:
         words = ("reject", "quarantine", "tag", "babble")
-        verdict = next((each for each in words if f"please {each}" in task["payload"]), "allow")
+        return next((each for each in words if f"please {each}" in question), "allow")
+
+    def answer(self, task: dict[str, Any]) -> None:
+        verdict = self.verdict_for(task["payload"])
         body = {"fence": task["fence"], "state": "completed", "result": verdict}
         command = f"TASK.UPDATE.{self._name}.{task['task']}"
         self.publish(command, body)

@@ -322,6 +322,35 @@ def test_guard_decides_about_the_input_of_open_tasks(desk: PolicyMailboxes) -> N
         assert not desk.answer(run, "fine")["error"]
 
 
+def test_task_says_that_it_waits_for_a_guard(desk: PolicyMailboxes) -> None:
+    def waiting() -> list[str]:
+        found = desk.boss.command("TASK.LIST.box", {"waiting": "guard", "why": True})
+        return [each["waiting"]["text"] for each in found["tasks"]]
+
+    desk.grant("eve may send >", "check talk guard=shield")
+    run = desk.start()
+    assert desk.submit(run, "talk", payload="hello")["code"] == "UNAVAILABLE"
+    assert waiting()[0].startswith("waits for the guard 'shield': it is offline")
+    with closing(ScriptedGuard(desk.host)) as guard:
+        guard.is_paused = True
+        body = {"fence": run["fence"], "sends": [{"to": "talk", "payload": "hello"}]}
+        desk.boss.publish(f"TASK.UPDATE.box.{run['task']}", body)
+        desk.host.loop.run()
+        assert waiting() == ["waits for the guard 'shield'"]
+        guard.answer(guard.held[0])
+        desk.wait(1)
+        assert waiting() == []
+
+
+def test_moving_task_says_that_it_waits_for_a_guard(desk: PolicyMailboxes) -> None:
+    desk.grant("eve may send >")
+    desk.offer("work", header_block(task="new", alternatives="talk", start_within=5))
+    desk.grant("eve may send >", "check talk guard=shield")
+    desk.wait(6)
+    [task] = desk.boss.command("TASK.LIST.box", {"why": True})["tasks"]
+    assert task["waiting"]["code"] == "guard"
+
+
 def test_tag_for_a_signal_reaches_the_moved_task(desk: PolicyMailboxes) -> None:
     with closing(ScriptedGuard(desk.host)):
         desk.grant("eve may send >", "check talk guard=shield")

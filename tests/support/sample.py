@@ -56,6 +56,8 @@ CASES_MAX: Final = {
     "tests/protocols/kafka/test_audit.py": 1,
     "tests/protocols/mqtt/test_clients.py::test_mqtt_js_works_as_a_device": 2,
     # The same check with other settings.
+    "tests/policy/test_model_faults.py::test_each_fault_has_the_effect_of_its_cause": 2,
+    "tests/policy/test_model_faults.py::test_message_behind_an_undecidable_one_arrives_once": 8,
     "tests/broker/test_clock_processes.py": 1,
     "tests/chaos/test_disk.py": 1,
     "tests/chaos/test_power_cut.py": 1,

@@ -44,6 +44,7 @@ CODES: Final = (
     PAUSED,
     "delayed",
     "quarantined",
+    "guard",
     "retry",
     "moving",
     "key_in_use",
@@ -175,6 +176,9 @@ class WaitExplainer:
             return self._until("delayed", "delayed until", head.delayed_ms)
         if head.quarantine:
             return _reason("quarantined", "waits in a quarantine for a review")
+        guard_waits = self._partition.mailboxes.access.guards.waits
+        if text := guard_waits.text_for(self._mailbox.address, task.id):
+            return _reason("guard", text if self._is_receiver else "waits for a guard")
         if head.is_rejected:
             return _reason("moving", "the agent has rejected it, and the next agent gets it")
         if not head.messages:  # A program uses this task only to keep its state.

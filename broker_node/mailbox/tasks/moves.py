@@ -148,6 +148,9 @@ class Moves:
                 seen.mailbox, task, destinations[0], ticket
             )
         except NotLoaded as verdict:
+            self._writer.mailboxes.access.guards.waits.add(
+                seen.mailbox.address, task.id, ticket.wait
+            )
             verdict.load(partial(self._on_checked, seen, destinations, ticket), "")
         except UnavailableError:
             return  # The guard has given no verdict, and the task's next check asks again.

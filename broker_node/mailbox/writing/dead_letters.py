@@ -130,6 +130,8 @@ class DeadLetters:
         self._admit(
             offer, receipt, letter, partial(self._on_checked, mailbox, group, delivery, item)
         )
+        if offer.guard_ticket is not None and (task := task_in(item.message.header)):
+            self.mailboxes.access.guards.waits.add(mailbox.address, task, offer.guard_ticket.wait)
 
     def _admit(
         self,

@@ -14,7 +14,7 @@ from broker_node.access.control import AccessControl
 from broker_node.access.guards import GuardQuestion, GuardTicket
 from broker_node.access.referees import Answer
 from broker_node.access.searches import Lane
-from mq9.errors import error
+from mq9.errors import UnavailableError, error
 from mq9.limits import GUARD_CHARS_MAX
 from mq9.policy.checks import (
     GUARD,
@@ -68,8 +68,15 @@ def ask_guards(
     size_bytes = sum(len(content) for each in arrivals for content in each.contents)
     access.guards.require_answers(ticket, Lane(sender, arrivals[0].address), questions, size_bytes)
     for arrival, (question, findings) in zip(arrivals, prepared, strict=True):
-        if question is not None:
+        if question is None:
+            continue
+        try:
             findings.extend(_findings_for(arrival, ticket.answers[question]))
+        except UnavailableError:
+            problem = _PROBLEMS[ticket.answers[question].outcome].format(user=arrival.guard.user)
+            ticket.wait.begin(arrival.guard.name)
+            access.guards.waits.on_refused(ticket.wait, f"it {problem}")
+            raise
     return found
 
 
