@@ -89,6 +89,7 @@ ANSWERS: list[tuple[Any, str, str, tuple[str, str]]] = [
     ({"type": "integer"}, "Answer", "9007199254740993", ("json", "9007199254740993")),
     ({"choices": [MARKUP, 12]}, MARKUP, "", ("text", MARKUP)),
     ({"choices": [MARKUP, 12]}, "12", "", ("json", "12")),
+    ({"choices": [2**60, 2**60 + 1]}, str(2**60 + 1), "", ("json", str(2**60 + 1))),
 ]
 
 
@@ -105,6 +106,23 @@ def test_answers_keep_their_type(tab: Browser, boss: RawClient) -> None:
         tab.wait_for("!document.querySelector('.question, dialog[open]')")
         message = _take(boss)
         assert (message["headers"]["mq9-type"], message["payload"]) == expected
+
+
+def test_numbers_keep_their_digits(tab: Browser, boss: RawClient) -> None:
+    task = _submit(boss)
+    tab.run(f"location.hash = '#/task/{BOX}/{task}'")
+    message = _take(boss)
+    step = {"kind": "step", "name": "find", "key": "k", "value": {"result": {"post": 2**60}}}
+    _update(boss, message, "working", steps=[step])
+    _update(boss, message, "input-required", event={"account": -(2**62) - 1})
+    _see(tab, f'"post":{2**60}', f'"account":{-(2**62) - 1}')
+
+    checked_command(boss, f"MSG.SEND.{BOX}", b"yes", mq9_task=task)
+    numbers = ["98765432109876543.21", "123456789.123456789", str(2**70)]
+    update = {"fence": _take(boss)["fence"], "state": "completed", "result": ["NUMBERS"]}
+    body = json.dumps(update).replace('"NUMBERS"', ",".join(numbers))
+    checked_command(boss, f"TASK.UPDATE.{BOX}.{task}", body.encode())
+    _see(tab, *numbers)
 
 
 def test_overview_reports_nothing_before_it_has_a_state(tab: Browser, boss: RawClient) -> None:

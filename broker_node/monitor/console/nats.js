@@ -1,4 +1,5 @@
 // A NATS client over WebSocket, as small as the console needs it: requests, and their replies.
+import { jsonText, parseJson } from "./json.js";
 
 const REPLY_TIMEOUT_MS = 35_000;
 const encoder = new TextEncoder();
@@ -64,7 +65,7 @@ export class Client {
     const bytes =
       payload instanceof Uint8Array
         ? payload
-        : encoder.encode(typeof payload === "string" ? payload : JSON.stringify(payload));
+        : encoder.encode(typeof payload === "string" ? payload : jsonText(payload));
     const reply = await (await this.#connect()).request(subject, bytes, headers);
     if (reply.error) throw new BrokerError(reply.error.description ?? reply.error, reply.code);
     return reply;
@@ -163,7 +164,7 @@ class Connection {
       if (end + 1 + size > joined.length) break;
       if (verb === "MSG") {
         const reply = decoder.decode(joined.subarray(end + 1, end - 1 + size));
-        this.#take(Number(words[0].split(".").at(-1)))?.resolve(JSON.parse(reply));
+        this.#take(Number(words[0].split(".").at(-1)))?.resolve(parseJson(reply));
       } else if (verb === "INFO") this.#onInfo(JSON.parse(words.join(" ")));
       else if (verb === "PING") this.socket.send("PONG\r\n");
       else if (verb === "PONG") this.onReady();

@@ -1,4 +1,5 @@
 // The questions of agents, and answers that keep their type. Within this file, an answer is JSON text.
+import { jsonText } from "./json.js";
 import { askButton, client, notify } from "./session.js";
 import { ASKING } from "./states.js";
 import { button, h } from "./ui.js";
@@ -8,7 +9,7 @@ export const isAsking = ({ state }) => ASKING.includes(state);
 const IS_VALUE = /^\s*(true\s*$|false\s*$|[[{])/;
 const AUTOMATIC = "text; but true, false, {…} and […] as JSON";
 
-const plain = (value) => (typeof value === "string" ? value : JSON.stringify(value));
+const plain = (value) => (typeof value === "string" ? value : jsonText(value));
 const labelOf = (value) => (value === true ? "Yes" : value === false ? "No" : plain(value));
 const choicesOf = ({ choices, type }) => choices ?? (type === "boolean" ? [true, false] : null);
 export const questionText = ({ question }) =>
@@ -38,13 +39,13 @@ export function answerTask(address, { task, generation }, answer) {
 export const answerSubtask = (address, { task }, question, answer) =>
   client.request(
     `TASK.ANSWER.${address}.${task}`,
-    `{"id":${JSON.stringify(question.id)},"answer":${answer}}`,
+    `{"id":${jsonText(question.id)},"answer":${answer}}`,
   );
 
 /** The fields of a dialog for one answer to all these questions. */
 export function answerFields(questions) {
   const isAlike =
-    new Set(questions.map((each) => JSON.stringify([each.choices, each.type]))).size === 1;
+    new Set(questions.map((each) => jsonText([each.choices, each.type]))).size === 1;
   const question = isAlike ? questions[0] : {};
   const field = {
     label: question.type ? `Answer (${question.type})` : "Answer",
@@ -52,7 +53,7 @@ export function answerFields(questions) {
     required: true,
   };
   const format = (value) => ({ name: "format", type: "hidden", value });
-  const options = choicesOf(question)?.map((each) => [labelOf(each), JSON.stringify(each)]);
+  const options = choicesOf(question)?.map((each) => [labelOf(each), jsonText(each)]);
   if (options) return [{ ...field, kind: "select", options: ["", ...options] }, format("JSON")];
   const text = {
     ...field,
@@ -76,7 +77,7 @@ export function answerIn({ answer, format }) {
       if (format === "JSON")
         throw new Error('Write a JSON value, such as 12.5, false or {"city": "Lisbon"}.');
     }
-  return JSON.stringify(answer);
+  return jsonText(answer);
 }
 
 /** A button for each choice. An agent that names neither choices nor a type gets Yes, No, or any other answer. */
@@ -88,7 +89,7 @@ export function answerButtons(question, send, refresh) {
   };
   const choose = (value) =>
     button(labelOf(value), () =>
-      run(JSON.stringify(value)).catch((failure) => notify(failure.message)),
+      run(jsonText(value)).catch((failure) => notify(failure.message)),
     );
   const choices = choicesOf(question);
   const options = { fields: answerFields([question]) };

@@ -1,4 +1,5 @@
 // The steps and signals of a task on one time axis. The page knows all, but draws and reads the results of only the latest ones.
+import { jsonText } from "./json.js";
 import { client, unless } from "./session.js";
 import { button, count, elapsed, h, json, section, set, usageText } from "./ui.js";
 import { isSealed } from "./values.js";
@@ -156,7 +157,7 @@ export class Steps {
     const result = resultOf(row);
     if (row.object) return h("p.hint", "The result is large, and stored as an object.");
     if (result === undefined || isSealed(result)) return null;
-    const text = typeof result === "string" ? result : JSON.stringify(result);
+    const text = typeof result === "string" ? result : jsonText(result);
     if (text.length <= PREVIEW_CHARS && !text.includes("\n")) return h("p.result", text);
     const name = `${row.kind} ${row.number}`;
     const isOpen = this.#opened.has(name);

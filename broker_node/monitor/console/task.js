@@ -1,4 +1,5 @@
 // The page of one task: why it waits or has failed, what it got and returned, and what its workers did.
+import { jsonText } from "./json.js";
 import {
   answerFields,
   answerIn,
@@ -374,5 +375,5 @@ function withPart(text, { kind, value = "", omitted }) {
   if (kind === "restart") return "";
   if (isSealed(value)) return SEALED;
   const gap = omitted ? `[${plural(omitted, "part")} omitted]\n` : "";
-  return text + gap + (typeof value === "string" ? value : `${JSON.stringify(value)}\n`);
+  return text + gap + (typeof value === "string" ? value : `${jsonText(value)}\n`);
 }

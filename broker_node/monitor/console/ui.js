@@ -1,4 +1,5 @@
 // Elements, numbers and payloads. All text from clients passes through `visible`, and nothing is ever parsed as HTML.
+import { jsonText } from "./json.js";
 
 // Characters that a reader cannot see, or that change the direction of the text around them.
 const HIDDEN =
@@ -192,7 +193,7 @@ export function payload(bytes) {
 
 /** Any JSON value. */
 export const json = (value) =>
-  payload(new TextEncoder().encode(typeof value === "string" ? value : JSON.stringify(value)));
+  payload(new TextEncoder().encode(typeof value === "string" ? value : jsonText(value)));
 
 /** What calls of language models have used. Most steps have one call, so they show only their tokens. */
 export function usageText(

@@ -1,4 +1,5 @@
 // Inputs, results and events of tasks. Files are downloads; sealed values stay closed.
+import { jsonText, parseJson } from "./json.js";
 import { client, notify } from "./session.js";
 import { button, bytesOf, h, json, payload, set, size } from "./ui.js";
 
@@ -13,7 +14,7 @@ export const isSealedMessage = (message) => hasHeader(message, "mq9-sealed");
 /** `hasFiles`: the broker says that references in this value are files. Otherwise they are ordinary data. */
 export function valueView(value, hasFiles = false) {
   if (isSealed(value)) return h("p.empty", SEALED);
-  return hasFiles ? withFiles(JSON.stringify(value)) : json(value);
+  return hasFiles ? withFiles(jsonText(value)) : json(value);
 }
 
 export function messageValueView(message) {
@@ -39,9 +40,7 @@ export function messageValueView(message) {
 /** The fields of JSON text, with the name of each file in place of its reference, and a button for each file. */
 function withFiles(text) {
   const buttons = [];
-  const revive = (key, value, context) => {
-    if (typeof value === "number" && !Number.isSafeInteger(value) && context)
-      return JSON.rawJSON(context.source); // keeps all digits
+  const revive = (key, value) => {
     const file = value?.$object;
     if (!file?.id) return value;
     const name = String(value.name || file.name || key || "file");
@@ -49,7 +48,7 @@ function withFiles(text) {
     return `file: ${name}`;
   };
   try {
-    const fields = JSON.parse(text, revive);
+    const fields = parseJson(text, revive);
     return [
       (typeof fields !== "string" || !buttons.length) && json(fields),
       h("div.bar.files", buttons),
