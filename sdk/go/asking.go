@@ -87,6 +87,7 @@ func (t *RunningTask) ask(ctx context.Context, a asking) error {
 		if err := a.store(value, a.answer); err != nil { // another run would get the same answer
 			return call.doesNotFit(fmt.Errorf("the answer to %s has the wrong type: %w", text, err))
 		}
+		run.asFirstSeen(a.answer)
 		return nil
 	}
 }
@@ -234,7 +235,7 @@ func storeAnswer(value rowValue, into any) error {
 	err := value.decode(into)
 	var text string
 	if err != nil && json.Unmarshal(value.Result, &text) == nil &&
-		json.Unmarshal([]byte(text), into) == nil {
+		unmarshal([]byte(text), into) == nil {
 		return nil // a person has typed `true` or `5`
 	}
 	return err

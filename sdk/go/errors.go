@@ -249,7 +249,10 @@ func notSealed(format string, values ...any) *Error {
 
 // withCode returns the *Error in err if it has this code, or nil.
 func withCode(err error, code string) *Error {
-	if failure := (*Error)(nil); errors.As(err, &failure) && failure.Code == code {
+	if failure := (*Error)(
+		nil,
+	); errors.As(err, &failure) && failure.Code == code &&
+		hasOwn(err, failure) {
 		return failure
 	}
 	return nil

@@ -489,6 +489,9 @@ func (t *Task) loadResult(ctx context.Context) (func(into any) error, error) {
 			}
 			err = decodeContent(data, object.Type, into)
 		}
+		if err == nil && t.child != nil && t.child.call.Name != "" { // not inside a step
+			t.child.run.asFirstSeen(into)
+		}
 		if err == nil && status.hasFiles {
 			t.client.attachFiles(into)
 		}

@@ -64,6 +64,7 @@ type Message struct {
 	source messageSource
 	client *commands              // reads the content of a message by reference
 	load   func() ([]byte, error) // see loadOnUse
+	run    *taskRun               // see prepareInput
 	// isOverdue: the attempt has passed its time limit, so a lease for MsgID belongs to the next one. The lock of the keeper
 	// protects it.
 	isOverdue bool
@@ -95,13 +96,16 @@ func (m *Message) Text() string {
 }
 
 // Value returns what the sender has sent: text, a value from JSON, or bytes. Numbers are float64, or json.Number if they are
-// integers that a float64 cannot represent.
+// so large that a float64 would change their digits.
 func (m *Message) Value() any {
 	data, err := m.content()
 	if err != nil {
 		return nil
 	}
 	value := decodePayload(data, m.Headers)
+	if m.run != nil {
+		m.run.asFirstSeen(&value)
+	}
 	m.attachFiles(&value)
 	return value
 }
@@ -118,10 +122,14 @@ func (m *Message) Decode(into any) error {
 			return nil
 		}
 	}
-	if err = json.Unmarshal(data, into); err == nil {
-		m.attachFiles(into)
+	if err = unmarshal(data, into); err != nil {
+		return err
 	}
-	return err
+	if m.run != nil {
+		convertToFloats(into, func(json.Number) bool { return m.run.keepsFloats() })
+	}
+	m.attachFiles(into)
+	return nil
 }
 
 // Ack acknowledges this message now. It returns once the acknowledgement is durable.

@@ -43,6 +43,11 @@ func canBeName(text string) bool {
 	return text != "" && text[0] != '$' && !strings.Contains(text, "~") && !isCapability(text)
 }
 
+// isUsualAddress: such a text costs no request, unless the broker rejects it.
+func isUsualAddress(text string) bool {
+	return strings.TrimLeft(text, "abcdefghijklmnopqrstuvwxyz0123456789.@") == ""
+}
+
 // isUnknown reports whether the text can be a name, and the broker has not said what it means.
 func (n *names) isUnknown(text string) bool { return canBeName(text) && n.get(text) == "" }
 
@@ -52,11 +57,7 @@ func (c *commands) atAddress(
 	text string,
 	request func(address string) error,
 ) (err error) {
-	isUsual := strings.TrimLeft(
-		text,
-		"abcdefghijklmnopqrstuvwxyz0123456789.@",
-	) == "" // such an address costs no request
-	isNew := !isUsual && c.names.isUnknown(text)
+	isNew := !isUsualAddress(text) && c.names.isUnknown(text)
 	address := c.names.known(text)
 	if isNew {
 		if address, err = c.lookUp(ctx, text); err != nil {

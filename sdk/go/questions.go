@@ -70,7 +70,7 @@ func hasType(value any, name string) bool {
 	case float64:
 		return name == "number" || name == "integer" && value == math.Trunc(value)
 	case json.Number:
-		return name == "number" || name == "integer"
+		return name == "number" || name == "integer" && isInteger(value)
 	case string:
 		return name == "string"
 	case []any:

@@ -406,7 +406,7 @@ func causesOf(err error, failed []*durableCall) (causes []*runCall) {
 		own := orDefault(call.causedBy, call.err)
 		isCause := errors.Is(err, own) ||
 			strings.Contains(errorText(err), errorText(own)) // also after %v
-		if isCause || len(causes) > 0 && errors.Is(call.err, context.Canceled) {
+		if isCause || len(causes) > 0 && hasOwn(call.err, context.Canceled) {
 			causes = append(causes, &call.runCall)
 		}
 	}

@@ -333,34 +333,30 @@ func (t *RunningTask) callFunction(function WorkFunc) (result any, err error) {
 		if t.client.standIn != nil { // it must fail the test
 			return
 		}
-		if reason := recover(); reason != nil && t.seal != nil {
-			err = errPanic
-			t.client.logger.Error(
-				"mq9: the function has panicked",
-				"reason",
-				publicText(t, reason),
-				"stack",
-				places(),
-			)
-		} else if reason != nil {
-			err = &panicked{fmt.Sprintf("panic: %v", reason), places()}
-			t.client.logger.Error(
-				"mq9: the function has panicked",
-				"reason",
-				reason,
-				"stack",
-				string(debug.Stack()),
-			)
+		if reason := recover(); reason != nil {
+			err = t.errorOfPanic(reason)
 		}
 	}()
 	if t.ID == "" {
 		return function(t.functionContext(), t)
 	}
 	t.goroutine = currentGoroutine()
+	t.prepareInput()
 	if run := t.run.Load(); run != nil {
 		run.locked(func() { run.branches.all[t.goroutine] = run.branches.main })
 	}
 	return t.callLabeled(t.functionContext(), function)
+}
+
+// errorOfPanic logs a panic. The deferred function must call it, while the stack has its place.
+func (t *RunningTask) errorOfPanic(reason any) error {
+	const text = "mq9: the function has panicked"
+	if t.seal != nil {
+		t.client.logger.Error(text, "reason", publicText(t, reason), "stack", places())
+		return errPanic
+	}
+	t.client.logger.Error(text, "reason", reason, "stack", string(debug.Stack()))
+	return &panicked{fmt.Sprintf("panic: %v", reason), places()}
 }
 
 // finish: the function has ended with this error, or with nil. It returns the error of the attempt.

@@ -8,8 +8,8 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"maps"
 	"slices"
+	"sync/atomic"
 	"time"
 )
 
@@ -17,19 +17,6 @@ const (
 	simulationAddress = "simulation"
 	simulatedRunsMax  = 1000
 )
-
-// Script says what the world around a simulated function does.
-type Script struct {
-	// Answers: by the name of the question, or else by its text. Without an answer, the deadline of the question passes.
-	Answers map[string]any
-	// Subtasks: by address or by the description of a Capability, the result or a *TaskFailed.
-	Subtasks map[string]any
-	// Signals: by name, the values in their order. They have arrived before the task begins.
-	Signals map[string][]any
-	// CrashAfterEachStep: the worker crashes after each step, before its next new work. So the function repeats what it does
-	// outside its steps.
-	CrashAfterEachStep bool
-}
 
 // Outcome is what a simulated task has done. Values have the types of Message.Value.
 type Outcome struct {
@@ -49,6 +36,15 @@ type Outcome struct {
 	Warnings []string
 }
 
+// Decode stores Result in `into`, a pointer.
+func (o *Outcome) Decode(into any) error {
+	data, err := encodeJSON(o.Result, "result")
+	if err != nil {
+		return err
+	}
+	return decodeInto(data, into)
+}
+
 // SimulatedMessage is a message or a subtask of a simulated function.
 type SimulatedMessage struct {
 	Address string
@@ -65,28 +61,27 @@ func Simulate(
 	payload any,
 	script Script,
 ) (*Outcome, error) {
-	s := newSimulation(function, payload, script)
-	task := &standInTask{}
-	for _, name := range slices.Sorted(maps.Keys(script.Signals)) {
-		for _, value := range script.Signals[name] {
-			data, err := encodeJSON(value, "signal")
-			if err != nil {
-				return nil, err
-			}
-			task.signals = append(
-				task.signals,
-				taskSignal{
-					signalBody: signalBody{name, data},
-					Number:     int64(len(task.signals) + 1),
-					TimeMs:     s.broker.nowMs(),
-				},
-			)
-		}
+	return newSimulation(function, payload, script).run(ctx)
+}
+
+func (s *simulation) run(ctx context.Context) (*Outcome, error) {
+	signals, err := s.script.signalsFrom(s.broker.nowMs())
+	if err != nil {
+		return nil, err
 	}
+	task := &standInTask{signals: signals}
 	end, err := s.runTask(ctx, "task", task)
 	if err != nil {
 		return nil, err
 	}
+	if s.script.CancelAt != "" && s.phase != phaseCanceled {
+		return nil, fmt.Errorf(
+			"the task has not reached CancelAt %q: %s",
+			s.script.CancelAt,
+			orDefault(end.Reason, "it is "+end.State),
+		)
+	}
+	s.locked(func() { s.phase = phaseCleanup })
 	outcome, cleanup := &s.outcome, &standInTask{}
 	outcome.State, outcome.Reason, outcome.Result = end.State, end.Reason, simulatedValues(end.Result)[0]
 	outcome.Output = simulatedValues(s.broker.parts...)
@@ -121,6 +116,30 @@ type simulation struct {
 	client      *commands
 	outcome     Outcome
 	scriptError error // the function must not be able to hide it
+
+	answers, children scriptedValues
+	// lateAnswers has those of open questions, by key. A task asks again if another wait ends first.
+	lateAnswers map[string]dueAnswer
+	task        atomic.Pointer[RunningTask] // of the latest run
+	phase       simulationPhase
+
+	// The worker crashes once after crashNumber steps, or else after the last line. 0 means never.
+	crashNumber, stepCount int
+	crashPoint             string
+	lostResult             []byte // what the function has returned just before the crash
+}
+
+type simulationPhase int
+
+const (
+	phaseTask simulationPhase = iota
+	phaseCanceled
+	phaseCleanup
+)
+
+type dueAnswer struct {
+	value any
+	dueMs int64
 }
 
 // delivery is the message for the next run.
@@ -131,13 +150,15 @@ type delivery struct {
 
 func newSimulation(function WorkFunc, payload any, script Script) *simulation {
 	s := &simulation{function: function, payload: payload, script: script}
+	s.answers = scriptedValues{script.Answers, map[string]int{}}
+	s.children = scriptedValues{script.Subtasks, map[string]int{}}
+	s.lateAnswers = map[string]dueAnswer{}
 	s.broker = &standIn{
-		crashesAfterSteps: script.CrashAfterEachStep,
-		runChild:          s.runChild,
-		tasks:             map[string]*standInTask{},
-		children:          map[string]fields{},
-		childIDs:          map[[2]string]string{},
-		objectParts:       map[string][]byte{},
+		world:       s,
+		tasks:       map[string]*standInTask{},
+		children:    map[string]*standInChild{},
+		childIDs:    map[[2]string]string{},
+		objectParts: map[string][]byte{},
 	}
 	s.client = &commands{
 		standIn:    s.broker,
@@ -179,10 +200,12 @@ func (s *simulation) runTask(
 		switch end, err = s.broker.lastUpdate, orDefault(s.scriptError, err); {
 		case err != nil || hasEnded(end.State):
 			return end, err
+		case s.isCanceled(end):
+			return standInRequest{State: "canceled", Reason: "the test has canceled the task"}, nil
 		case end.State == "input-required":
-			next, err = s.answer(end)
+			next, err = s.answer(task, end)
 		case end.Wait != nil:
-			next, err = s.continuation(end.Wait)
+			next, err = s.continuation(task, end.Wait)
 		}
 		if next == nil {
 			return standInRequest{
@@ -208,6 +231,7 @@ func (s *simulation) runOnce(ctx context.Context, message *Message) error {
 		giveUpPlace: func() {},
 	}
 	task := newRunningTask(worker, message)
+	s.task.Store(task)
 	defer task.stop(nil)
 	defer context.AfterFunc(ctx, func() { task.stop(ctx.Err()) })()
 	if err := task.load(ctx); err != nil {
@@ -217,6 +241,9 @@ func (s *simulation) runOnce(ctx context.Context, message *Message) error {
 	task.output.flush(ctx)
 	if reason := task.openRun().pauseReason(); reason != nil {
 		return reason
+	}
+	if err == nil && !task.isSuspended() {
+		s.locked(func() { s.onReturned(result) })
 	}
 	if task.isSuspended() || broker.crashes() {
 		return ctx.Err()
@@ -228,83 +255,182 @@ func (s *simulation) runOnce(ctx context.Context, message *Message) error {
 		return task.fail(ctx, failed, "")
 	}
 	if release, isLater := releaseOptions(task, err); isLater {
-		s.advance(max(release.At.UnixMilli(), broker.nowMs()+release.Delay.Milliseconds()))
+		broker.advance(max(release.At.UnixMilli(), broker.nowMs()+release.Delay.Milliseconds()))
 		return nil
 	}
 	return err
 }
 
-// answer returns nil if the question has no answer and no default.
-func (s *simulation) answer(asked standInRequest) (*delivery, error) {
-	question, ask := simulatedValues(asked.Event)[0], asked.Ask
-	s.outcome.Questions = append(s.outcome.Questions, question)
-	key, _ := question.(string)
-	if saved := recordIn(asked.Snapshot); saved != nil && len(saved.Marks) > 0 {
-		name := saved.Marks[len(saved.Marks)-1].Name
-		if _, hasName := s.script.Answers[name]; hasName {
-			key = name
-		}
-	}
-	if answer, isScripted := s.script.Answers[key]; isScripted {
-		if value, err := valueWith(
-			answer,
-			"answer",
-		); err != nil ||
-			!(AskOptions{Choices: ask.Choices, Type: ask.Type}).accepts(value) {
-			return nil, fmt.Errorf(
-				"the answer in the script does not fit the question %s",
-				asked.Event,
-			)
-		}
-		return &delivery{value: answer}, nil
-	}
-	deadlineMs := s.broker.nowMs() + ask.TimeoutMs
-	if wait := asked.Wait; wait != nil && wait.UntilMs != 0 &&
-		(ask.TimeoutMs == 0 || wait.UntilMs < deadlineMs) {
-		return s.continuation(wait)
-	}
-	if ask.TimeoutMs == 0 {
-		return nil, fmt.Errorf("the script has no answer to %s", asked.Event)
-	}
-	if s.advance(deadlineMs); ask.Default == nil {
-		return nil, nil
-	}
-	return &delivery{simulatedValues(ask.Default)[0], "mq9-default"}, nil
+// locked is for the fields that the requests of a function reach.
+func (s *simulation) locked(function func()) {
+	s.broker.mu.Lock()
+	defer s.broker.mu.Unlock()
+	function()
 }
 
-func (s *simulation) continuation(wait *wireWait) (*delivery, error) {
-	if wait.UntilMs == 0 {
+func (s *simulation) onStored(added row) {
+	if slices.Contains([]string{kindStep, kindSleep, kindWait, kindSignal}, added.Kind) {
+		s.cancelsAt(added.Name)
+	}
+	if added.Kind != kindStep {
+		return
+	}
+	if s.script.CrashAfterEachStep {
+		s.broker.isCrashDue = true
+	}
+	if s.stepCount++; s.stepCount == s.crashNumber {
+		s.crash(fmt.Sprintf("step %d, %q", s.stepCount, added.Name))
+	}
+}
+
+// onReturned: the function has returned, and its result is not stored yet.
+func (s *simulation) onReturned(result any) {
+	if s.crashNumber == 0 || s.phase != phaseTask || s.broker.isCrashDue {
+		return
+	}
+	data, _ := inputJSON(result, "result") // the task gets the error
+	if s.crashPoint == "" {
+		s.lostResult = data
+		s.crash("the last line")
+	} else if s.lostResult != nil && !slices.Equal(s.lostResult, data) {
+		s.outcome.Warnings = append(
+			s.outcome.Warnings,
+			"a replay has returned another result than the first run",
+		)
+	}
+}
+
+func (s *simulation) crash(point string) { s.crashPoint, s.broker.isCrashDue = point, true }
+
+// cancelsAt cancels the task if the script has one of these names. Its run then ends as in a crash.
+func (s *simulation) cancelsAt(names ...string) bool {
+	if s.phase != phaseTask || s.script.CancelAt == "" ||
+		!slices.Contains(names, s.script.CancelAt) {
+		return false
+	}
+	s.phase, s.broker.isCrashDue = phaseCanceled, true
+	return true
+}
+
+// isCanceled reports whether the script has canceled the task in this run, or does at its question.
+func (s *simulation) isCanceled(end standInRequest) bool {
+	s.broker.mu.Lock()
+	defer s.broker.mu.Unlock()
+	if end.State == "input-required" && s.cancelsAt(namesOfQuestion(end)...) {
+		s.outcome.Questions = append(s.outcome.Questions, simulatedValues(end.Event)...)
+	}
+	return s.phase == phaseCanceled
+}
+
+// namesOfQuestion returns its name, which only the snapshot has, and its text.
+func namesOfQuestion(asked standInRequest) (names []string) {
+	if saved := recordIn(asked.Snapshot); saved != nil && len(saved.Marks) > 0 {
+		names = append(names, saved.Marks[len(saved.Marks)-1].Name)
+	}
+	text, _ := simulatedValues(asked.Event)[0].(string)
+	return append(names, text)
+}
+
+// answer returns nil if the question has no answer and no default.
+func (s *simulation) answer(task *standInTask, asked standInRequest) (*delivery, error) {
+	nowMs, deadlineMs := s.broker.nowMs(), neverMs
+	answer, err := s.scriptedAnswer(asked, nowMs)
+	if err != nil {
+		return nil, err
+	}
+	if asked.Ask.TimeoutMs != 0 {
+		deadlineMs = nowMs + asked.Ask.TimeoutMs
+	}
+	endMs := min(answer.dueMs, deadlineMs)
+	if endMs > nowMs && s.broker.wakeMs(task, asked.Wait) < endMs {
+		if answer.dueMs != neverMs {
+			s.lateAnswers[asked.QuestionKey] = answer
+		}
+		return s.continuation(task, asked.Wait)
+	}
+	if endMs == neverMs {
+		return nil, fmt.Errorf("the script has no answer to %s", asked.Event)
+	}
+	delete(s.lateAnswers, asked.QuestionKey)
+	s.locked(func() { s.broker.elapsedMs += max(0, endMs-nowMs) })
+	switch {
+	case answer.dueMs <= deadlineMs:
+		return &delivery{value: answer.value}, nil
+	case asked.Ask.Default == nil:
+		return nil, nil
+	}
+	return &delivery{simulatedValues(asked.Ask.Default)[0], "mq9-default"}, nil
+}
+
+func (s *simulation) scriptedAnswer(asked standInRequest, nowMs int64) (dueAnswer, error) {
+	if answer, isOpen := s.lateAnswers[asked.QuestionKey]; isOpen {
+		return answer, nil
+	}
+	question, keys := simulatedValues(asked.Event)[0], filter(namesOfQuestion(asked), s.answers.has)
+	s.outcome.Questions = append(s.outcome.Questions, question)
+	if len(keys) == 0 {
+		return dueAnswer{dueMs: neverMs}, nil
+	}
+	given, err := s.answers.next(keys[0], question)
+	if err != nil {
+		return dueAnswer{}, err
+	}
+	rules := AskOptions{Choices: simulatedValues(asked.Ask.Choices...), Type: asked.Ask.Type}
+	if value, err := valueWith(given.Value, "answer"); err != nil || !rules.accepts(value) {
+		return dueAnswer{}, fmt.Errorf(
+			"the answer in the script does not fit the question %s",
+			asked.Event,
+		)
+	}
+	return dueAnswer{given.Value, nowMs + given.Delay.Milliseconds()}, nil
+}
+
+func (s *simulation) continuation(task *standInTask, wait *wireWait) (*delivery, error) {
+	wakeMs := s.broker.wakeMs(task, wait)
+	if wakeMs == neverMs {
 		return nil, fmt.Errorf("the script has no further signal for %q", wait.Signals)
 	}
-	s.advance(wait.UntilMs)
+	s.broker.advance(wakeMs)
 	return &delivery{s.payload, continuedHeader}, nil
 }
 
-func (s *simulation) advance(untilMs int64) {
-	s.broker.mu.Lock()
-	defer s.broker.mu.Unlock()
-	s.broker.elapsedMs += max(0, untilMs-s.broker.nowMs())
+func (s *simulation) maySuspendFor(child string) bool {
+	return s.task.Load().openRun().waits.maySuspendFor(child)
 }
 
-func (s *simulation) runChild(item SendItem) fields {
-	s.outcome.Subtasks = append(s.outcome.Subtasks, simulatedMessage(item))
-	result, isScripted := s.script.Subtasks[item.recipient()]
-	if failed, isFailure := result.(*TaskFailed); isFailure {
-		return fields{
-			"ended":  true,
-			"state":  orDefault(failed.State, "failed"),
-			"reason": failed.Reason,
-		}
+func (s *simulation) runChild(item SendItem, name string) *standInChild {
+	sent := simulatedMessage(item)
+	s.outcome.Subtasks = append(s.outcome.Subtasks, sent)
+	if s.cancelsAt(sent.Address, name) {
+		return nil
 	}
-	data, err := encodeJSON(result, "the result of a subtask")
-	if !isScripted {
-		err = fmt.Errorf("the script has no subtask for %s", item.recipient())
-	}
+	child, err := s.scriptedChild(sent)
 	if err != nil {
 		s.scriptError = err
-		return fields{"ended": true, "state": "failed", "reason": err.Error()}
+		return &standInChild{end: fields{"state": "failed", "reason": err.Error()}}
 	}
-	return fields{"ended": true, "state": "completed", "result": data}
+	return child
+}
+
+func (s *simulation) scriptedChild(sent SimulatedMessage) (*standInChild, error) {
+	if !s.children.has(sent.Address) {
+		return nil, fmt.Errorf("the script has no subtask for %s", sent.Address)
+	}
+	given, err := s.children.next(sent.Address, sent.Value)
+	if err != nil {
+		return nil, err
+	}
+	child := &standInChild{}
+	if given.Delay > 0 {
+		child.endMs = s.broker.nowMs() + given.Delay.Milliseconds()
+	}
+	if failed, isFailure := given.Value.(*TaskFailed); isFailure {
+		child.end = fields{"state": orDefault(failed.State, "failed"), "reason": failed.Reason}
+		return child, nil
+	}
+	data, err := encodeJSON(given.Value, "the result of a subtask")
+	child.end = fields{"state": "completed", "result": data}
+	return child, err
 }
 
 func simulatedMessage(item SendItem) SimulatedMessage {

@@ -25,9 +25,10 @@ const (
 //	returns a result                    stores and returns it, as JSON makes it
 //	returns a *TaskFailed               stores and returns this error, also in later runs
 //	returns a *RetryLater or *RetryAt   returns this error
-//	returns another error               with Attempts: tries again after a pause, and at last returns a *TaskFailed.
+//	returns another error               with Attempts: tries again after a pause, and at last returns a *TaskFailed that wraps it.
 //	                                    Without: returns this error. If the caller handles it, a replay gets it too.
 //	                                    If it ends the attempt, the next one tries again
+//	panics                              with Attempts: as for an error. Without: the panic continues
 type StepFunc[T any] func(ctx context.Context, task *RunningTask) (T, error)
 
 // StepOptions are the options of StepWith and RunningTask.OnAbort.
@@ -82,6 +83,9 @@ func StepWith[T any](
 	var decoded T
 	switch err := value.decodeResult(&decoded); {
 	case err == nil:
+		if plan.call != nil && hasLargeNumber(value.Result) {
+			plan.call.run.asFirstSeen(&decoded)
+		}
 		return decoded, nil
 	case plan.call == nil:
 		task.client.logger.Warn(
@@ -154,12 +158,15 @@ func (p *stepPlan) delay(failures int) time.Duration {
 // finalFailure returns what the caller gets if the step has no further try, or nil.
 func (p *stepPlan) finalFailure(err error, number int) *TaskFailed {
 	if failed := (*TaskFailed)(nil); errors.As(err, &failed) {
-		return failed
+		if err == error(failed) {
+			return failed
+		}
+		return failed.withCause(err)
 	}
 	if p.Attempts == 0 || number < p.Attempts {
 		return nil
 	}
-	return taskFailed("the step %s has failed in try %d: %v", p.name, number, err)
+	return taskFailed("the step %s has failed in try %d: %v", p.name, number, err).withCause(err)
 }
 
 // stepScope is the try of a step in which code runs.
@@ -394,7 +401,7 @@ func (s *runningStep) callFunction(
 		limited, cancel = context.WithTimeout(limited, s.Timeout)
 		defer cancel()
 	}
-	withoutLabel(limited, func(ctx context.Context) { result, err = s.function(ctx, task) })
+	withoutLabel(limited, func(ctx context.Context) { result, err = s.callGuarded(ctx, task) })
 	if err != nil && limited.Err() != nil && ctx.Err() == nil {
 		err = fmt.Errorf("the step %s took longer than %g s: %w", s.name, s.Timeout.Seconds(), err)
 	}
@@ -402,6 +409,18 @@ func (s *runningStep) callFunction(
 		return rowValue{}, withCancellation(ctx, err)
 	}
 	return s.storedResult(result), nil
+}
+
+// callGuarded makes a panic a failed try, if the step counts its tries.
+func (s *runningStep) callGuarded(ctx context.Context, task *RunningTask) (_ any, err error) {
+	if s.Attempts > 0 {
+		defer func() {
+			if reason := recover(); reason != nil {
+				err = task.errorOfPanic(reason)
+			}
+		}()
+	}
+	return s.function(ctx, task)
 }
 
 // withCancellation adds the error of a canceled context to that of a step inside a form. The form

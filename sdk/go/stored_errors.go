@@ -289,6 +289,9 @@ func (e *replayedError) build(kind reflect.Type) reflect.Value {
 			) // a part that JSON cannot restore stays zero
 		}
 	}
+	if failed, isFailure := value.Interface().(*TaskFailed); isFailure && len(e.causes) > 0 {
+		return reflect.ValueOf(failed.withCause(e.causes[0]))
+	}
 	return value
 }
 

@@ -193,10 +193,7 @@ func (t *RunningTask) checkSubtask(s *submission) error {
 func (s *submission) describe(ctx context.Context) error {
 	run, client, payload := s.run, s.run.task.client, s.payload
 	if client.names.isUnknown(s.to) {
-		if err := run.task.repeat(
-			run.task.ctx,
-			func(*lease) error { _, err := client.lookUp(run.task.ctx, s.to); return err },
-		); err != nil {
+		if err := run.task.repeat(run.task.ctx, s.resolveName); err != nil {
 			return err
 		}
 	}
@@ -232,6 +229,22 @@ func (s *submission) describe(ctx context.Context) error {
 		return run.stopIfKeyIsMissing(s.findOrStart(run.task.ctx))
 	}
 	return nil
+}
+
+// resolveName returns ErrUnavailable while the broker cannot know a name in another cluster. A
+// message can leave with the name during an outage, but the address of a subtask must never change.
+func (s *submission) resolveName(*lease) error {
+	ctx, client := s.run.task.ctx, s.run.task.client
+	if clusterOf(s.to) != "" && !isUsualAddress(s.to) && client.standIn == nil {
+		body := fields{"name": s.to, "wait": true}
+		err := client.callOnce(ctx, 0, nil, body, &struct{}{}, "AGENT.RESOLVE")
+		if err != nil &&
+			!errors.Is(err, ErrRequest) { // otherwise the submission has the better error
+			return err
+		}
+	}
+	_, err := client.lookUp(ctx, s.to)
+	return err
 }
 
 // describeArguments takes the payload as it was before the upload of its files.

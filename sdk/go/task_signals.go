@@ -109,6 +109,7 @@ func (t *RunningTask) WaitFor(
 	if into != nil && decodeInto(wait.value, into) != nil {
 		return false, wait.doesNotFit(fmt.Errorf("the signal %s is no %T", name, into))
 	}
+	run.asFirstSeen(into)
 	return true, nil
 }
 

@@ -220,7 +220,7 @@ func (t *RunningTask) withinTimeouts(release AckOptions, err error) AckOptions {
 
 // expiry returns the error for a block whose timer has fired, or nil if its own outcome counts.
 func (t *timeout) expiry(ctx context.Context, failure error) (err error) {
-	isCancellation := errors.Is(failure, context.Canceled) || errors.Is(failure, ErrExpired)
+	isCancellation := hasOwn(failure, context.Canceled) || hasOwn(failure, ErrExpired)
 	isUnfinished := isCancellation || isRetryLater(failure)
 	isExpired := isUnfinished || failure == nil && t.gate.isInterrupted.Load()
 	ctx = Branch(context.WithoutCancel(ctx), t.ID+".end")

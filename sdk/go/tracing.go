@@ -81,7 +81,7 @@ func (s *activeSpan) end(err error) {
 		return
 	}
 	kind, description := fmt.Sprintf("%T", err), errorText(err)
-	if failure := (*Error)(nil); errors.As(err, &failure) {
+	if failure := (*Error)(nil); errors.As(err, &failure) && hasOwn(err, failure) {
 		kind, description = failure.Code, "" // its text can contain a private address
 	} else if errors.As(err, new(*TaskFailed)) {
 		kind = "TASK_FAILED"

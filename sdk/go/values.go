@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
-	"math/big"
 	"reflect"
 	"strings"
 	"sync"
@@ -179,8 +178,7 @@ func failingPart(value reflect.Value, path string, depth int) string {
 	return path
 }
 
-// decodeJSON decodes a value of any type. A number is a float64, or a json.Number if it is an integer that a float64 cannot
-// represent.
+// decodeJSON decodes a value of any type. A number is a float64, or a json.Number if a float64 would change it.
 func decodeJSON(data []byte) (any, error) {
 	var value any
 	if err := decodeExact(data, &value); err != nil {
@@ -205,17 +203,10 @@ func decodeExact(data []byte, into *any) error {
 func withFloats(value any) any {
 	switch value := value.(type) {
 	case json.Number:
-		number, err := value.Float64()
-		integer, isInteger := new(big.Int).SetString(value.String(), 10)
-		if err != nil {
+		if !fitsFloat(value) || changesAsFloat(value) {
 			return value
 		}
-		if !isInteger || len(value) < 16 {
-			return number
-		}
-		if rounded, _ := big.NewFloat(number).Int(nil); rounded.Cmp(integer) != 0 {
-			return value
-		}
+		number, _ := value.Float64() // it fits
 		return number
 	case map[string]any:
 		for key, item := range value {
@@ -231,6 +222,9 @@ func withFloats(value any) any {
 
 // decodeInto stores a JSON value in the variable of the program. null sets it to its zero value.
 func decodeInto(data json.RawMessage, into any) error {
+	if _, isChecked := into.(interface{ keepsNull() }); isChecked {
+		return json.Unmarshal(orNull(data), into)
+	}
 	target := reflect.ValueOf(into)
 	if nullable(data) == nil && target.Kind() == reflect.Pointer && !target.IsNil() {
 		target.Elem().SetZero()
@@ -247,7 +241,7 @@ func decodeInto(data json.RawMessage, into any) error {
 		*into = []byte(text)
 		return err
 	}
-	return json.Unmarshal(data, into)
+	return unmarshal(data, into)
 }
 
 // nullable returns nil for a JSON null, and for an absent value.

@@ -73,6 +73,18 @@ func (w *runWaits) canEnd() bool {
 	return w.onlyWaits()
 }
 
+// maySuspendFor reports whether the run can end while it waits for this subtask.
+func (w *runWaits) maySuspendFor(child string) bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for wait := range w.waits {
+		if wait.child == child {
+			return w.isDurable.Load()
+		}
+	}
+	return false
+}
+
 // questionAge returns for how long the work of other branches has kept a question in this run.
 func (w *runWaits) questionAge() (age time.Duration) {
 	if !w.hasAsked.Load() {

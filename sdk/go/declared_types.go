@@ -1,0 +1,191 @@
+package mq9
+
+// Compares JSON with the type that reads it, where encoding/json loses data or names no field.
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"reflect"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+)
+
+// The suffix of RFC 9557, as Java writes it: 2027-01-04T09:30:00+01:00[Europe/Berlin]
+var zoneSuffix = regexp.MustCompile(`\[[^\[\]]+\]$`)
+
+var (
+	fieldsByType  sync.Map
+	roundingTypes sync.Map // the log has a warning about each
+)
+
+// unmarshal decodes JSON into a variable of the program.
+func unmarshal(data []byte, into any) error {
+	kind := reflect.TypeOf(into)
+	err := unmarshalExact(data, into)
+	if errors.As(err, new(*time.ParseError)) {
+		if data, err = rewriteParts(data, kind, "value", withoutZone); err == nil {
+			err = unmarshalExact(data, into)
+		}
+	}
+	if err == nil && hasLargeNumber(data) {
+		warnIfRounded(data, kind)
+	}
+	return err
+}
+
+// warnIfRounded is no error, because a program can declare a float for an approximate amount.
+func warnIfRounded(data []byte, kind reflect.Type) {
+	if _, isKnown := roundingTypes.Load(kind); isKnown || !declaresFloat(kind, nil) {
+		return
+	}
+	if _, err := rewriteParts(data, kind, "value", refuseRounding); err != nil {
+		roundingTypes.Store(kind, true)
+		// Without the place, because the keys of a map can be sealed data.
+		slog.Warn(
+			"mq9: a float rounds a large number: declare an int64 or a json.Number",
+			"type",
+			kind,
+		)
+	}
+}
+
+// declaresFloat spares most types a second decoding.
+func declaresFloat(kind reflect.Type, parents []reflect.Type) bool {
+	if slices.Contains(parents, kind) {
+		return false
+	}
+	parents = append(parents, kind)
+	switch kind.Kind() {
+	case reflect.Pointer, reflect.Slice, reflect.Array, reflect.Map:
+		return declaresFloat(kind.Elem(), parents)
+	case reflect.Struct:
+		return slices.ContainsFunc(jsonFields(kind), func(field reflect.StructField) bool {
+			return declaresFloat(field.Type, parents)
+		})
+	}
+	return isFloat(kind)
+}
+
+func isFloat(kind reflect.Type) bool {
+	return kind.Kind() == reflect.Float32 || kind.Kind() == reflect.Float64
+}
+
+// partRule returns what replaces a part of a JSON value, or why its declared type cannot have it.
+type partRule func(value any, kind reflect.Type) (any, error)
+
+// withoutZone removes the name of a zone from a time. Its offset stays.
+func withoutZone(value any, kind reflect.Type) (any, error) {
+	text, isText := value.(string)
+	if !isText || kind != reflect.TypeFor[time.Time]() {
+		return value, nil
+	}
+	text = zoneSuffix.ReplaceAllString(text, "")
+	return text, new(time.Time).UnmarshalText([]byte(text))
+}
+
+func refuseRounding(value any, kind reflect.Type) (any, error) {
+	number, isNumber := value.(json.Number)
+	if isNumber && isFloat(kind) && !decodesItself(kind) && isRoundedIn(number, kind.Bits()) {
+		return nil, fmt.Errorf("a %s would round %s", kind, number)
+	}
+	return value, nil
+}
+
+// refuseLoss refuses what encoding/json rounds, cuts or fills up.
+func refuseLoss(value any, kind reflect.Type) (any, error) {
+	items, isList := value.([]any)
+	if isList && kind.Kind() == reflect.Array && !decodesItself(kind) && len(items) != kind.Len() {
+		return nil, fmt.Errorf("a %s cannot have %d items", kind, len(items))
+	}
+	return refuseRounding(value, kind)
+}
+
+// rewriteParts applies a rule to each part of JSON. An error begins with the place of its part.
+func rewriteParts(data []byte, kind reflect.Type, name string, rule partRule) ([]byte, error) {
+	var value any
+	if err := decodeExact(data, &value); err != nil {
+		return nil, err
+	}
+	value, err := rule.apply(value, kind, name)
+	if err != nil {
+		return nil, err
+	}
+	return json.Marshal(value)
+}
+
+func (rule partRule) apply(value any, kind reflect.Type, place string) (any, error) {
+	if kind == nil {
+		return value, nil
+	}
+	for kind.Kind() == reflect.Pointer {
+		kind = kind.Elem()
+	}
+	value, err := rule(value, kind)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", place, err)
+	}
+	switch parts := value.(type) {
+	case []any:
+		for index, item := range parts {
+			inner := fmt.Sprintf("%s[%d]", place, index)
+			if parts[index], err = rule.apply(item, typeOfPart(kind, ""), inner); err != nil {
+				return nil, err
+			}
+		}
+	case map[string]any:
+		for _, key := range slices.Sorted(maps.Keys(parts)) {
+			parts[key], err = rule.apply(parts[key], typeOfPart(kind, key), place+"."+key)
+			if err != nil {
+				return nil, err
+			}
+		}
+	}
+	return value, nil
+}
+
+// typeOfPart returns the type of an item or a field, or nil if none is declared.
+func typeOfPart(kind reflect.Type, key string) (found reflect.Type) {
+	if decodesItself(kind) {
+		return nil
+	}
+	switch kind.Kind() {
+	case reflect.Slice, reflect.Array, reflect.Map:
+		return kind.Elem()
+	case reflect.Struct:
+		for _, field := range jsonFields(kind) {
+			if field.Name == key {
+				return field.Type
+			}
+			if found == nil && strings.EqualFold(field.Name, key) {
+				found = field.Type
+			}
+		}
+	}
+	return found
+}
+
+// jsonFields returns the fields that encoding/json fills, each with its name in JSON.
+func jsonFields(kind reflect.Type) (all []reflect.StructField) {
+	if known, isKnown := fieldsByType.Load(kind); isKnown {
+		return known.([]reflect.StructField)
+	}
+	for _, field := range reflect.VisibleFields(kind) {
+		if tag := field.Tag.Get("json"); field.IsExported() && tag != "-" {
+			name, _, _ := strings.Cut(tag, ",")
+			field.Name = orDefault(name, field.Name)
+			all = append(all, field)
+		}
+	}
+	fieldsByType.Store(kind, all)
+	return all
+}
+
+func decodesItself(kind reflect.Type) bool {
+	return reflect.PointerTo(kind).Implements(reflect.TypeFor[json.Unmarshaler]())
+}

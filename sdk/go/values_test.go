@@ -1,0 +1,236 @@
+package mq9
+
+// Large numbers, declared types, and the errors of steps. These tests need no broker.
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"reflect"
+	"runtime"
+	"strings"
+	"testing"
+	"time"
+)
+
+const largeID = "1323460789004140544" // a float64 has it exactly, but prints ...500
+
+func mustSimulate(t *testing.T, function WorkFunc, payload any, script Script) *Outcome {
+	t.Helper()
+	outcome, err := Simulate(context.Background(), function, payload, script)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return outcome
+}
+
+func expectEqual(t *testing.T, got, expected any) {
+	t.Helper()
+	if !reflect.DeepEqual(got, expected) {
+		t.Errorf("got %#v, expected %#v", got, expected)
+	}
+}
+
+func constantStep[T any](value T) StepFunc[T] {
+	return func(context.Context, *RunningTask) (T, error) { return value, nil }
+}
+
+func TestNumbersKeepTheirDigits(t *testing.T) {
+	type Embedded struct{ Inner any }
+	for digits, expected := range map[string]any{
+		largeID:                json.Number(largeID),
+		"-9007199254740993":    json.Number("-9007199254740993"),
+		"98765432109876543.21": json.Number("98765432109876543.21"),
+		"1000000000000000000":  1e18,
+		"1234567890123456.50":  1234567890123456.5,
+		"0.10000000000000001":  0.1,
+	} {
+		var nested struct {
+			*Embedded
+			Rows  map[string][]struct{ ID any }
+			Small any
+		}
+		data := fmt.Appendf(
+			nil,
+			`{"t":"\"","inner":%s,"rows":{"a":[{"id":%[1]s}]},"small":1}`,
+			digits,
+		)
+		expectEqual(t, decodeInto(data, &nested), nil)
+		whole, _ := decodeJSON([]byte(digits))
+		got := []any{whole, nested.Inner, nested.Rows["a"][0].ID, nested.Small}
+		expectEqual(t, got, []any{expected, expected, expected, 1.0})
+	}
+}
+
+// Wherever the first large number appears, a new task keeps it in each replay.
+func TestLargeNumberInReplays(t *testing.T) {
+	record := map[string]any{"id": json.Number(largeID)}
+	script := Script{
+		Answers:            map[string]any{"id": record},
+		Subtasks:           map[string]any{"id": record},
+		Signals:            map[string][]any{"id": {record}},
+		CrashAfterEachStep: true,
+	}
+	for source, payload := range map[string]any{"input": record, "saved": record, "step": "", "signal": "", "answer": "", "subtask": ""} {
+		outcome := mustSimulate(t, func(ctx context.Context, task *RunningTask) (_ any, err error) {
+			var got map[string]any
+			switch source {
+			case "input", "saved":
+				err = task.Message.Decode(&got)
+			case "step":
+				got, err = Step(ctx, "id", constantStep(record))
+			case "signal":
+				_, err = task.WaitFor(ctx, "id", &got, WaitOptions{})
+			case "answer":
+				err = task.Ask(ctx, "id", &got)
+			case "subtask":
+				err = task.Call(ctx, "id", "", &got, SendOptions{})
+			}
+			if source == "saved" && task.Snapshot == nil {
+				err = task.Save(ctx, 1)
+			}
+			if err == nil {
+				_, err = StepWith(ctx, "use", constantStep(1), StepOptions{Input: got})
+			}
+			return got, err
+		}, payload, script)
+		expectEqual(
+			t,
+			[]any{source, outcome.Result, len(outcome.Warnings)},
+			[]any{source, record, 0},
+		)
+	}
+}
+
+type typedOrder struct {
+	ID    int64 `json:"id"`
+	Items []struct{ Euros float64 }
+	Size  [2]uint8
+	Due   time.Time
+	Note  string
+}
+
+func (o *typedOrder) Validate() error {
+	if o.ID == 0 {
+		return errors.New("id is missing")
+	}
+	return nil
+}
+
+func echoTyped[T any](_ context.Context, _ *RunningTask, input T) (T, error) { return input, nil }
+
+func TestInvalidValueFailsAtOnce(t *testing.T) {
+	call := func(ctx context.Context, _ *RunningTask) (any, error) {
+		return CallNamed[typedOrder](ctx, "order", "shop", "", SendOptions{})
+	}
+	for data, text := range map[string]string{
+		`{"id":"one"}`: "typedOrder.id",
+		`{"id":1.5}`:   "typedOrder.id",
+		`{"id":1,"items":[{"euros":` + largeID + `}]}`: "items[0].euros: a float64 would round",
+		`{"id":1,"size":[1,2,3]}`:                      "size: a [2]uint8 cannot have 3 items",
+		`{"id":1,"size":[1,256]}`:                      "Size",
+		`{"id":1,"due":"tomorrow"}`:                    "due: parsing time",
+		`{}`:                                           "id is missing",
+		`null`:                                         "it is null",
+		`"text"`:                                       "cannot unmarshal string",
+	} {
+		value := json.RawMessage(data)
+		for _, function := range []WorkFunc{Typed(echoTyped[typedOrder]), call} {
+			outcome := mustSimulate(
+				t,
+				function,
+				value,
+				Script{Subtasks: map[string]any{"shop": value}},
+			)
+			if outcome.State != "failed" || !strings.Contains(outcome.Reason, text) {
+				t.Errorf("%s: %+v", data, outcome)
+			}
+		}
+	}
+}
+
+func TestTypedInputs(t *testing.T) {
+	const due = "2027-01-04T09:30:00+01:00[Europe/Berlin]"
+	sent := map[string]any{"id": json.Number(largeID), "due": due, "note": due}
+	var order typedOrder
+	expectEqual(
+		t,
+		mustSimulate(t, Typed(echoTyped[*typedOrder]), sent, Script{}).Decode(&order),
+		nil,
+	)
+	expectEqual(
+		t,
+		[]any{fmt.Sprint(order.ID), order.Due.UTC().Hour(), order.Note},
+		[]any{largeID, 8, due},
+	)
+
+	for _, function := range []WorkFunc{Typed(echoTyped[string]), Typed(echoTyped[Priority]), Typed(echoTyped[any]), Typed(echoTyped[[]byte])} {
+		for _, text := range []string{"urgent", "5", ""} {
+			expectEqual(t, mustSimulate(t, function, text, Script{}).Result, text)
+		}
+	}
+	expectEqual(t, mustSimulate(t, Typed(echoTyped[int]), "5", Script{}).Result, 5.0)
+}
+
+func TestStricterInputPausesATaskThatHasActed(t *testing.T) {
+	release := Typed(func(ctx context.Context, task *RunningTask, _ int) (any, error) {
+		return nil, task.Sleep(ctx, "release", day)
+	})
+	_, err := Simulate(
+		context.Background(),
+		func(ctx context.Context, task *RunningTask) (any, error) {
+			defer func() { release = Typed(echoTyped[typedOrder]) }()
+			return release(ctx, task)
+		},
+		1,
+		Script{},
+	)
+	expectEqual(t, errors.As(err, new(*ReplayDifference)), true)
+}
+
+type cardError struct{ Code int }
+
+func (*cardError) Error() string { return "declined" }
+
+func TestStepWithAttemptsKeepsItsError(t *testing.T) {
+	errCard := errors.New("card")
+	cause := fmt.Errorf("%w: %w", errCard, &cardError{402})
+	for _, returned := range []error{cause, errors.Join(cause, &TaskFailed{"no", "failed"})} {
+		pay := func(ctx context.Context, _ int) (int, error) {
+			fail := func(context.Context, *RunningTask) (int, error) { return 0, returned }
+			return StepWith(ctx, "card", fail, StepOptions{Attempts: 1})
+		}
+		outcome := mustSimulate(t, func(ctx context.Context, task *RunningTask) (any, error) {
+			_, direct := pay(ctx, 0)
+			_, ofItem := Map(ctx, "cards", []int{1}, pay, MapOptions[int]{})
+			runtime.GC()
+			for _, err := range []error{direct, ofItem} {
+				var declined *cardError
+				_, isFailure := err.(*TaskFailed)
+				if !isFailure || !errors.Is(err, errCard) || !errors.As(err, &declined) ||
+					declined.Code != 402 {
+					return nil, fmt.Errorf("the cause is lost: %#v", err)
+				}
+			}
+			return nil, task.Sleep(ctx, "replay", day)
+		}, "", Script{})
+		expectEqual(t, outcome.Runs, 2)
+	}
+}
+
+func TestPanicIsAFailedTry(t *testing.T) {
+	for attempts, state := range map[int]string{2: "failed", 3: "completed"} {
+		tries := 0
+		flaky := func(context.Context, *RunningTask) (int, error) {
+			if tries++; tries < 3 {
+				panic("no map")
+			}
+			return tries, nil
+		}
+		outcome := mustSimulate(t, func(ctx context.Context, _ *RunningTask) (any, error) {
+			return StepWith(ctx, "flaky", flaky, StepOptions{Attempts: attempts})
+		}, "", Script{})
+		expectEqual(t, []any{outcome.State, tries}, []any{state, attempts})
+	}
+}
