@@ -285,4 +285,7 @@ assert.match(stderr, /MAILBOX_NOT_FOUND/);
 await import("./frames.js");
 await import("./step-results.js");
 await import("./simulation.js");
+await import("./scripts.js");
+await import("./values.js");
+await import("./schemas.js");
 console.log("done");

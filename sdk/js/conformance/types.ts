@@ -11,8 +11,10 @@ import {
   type RunningTask,
   type Task,
   type TaskGroup,
+  typed,
   type WorkFunction,
 } from "mq9";
+import { z } from "zod";
 
 interface Invoice {
   euros: number;
@@ -88,4 +90,25 @@ export async function connectionsAndErrors(failure: unknown) {
   await connect(undefined, { token: "a text" });
   await connect(undefined, { token: async () => "a text", onConnection: ({ state }) => state });
   if (failure instanceof RateLimited) check(hasType<number>()(failure.retryAfterMs));
+}
+
+export async function typesOfSchemas() {
+  const schema = z.string().transform(Number);
+  const options = { schema, timeoutMs: 1 };
+  check(
+    hasType<number>()(await task.result({ schema })),
+    hasType<number[]>()(await group.results({ schema })),
+    hasType<number>()(await running.call("billing", "order", { name: "bill", schema })),
+    hasType<number>()(await running.ask("How many?", { schema })),
+    hasType<number | null>()(await running.ask("How many?", { ...options, default: null })),
+    hasType<number>()(await running.waitFor("paid", { schema })),
+    hasType<number | undefined>()(await running.waitFor("paid", options)),
+    hasType<number>()(await running.waitFor("paid", { ...options, default: 0 })),
+  );
+  agent.work(typed({ input: schema }, (input) => check(hasType<number>()(input))));
+  agent.work(typed({ input: schema, result: schema }, async (input) => input.toFixed()));
+  const result = z.object({ state: z.enum(["paid", "open"]) });
+  agent.work(typed({ result }, async () => ({ state: "paid" })));
+  // @ts-expect-error: the result must be a text
+  agent.work(typed({ input: schema, result: schema }, (input) => input));
 }

@@ -9,7 +9,9 @@
 import { resultIn } from "./history.js";
 import { consentIn, onlyTests, usesAsText } from "./inspection/approvals.js";
 import { type AskOptions, fits } from "./questions.js";
+import { InvalidValue, type Schema, validated } from "./schemas.js";
 import type { Asked } from "./snapshots.js";
+import { parseJson, storedCopy } from "./values.js";
 import type { Fields } from "./wire.js";
 
 const TRUTHY_REFUSAL =
@@ -35,8 +37,8 @@ export class AnswerRules {
     // An earlier run has accepted it. No row depends on it, so if it cannot become a value of the
     // present type, a new answer is better than a pause.
     if (!isUnread && !isRepeated) return this.#withType(answer) !== undefined;
-    const { type, choices } = this.options;
-    if (type || choices) return fits(answer, this.options);
+    const { type, choices, schema } = this.options;
+    if (type || choices || schema) return fits(answer, this.options);
     return !answer || consentIn(answer) !== undefined || !this.#isOnlyTested;
   }
 
@@ -51,13 +53,14 @@ export class AnswerRules {
   }
 
   convert(value: Fields): Converted {
-    const answer = structuredClone(resultIn(value)); // the function may change it
+    const answer = resultIn(storedCopy(value, "answer") as Fields); // the function may change it
     const { type, choices } = this.options;
     if (type) {
       const typed = value.default ? answer : this.#withType(answer);
       if (typed !== undefined) return { answer: typed };
       return { problem: `the accepted answer does not have the type ${type}` };
     }
+    if (this.options.schema) return { answer };
     const consent = consentIn(answer);
     if (!answer || consent === undefined) return { answer };
     if (consent) return { answer: !choices && this.#isOnlyTested ? true : answer };
@@ -76,5 +79,24 @@ export class AnswerRules {
     const { type } = this.options;
     if (fits(answer, { type })) return answer;
     return type === "boolean" ? consentIn(answer) : undefined;
+  }
+}
+
+/** The output of a schema for an answer. A person types text, also for a number or a yes. */
+export async function validatedAnswer(
+  schema: Schema,
+  answer: unknown,
+): Promise<{ value: unknown } | InvalidValue> {
+  const asSent = await validated(schema, answer, "answer");
+  if (!(asSent instanceof InvalidValue) || typeof answer !== "string") return asSent;
+  const meant = meaningOf(answer);
+  return meant === undefined ? asSent : validated(schema, meant, "answer");
+}
+
+function meaningOf(text: string): unknown {
+  try {
+    return parseJson(text.trim());
+  } catch {
+    return consentIn(text);
   }
 }

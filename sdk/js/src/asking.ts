@@ -4,14 +4,16 @@
  * snapshots.ts says how the answer reaches the next run, and answers.ts whether it fits.
  */
 
-import { AnswerRules } from "./answers.js";
+import { AnswerRules, validatedAnswer } from "./answers.js";
 import { TaskFailed } from "./errors.js";
-import { checkName, inputJson } from "./history.js";
+import { checkName, inputJson, resultIn } from "./history.js";
+import { asFirstSeen } from "./older-numbers.js";
 import { type AskOptions, askFields } from "./questions.js";
 import { type Call, type CallFields, Mismatch, recordOf } from "./replay/calls.js";
 import { newRow } from "./replay/journal.js";
 import { lastRowOf } from "./replay/machine.js";
 import type { Run } from "./run.js";
+import { InvalidValue, type Schema } from "./schemas.js";
 import { newId } from "./sealing.js";
 import { type Asked, isSame, type Snapshot, unnamedQuestion } from "./snapshots.js";
 import { WaitTrace } from "./tracing/task-spans.js";
@@ -24,6 +26,7 @@ const REF_BYTES = 6; // JSON keeps such a number exactly in every language
 interface Asking {
   question: unknown;
   rules: AnswerRules;
+  schema?: Schema;
   fields?: Fields;
   signal?: AbortSignal;
   trace?: WaitTrace;
@@ -41,6 +44,7 @@ export async function ask(
   const question = jsonCopy(given, "question"); // as the next run finds it
   const fields = askFields(options, Boolean(run.link.seal));
   run.beginWait("ask");
+  const { schema } = options;
   const rules = new AnswerRules(question, options, () => String(run.link.work));
   const signal = run.signalFor(options.signal);
   const trace = WaitTrace.begin(run, "answer", options.name);
@@ -51,15 +55,19 @@ export async function ask(
       signal,
       look: async (call) =>
         run.snapshot.answerTo(recordOf(call).began) && run.link.current.createTimeMs,
-      execute: (call) => execute(run, call, { question, rules, fields, signal, trace }),
-      outcome: async (call) => ({ call, value: await run.value(lastRowOf(call)) }),
+      execute: (call) => execute(run, call, { question, rules, schema, fields, signal, trace }),
+      outcome: async (call) => {
+        const stored = await run.value(lastRowOf(call));
+        return { call, value: asFirstSeen(stored, () => run) as Fields };
+      },
     });
     if (rules.isAccepted(value, !recordOf(call).isByName)) {
       const converted = rules.convert(value);
       if ("problem" in converted)
         return run.pause(new Mismatch("type", call.record, call, converted.problem));
       if (converted.isGuessed) notifyOfRefusal(run, call);
-      return converted.answer;
+      if (!schema || value.default) return converted.answer;
+      return run.outputOrPause(call, validatedAnswer(schema, converted.answer));
     }
     described = repetitionOf(run, call);
   }
@@ -104,7 +112,9 @@ async function execute(run: Run, call: Call, asking: Asking): Promise<void> {
   const { snapshot } = run;
   const { began } = recordOf(call);
   for (let given = snapshot.takeAnswer(began); given; given = snapshot.takeAnswer(began)) {
-    if (asking.rules.judge(given)) {
+    let isFitting = asking.rules.judge(given);
+    if (isFitting && asking.schema) isFitting = await fitsSchema(run, asking.schema, given);
+    if (isFitting) {
       const { ref, value } = given.row;
       // A run without a journal takes the answer from the snapshot each time.
       const isFirstUse = given.isUnread;
@@ -125,6 +135,20 @@ async function execute(run: Run, call: Call, asking: Asking): Promise<void> {
   }
   await run.beginNewWork();
   return run.waits.wait({ question: newQuestion(run, call, asking) }, undefined, asking.signal);
+}
+
+async function fitsSchema(
+  run: Run,
+  schema: Schema,
+  { row: { value = {} } }: Asked,
+): Promise<boolean> {
+  if (value.default) return true;
+  const validation = await run.waits.work(() => validatedAnswer(schema, resultIn(value)));
+  if (!(validation instanceof InvalidValue)) return true;
+  run.onUnfitAnswer?.(validation);
+  const problem = run.link.seal ? "the answer does not fit its schema" : validation.text;
+  run.link.client.logger.warn(`the task ${run.link.current.task} asks again: ${problem}`);
+  return false;
 }
 
 /** The gate for a run without a journal: two unused answers mean that no answer will ever fit. */

@@ -32,7 +32,7 @@ export class Parcel {
       this.#places.push(file);
       return PLACE;
     };
-    this.value = isPlain ? value : new Json(encodeJson(value, name, writeFile));
+    this.value = isPlain ? value : new Json(encodeJson(value, name, { writeFile }));
   }
 
   get hasFiles(): boolean {

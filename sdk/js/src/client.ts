@@ -1,5 +1,7 @@
 /** The client: connects, closes, reads mailboxes, and adds the calls for tasks, schedules and webhooks to commands.ts. */
 
+/// <reference lib="esnext.disposable" preserve="true" />
+
 import { Agent, type AgentOptions } from "./agent.js";
 import { Parcel } from "./attachments.js";
 import { CommandClient, recommend } from "./commands.js";
@@ -11,6 +13,7 @@ import { DRAIN_TIMEOUT_MS } from "./defaults.js";
 import { currentEdition } from "./editions.js";
 import { withEnvironment } from "./environment.js";
 import { brokerTooOld, invalidRequest } from "./errors.js";
+import { type ExcludeOptions, setExclusion } from "./exclusion.js";
 import { variable } from "./files.js";
 import { Heartbeats } from "./heartbeats.js";
 import { LeaseKeeper } from "./leases.js";
@@ -258,6 +261,29 @@ export class Client extends CommandClient {
     );
     consumer.start();
     return consumer;
+  }
+
+  /**
+   * Take an agent out of routing and discovery, until `agentRestore`. Throws NotFound.
+   *
+   * Without a `successor`, its work goes only to agents with the same job. Messages to its address
+   * still arrive.
+   */
+  async agentExclude(name: string, { successor, ...options }: ExcludeOptions = {}): Promise<void> {
+    const exclusion = successor === undefined ? "excluded" : "replaced";
+    const { known } = await setExclusion(this, { name, exclusion, successor }, options);
+    if (successor && !known)
+      this.logger.warn(`no agent "${name}" is registered; only tasks that wait for it will move`);
+  }
+
+  /** Exclude an agent as `agentExclude` does, and fix its state at `revoked`. */
+  async agentRevoke(name: string, options: CallOptions = {}): Promise<void> {
+    await setExclusion(this, { name, exclusion: "revoked" }, options);
+  }
+
+  /** Undo `agentExclude` or `agentRevoke`. */
+  async agentRestore(name: string, options: CallOptions = {}): Promise<void> {
+    await setExclusion(this, { name, exclusion: "none" }, options);
   }
 
   /** Replay the open tasks of a mailbox with new code, for example in CI. No step runs, and nothing is stored. */

@@ -5,10 +5,10 @@
  * An error names the source of a credential and the cause, and never contains the credential.
  */
 
-import { type Authenticator, jwtAuthenticator, nkeyAuthenticator, nkeys } from "@nats-io/nats-core";
 import type { ConnectOptions } from "./connection.js";
 import { invalidRequest } from "./errors.js";
 import { decodeText, loadNode } from "./files.js";
+import type { Authenticator } from "./nkeys.js";
 import { describe } from "./reason.js";
 import type { GivenUrl } from "./servers.js";
 import { loadTls } from "./sockets.js";
@@ -155,14 +155,11 @@ async function authenticatorOf(credentials: string): Promise<Authenticator> {
   const text = isContent ? onlyAscii(credentials) : await readText(credentials, decodeAscii);
   const [, seed = ""] = /^[\t ]*(SU[A-Z2-7]{56})[\t ]*$/m.exec(text) ?? [];
   const [, jwt] = /^[\t ]*(eyJ[\w.=-]+)[\t ]*$/m.exec(text) ?? []; // `{"` in base64
-  const key = new TextEncoder().encode(seed);
-  try {
-    nkeys.fromSeed(key);
-  } catch {
-    const name = isContent ? "the text in `credentials`" : credentials;
-    throw invalidRequest(`${name} contains no seed of a NATS user, which begins with SU`);
-  }
-  return jwt ? jwtAuthenticator(jwt, key) : nkeyAuthenticator(key);
+  const { nkeyAuthenticator } = await import("./nkeys.js"); // few programs need its curve
+  const authenticator = nkeyAuthenticator(seed, jwt);
+  if (authenticator) return authenticator;
+  const name = isContent ? "the text in `credentials`" : credentials;
+  throw invalidRequest(`${name} contains no seed of a NATS user, which begins with SU`);
 }
 
 /** `clean` removes what editors and shells add to a secret. */

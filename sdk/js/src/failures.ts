@@ -47,6 +47,7 @@ export function isProgrammingError(failure: unknown): boolean {
     "RangeError",
     "AssertionError",
     "ZodError",
+    "InvalidValue",
   ].includes(failure.name);
 }
 

@@ -4,7 +4,8 @@ import { sha256 } from "@noble/hashes/sha2.js";
 import { bytesToHex, concatBytes } from "@noble/hashes/utils.js";
 import { invalidRequest } from "./errors.js";
 import { KEY_BYTES_MAX } from "./limits.js";
-import { bytesOf, encodeJson, jsonCopy, kindOf, parseJson } from "./values.js";
+import { LargeDecimal, wasFloat } from "./numbers.js";
+import { bytesOf, encodeJson, type JsonOptions, kindOf, parseJson, storedCopy } from "./values.js";
 import { base64, type Fields, fromBase64 } from "./wire.js";
 
 const encoder = new TextEncoder();
@@ -59,10 +60,15 @@ export function checkName(name: unknown, call: string): void {
 export function inputJson(value: unknown, name = "input"): string {
   const bytes = bytesOf(value);
   if (bytes) return `"${base64(bytes)}"`;
-  return sortedJson(parseJson(encodeJson(value, name, (file) => `"${kindOf(file)}"`)));
+  return sortedJson(
+    parseJson(encodeJson(value, name, { writeFile: (file) => `"${kindOf(file)}"` })),
+  );
 }
 
 function sortedJson(value: unknown): string {
+  if (value instanceof LargeDecimal) return value.toString();
+  // Recorded digests have the spelling of the float, which has an exponent from 10^21 on.
+  if (wasFloat(value)) return encodeJson(Number(value), "");
   if (Array.isArray(value)) return `[${value.map(sortedJson).join(",")}]`;
   if (typeof value !== "object" || value === null) return encodeJson(value, "");
   const keys = Object.keys(value).sort();
@@ -70,11 +76,11 @@ function sortedJson(value: unknown): string {
 }
 
 /** The value of a row with this result, as a later run reads it. `name` is what an error calls the result. */
-export function valueWith(result: unknown, name: string): Fields {
+export function valueWith(result: unknown, name: string, options?: JsonOptions): Fields {
   const isBytes = result instanceof Uint8Array || result instanceof ArrayBuffer;
   return isBytes
     ? { result: base64(new Uint8Array(result)), bytes: true }
-    : { result: jsonCopy(result, name) };
+    : { result: storedCopy(result, name, options) };
 }
 
 /** The inverse of `valueWith`. */

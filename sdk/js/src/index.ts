@@ -14,8 +14,10 @@ export type { ConnectOptions, Logger, TlsOptions } from "./connection.js";
 export type { ConsumeOptions, Consumer, WorkOptions } from "./consumer.js";
 export { Attachment, FileResult, type FileSource } from "./content.js";
 export { currentTask } from "./context.js";
+export { type CrashReport, type CrashScript, type Repeat, simulateCrashes } from "./crashes.js";
 export type { TokenFunction } from "./credentials.js";
 export * from "./errors.js";
+export type { ExcludeOptions } from "./exclusion.js";
 export type { ApproveOptions } from "./forms/approval.js";
 export type { FanOutOptions, ItemFunction } from "./forms/fan-out-plan.js";
 export type { RunningForm } from "./forms/scopes.js";
@@ -39,6 +41,7 @@ export {
   type Priority,
   type Receipt,
 } from "./message.js";
+export { LargeDecimal } from "./numbers.js";
 export type { AskOptions, Question } from "./questions.js";
 export type { ReceiveOptions } from "./receive.js";
 export type {
@@ -55,7 +58,9 @@ export type { CallOptions } from "./retry.js";
 export type { Routing, RoutingCandidate } from "./routing.js";
 export type { RunningTask } from "./running-task.js";
 export type { Schedule, ScheduleOptions } from "./schedules.js";
-export { type Outcome, type Script, simulate } from "./simulation.js";
+export { InvalidValue, type Schema, type SchemaIssue, typed, type WithSchema } from "./schemas.js";
+export { After, InOrder, type Script } from "./script.js";
+export { type Outcome, simulate } from "./simulation.js";
 export type { RunningStep, StepFunction, StepOptions, StepResult } from "./steps.js";
 export type { SubtaskOptions } from "./subtasks.js";
 export type { WatchOptions } from "./tail.js";

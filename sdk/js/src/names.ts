@@ -30,6 +30,11 @@ export class Names {
     return !NO_NAME.test(text) && (this.lookups.has(text) || !this.#addresses.has(text));
   }
 
+  /** Whether the text is a name in another cluster, whose address the client does not know. */
+  needsPeer(text: string): boolean {
+    return text.includes("@") && !USUAL_ADDRESS.test(text) && this.isUnknown(text);
+  }
+
   /** Make a request with the address. If it finds no mailbox and the text leads to another one, repeat it once. */
   async use<T>(
     text: string,

@@ -12,6 +12,7 @@ import { isError, payloadTooLarge, StorageError } from "./errors.js";
 import { publicAddress } from "./mailbox.js";
 import type { Message } from "./message.js";
 import type { Names } from "./names.js";
+import { LargeDecimal } from "./numbers.js";
 import type { CallOptions } from "./retry.js";
 import {
   base64,
@@ -222,6 +223,7 @@ export class Objects {
   withFiles(value: unknown): unknown {
     if (Array.isArray(value)) return value.map((item) => this.withFiles(item));
     if (typeof value !== "object" || value === null || value instanceof Uint8Array) return value;
+    if (value instanceof LargeDecimal) return value;
     const reference = fileIn(value);
     if (reference) return Attachment.received(this.content(reference), reference);
     return Object.fromEntries(

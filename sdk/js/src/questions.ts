@@ -1,6 +1,8 @@
 /** What a question permits as its answer, and how a caller sees it. No IO. */
 
 import { invalidRequest } from "./errors.js";
+import { LargeDecimal } from "./numbers.js";
+import { checkSchema, type Schema } from "./schemas.js";
 import { wholeMs } from "./times.js";
 import { isEqual, jsonCopy, kindOf } from "./values.js";
 import type { Fields } from "./wire.js";
@@ -8,7 +10,8 @@ import type { Fields } from "./wire.js";
 const TYPES = {
   boolean: (value: unknown) => typeof value === "boolean",
   integer: (value: unknown) => Number.isInteger(value) || typeof value === "bigint",
-  number: (value: unknown) => typeof value === "number" || typeof value === "bigint",
+  number: (value: unknown) =>
+    typeof value === "number" || typeof value === "bigint" || value instanceof LargeDecimal,
   string: (value: unknown) => typeof value === "string",
   object: (value: unknown) => kindOf(value) === "Object",
   array: (value: unknown) => Array.isArray(value),
@@ -23,6 +26,8 @@ export interface AskOptions {
   choices?: readonly unknown[];
   /** `any` accepts each value, and returns even a refusal such as "no" as it is. */
   type?: keyof typeof TYPES;
+  /** Checks and converts the answer. One that does not fit reopens the question. */
+  schema?: Schema;
   /** After this time, the answer is `default`. Without a default, the task fails. */
   timeoutMs?: number;
   default?: unknown;
@@ -46,10 +51,11 @@ export interface Question {
 
 /** The field `ask` of a TASK.UPDATE. Of a sealed task, the broker gets only the deadline. Throws INVALID_REQUEST. */
 export function askFields(
-  { choices, type, timeoutMs, default: preset }: AskOptions,
+  { choices, type, schema, timeoutMs, default: preset }: AskOptions,
   isSealed: boolean,
 ): Fields | undefined {
   checkType(type);
+  checkSchema(schema);
   if (choices !== undefined && !(Array.isArray(choices) && choices.length))
     throw invalidRequest("`choices` must be an array with values");
   if (preset !== undefined && timeoutMs === undefined)

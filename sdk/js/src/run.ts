@@ -23,6 +23,7 @@ import { type Identity, Journal, newRow, type Row } from "./replay/journal.js";
 import { Replay, type ReplayOptions } from "./replay/machine.js";
 import { type Notice, UsedKeys } from "./replay/notices.js";
 import type { Source } from "./run-output.js";
+import { InvalidValue } from "./schemas.js";
 import type { Send } from "./sends.js";
 import type { Snapshot } from "./snapshots.js";
 import type { RowExtras, StepStore } from "./step-store.js";
@@ -97,6 +98,8 @@ export class Run {
   readonly hasOlderSteps: boolean;
   /** The calls before the function has read its snapshot, which each run makes. */
   readonly prologue: Call[] = [];
+  /** Set by a simulation, whose script would give the same answer for ever. */
+  onUnfitAnswer?: (problem: InvalidValue) => void;
   readonly snapshot: Snapshot;
   readonly waits: Waits;
   readonly branches: Branches;
@@ -265,6 +268,18 @@ export class Run {
     throw new Suspended();
   }
 
+  /** The output of a schema for a recorded value. If it has none, a release has changed the schema. */
+  async outputOrPause(
+    call: Call,
+    validating: Promise<{ value: unknown } | InvalidValue>,
+  ): Promise<unknown> {
+    const validation = await this.waits.work(() => validating);
+    if (!(validation instanceof InvalidValue)) return validation.value;
+    return this.pause(
+      new Mismatch("type", call.record, call, this.link.seal ? "" : validation.text),
+    );
+  }
+
   /**
    * Throw the error of a signal or a subtask. A missing key ends the run as a pause does, because
    * the function could take that error for the outcome of the call.
@@ -422,6 +437,7 @@ export class Run {
     this.replay.takeEvents(); // of a run that is not durable
     this.#unstored = [];
     this.replay.saved();
+    if (!this.isDurable) this.replay.repeatPatches(); // no row has them yet
     this.#usedKeys = new UsedKeys();
     this.replay.matcher.index.hasReadSnapshot = this.snapshot.isRead;
     this.dispatcher.forgetErrors();

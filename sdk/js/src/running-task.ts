@@ -43,6 +43,7 @@ import { type Label, withLabel } from "./labels.js";
 import { type Lease, nowS } from "./leases.js";
 import { PartSender } from "./live-output.js";
 import type { Address, Capability, Message, Payload } from "./message.js";
+import { asFirstSeen, markNumbers } from "./older-numbers.js";
 import type { AskOptions } from "./questions.js";
 import { endReadOnlyRun, openReadOnlyRun } from "./read-only-run.js";
 import { describe, shortReason } from "./reason.js";
@@ -53,6 +54,7 @@ import { Closed } from "./retry.js";
 import { Run } from "./run.js";
 import { earlyFailure, onReturned, onThrown } from "./run-end.js";
 import { RunOutput, Source } from "./run-output.js";
+import { checkSchema, InvalidValue, type WithSchema } from "./schemas.js";
 import { newSend, type Send, type SendItems, SentRows, sendItems } from "./sends.js";
 import { sleep } from "./sleeps.js";
 import { isSame, loadSnapshot, Snapshot } from "./snapshots.js";
@@ -73,7 +75,7 @@ import { Signals, type WaitForOptions } from "./task-signals.js";
 import type { Parent } from "./tracing/trace-context.js";
 import { freeFields, rowsToFree } from "./trimming.js";
 import { modelCall, type Tokens } from "./usage.js";
-import { encodeJson, jsonCopy, type Untyped } from "./values.js";
+import { encodeJson, jsonCopy, storedCopy, type Untyped } from "./values.js";
 import { Suspended, type Wait, Waits, waitFields } from "./waits.js";
 import { type Fields, header, type SendOptions } from "./wire.js";
 import type { WorkFunction } from "./workers.js";
@@ -190,7 +192,16 @@ export class RunningTask {
   }
 
   /** The value of the next signal with this name, from `Task.signal`. The task waits for it without a worker. */
-  waitFor<T = Untyped>(name: string, options: WaitForOptions = {}): Promise<T> {
+  waitFor<T>(
+    name: string,
+    options: WaitForOptions & WithSchema<T> & { timeoutMs?: undefined },
+  ): Promise<T>;
+  waitFor<T, Default = undefined>(
+    name: string,
+    options: Omit<WaitForOptions, "default"> & WithSchema<T> & { default?: Default },
+  ): Promise<T | NoInfer<Default>>;
+  waitFor<T = Untyped>(name: string, options?: WaitForOptions): Promise<T>;
+  waitFor<T>(name: string, options: WaitForOptions = {}): Promise<T> {
     return this.#call("waitFor", (run) => {
       this.#signals ??= new Signals(run);
       return this.#signals.waitFor(name, options) as Promise<T>;
@@ -203,6 +214,10 @@ export class RunningTask {
    * The run ends here. When the answer has arrived, the function starts again, and this call returns the answer. Without a `name`,
    * the question must be the same in each run. A function without steps and names ends with an error, which it must not catch.
    */
+  ask<Answer, Default = never>(
+    question: unknown,
+    options: Omit<AskOptions, "default"> & WithSchema<Answer> & { default?: Default },
+  ): Promise<Answer | NoInfer<Default>>;
   ask<Answer = Untyped>(question: unknown, options?: AskOptions): Promise<NoInfer<Answer>>;
   ask(question: unknown, options?: AskOptions): Promise<Untyped>;
   ask(question: unknown, options: AskOptions = {}): Promise<unknown> {
@@ -349,6 +364,11 @@ export class RunningTask {
    *
    * With a `name`, or after a step, the task waits without a worker.
    */
+  call<Result>(
+    mailAddress: Address | Capability,
+    payload: Payload,
+    options: SubtaskOptions & WithSchema<Result>,
+  ): Promise<Result>;
   call<Result = Untyped>(
     mailAddress: Address | Capability,
     payload: Payload,
@@ -362,11 +382,20 @@ export class RunningTask {
   call(
     mailAddress: Address | Capability,
     payload: Payload,
-    options: SubtaskOptions = {},
+    { schema, ...options }: SubtaskOptions & Partial<WithSchema> = {},
   ): Promise<unknown> {
     const run = this.#openRun();
+    try {
+      checkSchema(schema); // before the subtask acts
+    } catch (failure) {
+      return run.forFunction(Promise.reject(this.#link.noted(failure)));
+    }
     const result = this.submit(mailAddress, payload, options).then((child) =>
-      this.#children(run).result(mailAddress, (signal) => child.result({ signal }), options.signal),
+      this.#children(run).result(
+        mailAddress,
+        (signal) => child.result({ signal, ...(schema && { schema }) }),
+        options.signal,
+      ),
     );
     return run.forFunction(result);
   }
@@ -434,9 +463,10 @@ export class RunningTask {
     return this.#call("save", async (run) => {
       if (run.form?.signal)
         throw invalidRequest("`save` cannot be inside a fan-out or a timeout: call it after them");
-      const copy = jsonCopy(snapshot, "snapshot");
+      const copy = storedCopy(snapshot, "snapshot");
       this.#snapshot = snapshot;
       if (!this.id) return;
+      markNumbers(copy, run);
       const sends = this.#takeSends();
       if (!run.step) run.branches.forget();
       if (run.isReadOnly || (!run.step && run.replay.isBehind())) {
@@ -639,6 +669,7 @@ export class RunningTask {
     return (
       hasCode(failure, "TASK_FAILED") ||
       hasCode(failure, "POLICY_VIOLATION") ||
+      failure instanceof InvalidValue ||
       this.#link.isInvalidCall(failure)
     );
   }
@@ -671,7 +702,7 @@ export class RunningTask {
 
   /** Run the function, or the clean-up of its task. Returns early if a durable run ends. @internal */
   async execute(program: WorkFunction, input: unknown): Promise<unknown> {
-    const work = () => program(input, this);
+    const work = () => this.#start(program, input);
     this.#link.work = program;
     let result: unknown;
     try {
@@ -689,6 +720,16 @@ export class RunningTask {
     }
     if (this.#run?.mismatch) await this.#pause(this.#run, this.#run.mismatch);
     return result;
+  }
+
+  /** Call the function, with the numbers that earlier runs have seen. */
+  #start(program: WorkFunction, input: unknown): unknown {
+    if (!this.id) return program(input, this);
+    const run = this.#run;
+    const openRun = () => this.#openRun();
+    this.#snapshot = asFirstSeen(this.#snapshot, openRun);
+    (run?.snapshot ?? this.#stored).value = this.#snapshot;
+    return program(run?.store.hasCorrectedInput ? input : asFirstSeen(input, openRun), this);
   }
 
   async #pause(run: Run, mismatch: Mismatch): Promise<void> {
@@ -751,7 +792,7 @@ export class RunningTask {
     const input = await this.message.loadValue({});
     const run = await this.#readOnlyRun(this.#cleanupOf ?? link.name);
     try {
-      await this.#untilSuspended(() => program(input, this), run);
+      await this.#untilSuspended(() => this.#start(program, input), run);
       onReturned(run);
     } catch (failure) {
       run.mismatch ??= earlyFailure(run, failure);
@@ -970,7 +1011,7 @@ export class RunningTask {
     }
     // The next run repeats what a durable one has done to the saved object. Other runs store their changes with a question.
     const isAsSaved = run.isDurable && this.#snapshot === stored.value;
-    const value = isAsSaved ? stored.copy : jsonCopy(this.#snapshot, "snapshot");
+    const value = isAsSaved ? stored.copy : storedCopy(this.#snapshot, "snapshot");
     if (asked) {
       Object.assign(fields, {
         state: "input-required",

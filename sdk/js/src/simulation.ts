@@ -3,41 +3,32 @@
 import { CLEANUP_OF } from "./cleanup.js";
 import { type RetryLater, TaskFailed } from "./errors.js";
 import { asTaskFailed, deciding, hasCode } from "./failures.js";
-import { resultIn } from "./history.js";
+import { inputJson, resultIn } from "./history.js";
 import type { Lease } from "./leases.js";
 import type { Payload } from "./message.js";
 import { fits } from "./questions.js";
 import { Event } from "./retry.js";
 import { CAPABILITY } from "./routing.js";
 import { RunningTask } from "./running-task.js";
+import { resolved, type Script, ScriptedValues, signalsOf } from "./script.js";
 import { CONTINUED, RECORD } from "./snapshots.js";
 import { StandIn, type StoredTask } from "./stand-in.js";
 import type { StepFunction } from "./steps.js";
-import { decodePayload, jsonCopy } from "./values.js";
-import { pause } from "./waits.js";
+import { decodePayload, jsonCopy, printedJson } from "./values.js";
+import { pause, Suspended } from "./waits.js";
 import { base64, encodeMessage, type Fields, fromBase64, messageFrom } from "./wire.js";
 import type { WorkFunction } from "./workers.js";
 
 const ADDRESS = "simulation";
 const RUNS_MAX = 1000;
+const CANCELABLE_KINDS = ["step", "sleep", "wait", "signal"]; // the rows at which `cancelAt` applies
+const CANCELED = { state: "canceled", reason: "the test has canceled the task" };
 const LEASE = {
   mailAddress: ADDRESS,
   groupName: "default",
   fence: "simulated",
   lengthMs: 30_000,
 } as Lease;
-
-/** What the world around a function does. */
-export interface Script {
-  /** By the name of the question, or else by its text: the answer, or a function of the question. Without one, the deadline passes. */
-  answers?: Record<string, unknown>;
-  /** By address, or by the description of a Capability: the result, or a function of the payload, which can throw TaskFailed. */
-  subtasks?: Record<string, unknown>;
-  /** Names with their values. They have arrived before the task begins. */
-  signals?: Record<string, unknown> | [name: string, value: unknown][];
-  /** The worker crashes after each step, before its next new work. So the function repeats what it does outside its steps. */
-  crashAfterEachStep?: boolean;
-}
 
 /** What a simulated task has done. */
 export interface Outcome {
@@ -55,6 +46,8 @@ export interface Outcome {
   runs: number;
   /** How long the task has waited. This time passes at once. */
   elapsedMs: number;
+  /** Where a replay has differed from the first run, or can differ. */
+  warnings: string[];
 }
 
 /**
@@ -76,31 +69,60 @@ interface Delivery {
   headers: Record<string, string>;
 }
 
-class Simulation {
+/** A replay does not match its journal. @internal */
+export class Paused extends Error {}
+
+/** One task from its start to its end. @internal */
+export class Simulation {
+  /** Where the crash with the given number has happened. */
+  crashPoint = "";
   readonly #broker: StandIn;
+  readonly #answers: ScriptedValues;
+  readonly #children: ScriptedValues;
   readonly #questions: unknown[] = [];
   readonly #subtasks: Outcome["subtasks"] = [];
+  /** The answers to open questions, by `question_key`. A task asks again if another wait ends first. */
+  readonly #lateAnswers = new Map<string, { dueMs: number; value: unknown }>();
+  #task?: SimulatedTask;
   #runs = 0;
+  #stepCount = 0;
   #scriptError?: unknown;
+  #phase: "task" | "canceled" | "cleanup" = "task";
+  /** What the function has returned just before a crash. */
+  #lostResult?: string;
+  readonly #warnings: string[] = [];
 
+  /** The worker crashes once after `crashNumber` steps, or else after the last line. 0: never. */
   constructor(
     private readonly work: WorkFunction,
     private readonly payload: Payload,
     private readonly script: Script,
+    private readonly crashNumber = 0,
   ) {
-    this.#broker = new StandIn(script.crashAfterEachStep ?? false, (item) => this.#runChild(item));
+    this.#answers = new ScriptedValues(script.answers);
+    this.#children = new ScriptedValues(script.subtasks);
+    this.#broker = new StandIn({
+      runChild: (item, name) => this.#runChild(item, name),
+      onStored: (row) => this.#onStored(row),
+      maySuspendFor: (child) => Boolean(this.#task?.run.waits.maySuspendFor(child)),
+    });
   }
 
   async run(): Promise<Outcome> {
     const broker = this.#broker;
-    const { signals: given = [] } = this.script;
-    const signals = (Array.isArray(given) ? given : Object.entries(given)).map(
-      ([name, value], index) => {
-        return { number: index + 1, name, value, time_ms: broker.nowMs };
-      },
-    );
+    const startMs = broker.nowMs;
+    const signals = signalsOf(this.script).map(({ name, value, delayMs }, index) => {
+      const sent = jsonCopy(value, "signal");
+      return { number: index + 1, name, value: sent, time_ms: startMs + Math.ceil(delayMs) };
+    });
     const task: StoredTask = { rows: [], signals };
     const { state, result = null, reason = "" } = await this.#runTask("task", task, {});
+    const { cancelAt } = this.script;
+    if (cancelAt !== undefined && this.#phase !== "canceled")
+      throw new Error(
+        `the task is ${state}, and has not reached cancelAt: "${cancelAt}". ${reason}`.trim(),
+      );
+    this.#phase = "cleanup";
     const output = broker.parts;
     if (state !== "completed" && task.rows.some(({ kind }) => kind === "cleanup")) {
       await this.#runTask("cleanup", { rows: [], signals: [] }, { [CLEANUP_OF]: "task" });
@@ -123,6 +145,7 @@ class Simulation {
       progress: broker.events,
       runs: this.#runs,
       elapsedMs: broker.elapsedMs,
+      warnings: this.#warnings,
     };
   }
 
@@ -145,18 +168,21 @@ class Simulation {
       });
       if (this.#scriptError) throw this.#scriptError;
       const { state, wait, pause } = broker.lastUpdate;
+      if (state === "input-required" && this.#cancelsAt(...namesOfQuestion(broker.lastUpdate)))
+        this.#questions.push(broker.lastUpdate.event);
+      if (this.#phase === "canceled") return CANCELED;
       if (pause)
-        throw new Error(
+        throw new Paused(
           `the task is paused: ${pause.reason}; expected ${pause.expected}, and got ${pause.actual}`,
         );
       if (state === "input-required") {
-        const answer = await this.#answer(broker.lastUpdate);
+        const answer = await this.#answer(task, broker.lastUpdate);
         if (!answer) return { state: "failed", reason: "nobody has answered before the deadline" };
         delivery = answer;
       } else if (state) {
         return broker.lastUpdate;
       } else if (wait) {
-        delivery = this.#continuation(wait);
+        delivery = this.#continuation(task, wait);
       }
     }
     throw new Error(`the task has not ended after ${RUNS_MAX} runs`);
@@ -173,8 +199,12 @@ class Simulation {
     });
     this.#runs += 1;
     const task = new SimulatedTask(broker, item);
+    this.#task = task;
     try {
       await task.load();
+      task.run.onUnfitAnswer = (problem) => {
+        this.#scriptError ??= problem;
+      };
       const running = task.execute(this.work, task.message.value);
       const result = await Promise.race([
         running,
@@ -182,9 +212,11 @@ class Simulation {
       ]);
       await task.end();
       await task.flushOutput();
+      if (!task.isSuspended && !broker.isCrashDue) this.#onReturned(result);
       if (!task.isSuspended && !broker.isCrashDue) await task.complete(result);
     } catch (thrown) {
       await task.end();
+      if (this.#phase === "canceled") return;
       const failure = deciding(thrown, (each) => task.isFinal(each));
       if (hasCode<RetryLater>(failure, "RETRY_LATER"))
         broker.elapsedMs += task.withinTimeouts(failure, thrown).delayMs;
@@ -193,58 +225,111 @@ class Simulation {
     }
   }
 
-  /** Undefined if the question has no answer and no default. */
-  async #answer({
-    event: question,
-    ask = {},
-    wait,
-    snapshot,
-  }: Fields): Promise<Delivery | undefined> {
-    const { answers = {} } = this.script;
-    const key = [snapshot[RECORD].marks?.at(-1).name, question].find((each) =>
-      Object.hasOwn(answers, each),
-    );
-    this.#questions.push(question);
-    if (key !== undefined) {
-      const value = await scripted(answers[key], question);
-      if (!fits(value, ask))
-        throw new Error(
-          `the answer in the script does not fit the question ${JSON.stringify(question)}`,
-        );
-      return { value, headers: {} };
+  #onStored({ kind, name, error }: Fields): void {
+    if (kind === "warning") this.#warnings.push(error);
+    if (CANCELABLE_KINDS.includes(kind)) this.#cancelsAt(name);
+    if (kind !== "step") return;
+    this.#stepCount += 1;
+    if (this.script.crashAfterEachStep) this.#broker.isCrashDue = true;
+    if (this.#stepCount === this.crashNumber) this.#crash(`step ${this.#stepCount}, "${name}"`);
+  }
+
+  /** The function has returned, and its result is not stored yet. */
+  #onReturned(result: unknown): void {
+    if (!this.crashNumber || this.#phase !== "task") return;
+    const json = inputJson(result ?? null, "result");
+    if (!this.crashPoint) {
+      this.#lostResult = json;
+      this.#crash("the last line");
+    } else if (this.#lostResult && this.#lostResult !== json) {
+      this.#warnings.push("a replay has returned another result than the first run");
     }
-    const deadlineMs = this.#broker.nowMs + (ask.timeout_ms ?? Number.POSITIVE_INFINITY);
-    if (wait?.until_ms < deadlineMs) return this.#continuation(wait);
-    if (!ask.timeout_ms) throw new Error(`the script has no answer to ${JSON.stringify(question)}`);
-    this.#broker.elapsedMs += ask.timeout_ms;
+  }
+
+  #crash(point: string): void {
+    this.crashPoint = point;
+    this.#broker.isCrashDue = true;
+  }
+
+  /** Cancel the task if the script has one of these names. Its run then ends as in a crash. */
+  #cancelsAt(...names: unknown[]): boolean {
+    const { cancelAt } = this.script;
+    if (this.#phase !== "task" || cancelAt === undefined || !names.includes(cancelAt)) return false;
+    this.#phase = "canceled";
+    this.#broker.isCrashDue = true;
+    return true;
+  }
+
+  /** Undefined if the question has no answer and no default. */
+  async #answer(task: StoredTask, asked: Fields): Promise<Delivery | undefined> {
+    const broker = this.#broker;
+    const { event: question, ask = {}, wait, question_key: key } = asked;
+    const { nowMs } = broker;
+    const answer = this.#lateAnswers.get(key) ?? (await this.#scriptedAnswer(asked, nowMs));
+    const deadlineMs = nowMs + (ask.timeout_ms ?? Infinity);
+    const endMs = Math.min(answer?.dueMs ?? Infinity, deadlineMs);
+    if (endMs > nowMs && broker.wakeMs(task, wait) < endMs) {
+      if (answer) this.#lateAnswers.set(key, answer);
+      return this.#continuation(task, wait);
+    }
+    if (endMs === Infinity) throw new Error(`the script has no answer to ${printedJson(question)}`);
+    this.#lateAnswers.delete(key);
+    broker.elapsedMs += Math.max(0, endMs - nowMs);
+    if (answer && answer.dueMs <= deadlineMs) return { value: answer.value, headers: {} };
     return "default" in ask
       ? { value: ask.default, headers: { "mq9-default": "true" } }
       : undefined;
   }
 
-  #continuation({ until_ms: untilMs, signals }: Fields): Delivery {
-    if (!untilMs) throw new Error(`the script has no further signal ${signals?.join(" or ")}`);
-    this.#broker.elapsedMs += Math.max(0, untilMs - this.#broker.nowMs);
+  async #scriptedAnswer(asked: Fields, nowMs: number) {
+    const { event: question, ask = {} } = asked;
+    this.#questions.push(question);
+    const key = namesOfQuestion(asked).find((each) => this.#answers.has(each));
+    if (key === undefined) return undefined;
+    const { delayMs, value } = await resolved(this.#answers.next(key), question);
+    if (!fits(value, ask))
+      throw new Error(
+        `the answer in the script does not fit the question ${printedJson(question)}`,
+      );
+    return { dueMs: nowMs + Math.ceil(delayMs), value };
+  }
+
+  #continuation(task: StoredTask, wait: Fields): Delivery {
+    const wakeMs = this.#broker.wakeMs(task, wait);
+    if (wakeMs === Infinity)
+      throw new Error(`the script has no further signal ${wait.signals?.join(" or ")}`);
+    this.#broker.advance(wakeMs);
     return { value: this.payload, headers: { [CONTINUED]: "true" } };
   }
 
-  async #runChild(item: Fields): Promise<Fields> {
-    const { subtasks = {} } = this.script;
+  async #runChild(item: Fields, name?: string): Promise<Fields> {
     const { address, value } = sentValue(item);
     this.#subtasks.push({ address, value });
+    if (this.#cancelsAt(address, name)) {
+      this.#broker.onCrash();
+      throw new Suspended();
+    }
+    let delayMs = 0;
     try {
-      if (!Object.hasOwn(subtasks, address))
-        throw new Error(`the script has no subtask for ${address}`);
-      return {
-        state: "completed",
-        result: jsonCopy(await scripted(subtasks[address], value), "result"),
-      };
+      if (!this.#children.has(address)) throw new Error(`the script has no subtask for ${address}`);
+      const entry = this.#children.next(address);
+      delayMs = entry.delayMs; // also if its function throws
+      const end = await resolved(entry, value);
+      delayMs = end.delayMs;
+      if (end.value instanceof TaskFailed) throw end.value;
+      return { delayMs, state: "completed", result: jsonCopy(end.value, "result") };
     } catch (failure) {
-      if (failure instanceof TaskFailed) return { state: failure.state, reason: failure.reason };
+      if (failure instanceof TaskFailed)
+        return { delayMs, state: failure.state, reason: failure.reason };
       this.#scriptError ??= failure; // the function must not be able to catch it
       return { state: "failed", reason: String(failure) };
     }
   }
+}
+
+/** The name and the text of the question in a TASK.UPDATE. Only its snapshot has the name. */
+function namesOfQuestion({ event, snapshot }: Fields): unknown[] {
+  return [snapshot[RECORD].marks?.at(-1).name, event];
 }
 
 /** A crash comes before the next step, and lets the running steps end. */
@@ -271,10 +356,6 @@ class SimulatedTask extends RunningTask {
     await Promise.allSettled(this.#steps);
     await pause(0); // their rows
   }
-}
-
-function scripted(entry: unknown, input: unknown): unknown {
-  return typeof entry === "function" ? entry(input) : entry;
 }
 
 function sentValue({ to, payload, encoding, headers }: Fields): {

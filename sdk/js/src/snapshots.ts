@@ -17,7 +17,7 @@ import { type Identity, newRow, type Row } from "./replay/journal.js";
 import { type Head, isSealedValue, splitRoot } from "./sealing.js";
 import type { StepStore } from "./step-store.js";
 import type { TaskLink } from "./task-link.js";
-import { isEqual, jsonCopy } from "./values.js";
+import { isEqual, storedCopy } from "./values.js";
 import { type Fields, header, messageFrom, messageItem, withoutHeaders } from "./wire.js";
 
 export const RECORD = "$mq9"; // the key that distinguishes a record from the snapshot of a function
@@ -223,7 +223,7 @@ export async function loadSnapshot(link: TaskLink): Promise<Snapshot> {
   const record = stored?.[RECORD];
   const snapshot = new Snapshot();
   snapshot.value = record ? record.snapshot : stored;
-  snapshot.copy = jsonCopy(snapshot.value, "snapshot");
+  snapshot.copy = storedCopy(snapshot.value, "snapshot");
   snapshot.stepCount = reply.steps ?? 0;
   snapshot.hasSharedKeys = reply.shared_keys === true;
   if (!record) return snapshot;

@@ -6,8 +6,8 @@ import { Names } from "./names.js";
 import { Objects } from "./objects.js";
 import { FORMAT } from "./replay/journal.js";
 import { CAPABILITY } from "./routing.js";
-import { jsonCopy, parseJson } from "./values.js";
-import { pause, Suspended } from "./waits.js";
+import { jsonCopy, parseJson, storedCopy } from "./values.js";
+import { pause, SETTLE_MS, Suspended } from "./waits.js";
 import { base64, type Fields, OBJECT } from "./wire.js";
 
 const PAYLOAD_BYTES_MAX = 64 * 1024 * 1024;
@@ -17,6 +17,15 @@ export interface StoredTask {
   rows: Fields[];
   signals: Fields[];
   snapshot?: unknown;
+}
+
+/** What the stand-in needs of its simulation. */
+export interface World {
+  /** Returns the state of a new subtask at its end, with the time until then as `delayMs`. */
+  runChild(item: Fields, name?: string): Promise<Fields>;
+  onStored(row: Fields): void;
+  /** See `Waits.maySuspendFor`. */
+  maySuspendFor(child: string): boolean;
 }
 
 /** @internal */
@@ -45,16 +54,46 @@ export class StandIn extends CommandClient {
   readonly #children = new Map<string, Fields>(); // what TASK.GET returns, by address and key
   readonly #objectParts = new Map<string, string>();
 
-  /** `runChild` returns the state of a new subtask at its end. */
-  constructor(
-    private readonly crashesAfterSteps: boolean,
-    private readonly runChild: (item: Fields) => Promise<Fields>,
-  ) {
+  constructor(private readonly world: World) {
     super("nats://127.0.0.1", {}); // the client never connects
   }
 
   get nowMs(): number {
     return Date.now() + this.elapsedMs;
+  }
+
+  advance(untilMs: number): void {
+    this.elapsedMs += Math.max(0, untilMs - this.nowMs);
+  }
+
+  /** When the field `wait` of a TASK.UPDATE resumes its task. Infinity if nothing will. */
+  wakeMs(task: StoredTask, wait: Fields = {}): number {
+    const {
+      until_ms: untilMs = Infinity,
+      children = [],
+      signals = [],
+      signals_after: after,
+    } = wait;
+    const signal = task.signals.slice(after).find(({ name }) => signals.includes(name));
+    const endsMs = children.map((id: string) => this.#endMs(id));
+    return Math.min(untilMs, signal?.time_ms ?? Infinity, ...endsMs);
+  }
+
+  #endMs(child: string): number {
+    return this.#children.get(child)?.updated_ms ?? 0;
+  }
+
+  /** The state of a subtask. If a run stays in its worker to wait for it, the clock moves here. */
+  async #child(id: string, fields: Fields, { signal }: CommandOptions): Promise<Fields> {
+    const isOpen = (child: string) => this.#endMs(child) > this.nowMs;
+    if (isOpen(id) && fields.max_wait_ms) {
+      await pause(SETTLE_MS, signal);
+      const open = [...this.#children.keys()].filter(isOpen);
+      if (open.includes(id) && !this.world.maySuspendFor(id))
+        this.advance(Math.min(...open.map((child) => this.#endMs(child))));
+    }
+    if (isOpen(id)) return { state: "working", parts: [] };
+    return jsonCopy({ parts: [], ...this.#children.get(id) }, "") as Fields;
   }
 
   override async command(
@@ -65,9 +104,10 @@ export class StandIn extends CommandClient {
   ) {
     const fields = jsonCopy(body, "") as Fields;
     const task = this.tasks.get(id);
-    if (!task) return jsonCopy(this.#children.get(`${address}/${id}`), "") as Fields;
+    if (name === "AGENT.RESOLVE") return { mail_address: fields.name };
+    if (!task) return this.#child(`${address}/${id}`, fields, options);
     return {
-      ...(jsonCopy(await this.#execute(name, task, fields, options), "") as Fields),
+      ...(storedCopy(await this.#execute(name, task, fields, options), "") as Fields),
       now_ms: this.nowMs,
     };
   }
@@ -82,12 +122,14 @@ export class StandIn extends CommandClient {
       case "TASK.UPDATE":
         return this.#update(task, fields, Boolean(headers?.[OBJECT]));
       case "TASK.SUBMIT":
-        return this.#submit(fields);
+        return this.#submit(task, fields);
       case "TASK.STEPS":
         return { steps: task.rows, journal: FORMAT };
       case "TASK.SIGNALS":
         if (fields.max_wait_ms) await pause(fields.max_wait_ms, signal);
-        return { signals: task.signals.slice(fields.after) };
+        return {
+          signals: task.signals.slice(fields.after).filter((each) => each.time_ms <= this.nowMs),
+        };
       case "TASK.EMIT":
         if (fields.first === fields.number) this.parts = [];
         this.parts.push(
@@ -106,7 +148,7 @@ export class StandIn extends CommandClient {
     for (const row of steps) {
       const dueMs = row.delay_ms === undefined ? row.at_ms : this.nowMs + row.delay_ms;
       task.rows.push({ ...row, number: task.rows.length + 1, due_ms: dueMs, object: isObject });
-      if (row.kind === "step") this.isCrashDue = this.crashesAfterSteps;
+      this.world.onStored(row);
     }
     this.sends.push(...sends);
     if ("snapshot" in fields) task.snapshot = fields.snapshot;
@@ -115,14 +157,19 @@ export class StandIn extends CommandClient {
     return { last_step: task.rows.length, journal: FORMAT };
   }
 
-  async #submit({ key, sends: [item] }: Fields): Promise<Fields> {
+  async #submit({ rows }: StoredTask, { key, sends: [item] }: Fields): Promise<Fields> {
     const task = base64(new TextEncoder().encode(key)).replaceAll("/", "-");
     const address = item.to || addressOf(item.headers[CAPABILITY] ?? "");
     const id = `${address}/${task}`;
     const duplicate = this.#children.has(id);
     if (!duplicate) {
       this.#crashIfDue();
-      this.#children.set(id, { ended: true, ...(await this.runChild(item)) });
+      const named = rows.find(
+        ({ kind, name, ref }) => kind === "subtask" && key === `${name}.${ref}`,
+      );
+      const { delayMs, ...end } = await this.world.runChild(item, named?.name);
+      const endMs = delayMs ? this.nowMs + Math.ceil(delayMs) : undefined;
+      this.#children.set(id, { ended: true, updated_ms: endMs, ...end });
     }
     return { mail_address: address, task, node: id, duplicate };
   }

@@ -8,7 +8,7 @@
 
 import { resultIn, valueWith } from "./history.js";
 import { placeholder } from "./stored-errors.js";
-import { jsonCopy, kindOf } from "./values.js";
+import { kindOf, storedCopy } from "./values.js";
 import type { Fields } from "./wire.js";
 
 const DEPTH_MAX = 4; // a deeper value is lost as a whole, because it can contain itself
@@ -25,23 +25,29 @@ interface Gap {
 export interface StoredResult {
   /** The value of the row. */
   value: Fields;
-  /** What the first run gets. */
-  result(): unknown;
+  /** What the first run gets. `seen` replaces `value`: see older-numbers.ts. */
+  result(seen?: Fields): unknown;
   /** The places and kinds of the lost values, for people. */
   lost: string[];
+  /** The first instance whose private fields or getters are missing in each run, for people. */
+  hidden?: string;
 }
 
 export function storedResult(original: unknown): StoredResult {
   try {
-    const value = valueWith(original, "result");
-    return { value, result: () => resultIn(value), lost: [] };
+    let hidden: string | undefined;
+    const onHiddenData = (what: string) => {
+      hidden ??= what;
+    };
+    const value = valueWith(original, "result", { onHiddenData });
+    return { value, result: (seen = value) => resultIn(seen), lost: [], hidden };
   } catch {
     const gaps: Gap[] = [];
     const copy = copyWithGaps(original, [], gaps);
     const subclasses = gaps.map((gap) => [gap.path, "", descriptionOf(gap)] as const);
     return {
       value: { result: copy, subclasses },
-      result: () => gaps.reduce(filled, structuredClone(copy)),
+      result: (seen) => gaps.reduce(filled, storedCopy(seen?.result ?? copy, "result")),
       lost: subclasses.flatMap(([, , each]) => ("lost" in each ? lostText(each) : [])),
     };
   }
@@ -62,7 +68,7 @@ export function replayedResult(value: Fields, onUse: (problem: string) => never)
 
 function copyWithGaps(value: unknown, path: Path, gaps: Gap[]): unknown {
   try {
-    return value === undefined ? undefined : jsonCopy(value, "result");
+    return value === undefined ? undefined : storedCopy(value, "result");
   } catch {
     const copy = (item: unknown, key: string | number) => copyWithGaps(item, [...path, key], gaps);
     const fields = path.length < DEPTH_MAX ? plainFieldsOf(value) : undefined;

@@ -7,7 +7,7 @@ import type { SendItems } from "./sends.js";
 import type { TaskLink } from "./task-link.js";
 import { discardIncompleteOrder, restoreMarkers } from "./unordered-journal.js";
 import { type ModelCall, usageFields } from "./usage.js";
-import { encodeJson, isEqual, Json } from "./values.js";
+import { isEqual, Json, storedJson } from "./values.js";
 import type { Fields } from "./wire.js";
 
 export const INLINE_BYTES_MAX = 128 * 1024; // each later run loads all rows, and a larger value only if it needs it
@@ -176,10 +176,10 @@ export class StepStore {
     let value: object | undefined = row.value;
     if (seal) {
       const head = { ...newHead("step", seal.address, newId(), seal.id), caller: seal.agent };
-      const content = encodeJson({ ...value, row: signedFields(row), order }, "step");
+      const content = storedJson({ ...value, row: signedFields(row), order }, "step");
       value = await client.sealer.sealValue(client.sealer.ownName, head, content);
     }
-    const json = value && new Json(encodeJson(value, "step"));
+    const json = value && new Json(storedJson(value, "step"));
     return {
       kind,
       name,

@@ -14,8 +14,10 @@ import { presentContexts, runFunction, type Scope } from "./context.js";
 import { mustHandOver } from "./draining.js";
 import { invalidRequest, TaskFailed } from "./errors.js";
 import { deciding, hasCode } from "./failures.js";
+import { hiddenDataText } from "./hidden-data.js";
 import { checkName, inputJson, shapeOf } from "./history.js";
 import { DELAY_MS_MAX } from "./limits.js";
+import { asFirstSeen } from "./older-numbers.js";
 import { className, describe, shortReason } from "./reason.js";
 import type { Call, CallFields } from "./replay/calls.js";
 import { Mismatch, recordOf } from "./replay/calls.js";
@@ -47,7 +49,7 @@ export interface StepOptions {
   /** What the step works on. A replay notices if it changes, and tells concurrent steps with the same name apart by it. */
   input?: unknown;
   /** Identifies the step among those with its name, in place of its input and its order: for example the id of an invoice. */
-  key?: string | number;
+  key?: string | number | bigint;
   /** The number of tries, also those of earlier runs. After the last one, the step throws TaskFailed. */
   attempts?: number;
   /** The pauses before the second try, the third one and so on. The last one applies to all later tries. */
@@ -126,7 +128,7 @@ export function planStep(
     );
   }
   const { input, key, attempts, retryDelayMs, timeoutMs } = options ?? {};
-  if (key === "" || !["undefined", "string", "number"].includes(typeof key))
+  if (key === "" || !["undefined", "string", "number", "bigint"].includes(typeof key))
     throw invalidRequest("`key` must be a text or a number");
   if (attempts !== undefined && !(Number.isInteger(attempts) && attempts >= 1)) {
     throw invalidRequest(`attempts must be a whole number from 1; it is ${attempts}`);
@@ -215,11 +217,11 @@ export class Step {
   async #outcome(call: Call): Promise<{ result: unknown } | undefined> {
     const { run } = this;
     const row = lastRowOf(call);
-    const value = await run.value(row);
+    const value = asFirstSeen(await run.value(row), () => run) as Fields;
     if (row.kind === "step") {
       if (!row.isOwn && !run.isReadOnly)
         for (const part of value.parts ?? []) this.output().add(encodeJson(part, "part"));
-      if (row.isOwn) return { result: this.#returned?.result() };
+      if (row.isOwn) return { result: this.#returned?.result(value) };
       const onUse = (problem: string) => {
         run.stop(new Mismatch("type", call.record, call, run.link.seal ? "" : problem));
         throw new Suspended();
@@ -422,12 +424,18 @@ export class Step {
   #stored(result: unknown, call?: Call): StoredResult {
     const { link } = this.run;
     const stored = storedResult(result);
-    if (!stored.lost.length) return stored;
-    const what = link.seal ? "a part of the result" : stored.lost.join(", ");
-    const name = this.run.storedName(this.plan.name);
-    const text = `JSON cannot represent ${what} of the step ${name}: a replay that uses it pauses`;
-    if (call) this.run.addWarning(name, "unstored", shortReason(text));
-    else link.client.logger.warn(text);
+    const warn = (places: string, textFor: (what: string) => string) => {
+      const name = this.run.storedName(this.plan.name);
+      const text = textFor(`${link.seal ? "a part of the result" : places} of the step ${name}`);
+      if (call) this.run.addWarning(name, "unstored", shortReason(text));
+      else link.client.logger.warn(text);
+    };
+    if (stored.hidden) warn(stored.hidden, hiddenDataText);
+    if (stored.lost.length)
+      warn(
+        stored.lost.join(", "),
+        (what) => `JSON cannot represent ${what}: a replay that uses it pauses`,
+      );
     return stored;
   }
 }

@@ -1,6 +1,7 @@
 /** A child as its parent has it: the run can end while it waits for the result, and later runs find the result in a row. */
 
 import { type Mq9Error, RequestTimeout, TaskFailed } from "./errors.js";
+import { asFirstSeen } from "./older-numbers.js";
 import { shortReason } from "./reason.js";
 import type { Call, CallFields } from "./replay/calls.js";
 import { recordOf } from "./replay/calls.js";
@@ -11,7 +12,7 @@ import type { Run } from "./run.js";
 import { restoredError, storedError } from "./stored-errors.js";
 import { type Completed, type Part, type StreamOptions, Task } from "./task.js";
 import { WaitTrace } from "./tracing/task-spans.js";
-import { jsonCopy } from "./values.js";
+import { storedCopy } from "./values.js";
 import { Suspended } from "./waits.js";
 import type { Fields } from "./wire.js";
 
@@ -70,7 +71,10 @@ export class Subtask extends Task {
   }
 
   protected override loaded(completed: Completed, signal?: AbortSignal): Promise<unknown> {
-    return this.#run.waits.work(() => super.loaded(completed, signal));
+    const run = this.#run;
+    return run.waits.work(async () =>
+      asFirstSeen(await super.loaded(completed, signal), () => run),
+    );
   }
 
   /** The run does not end meanwhile, because its task would not continue for a part. */
@@ -140,7 +144,7 @@ export class Subtask extends Task {
   #storedFields(end: Completed | TaskFailed): Fields {
     if (this.isSealed && !this.#run.link.seal) return {};
     if (end instanceof TaskFailed) return { reason: shortReason(end.reason), state: end.state };
-    return end.hasFiles || end.resultObject ? {} : { result: jsonCopy(end.result, "result") };
+    return end.hasFiles || end.resultObject ? {} : { result: storedCopy(end.result, "result") };
   }
 
   async #outcome(call: Call): Promise<Completed> {

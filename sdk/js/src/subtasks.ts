@@ -12,7 +12,7 @@
  */
 
 import { Parcel, type Stored } from "./attachments.js";
-import { invalidRequest, Mq9Error, TaskFailed } from "./errors.js";
+import { invalidRequest, Mq9Error, RequestError, TaskFailed } from "./errors.js";
 import { anySignal, ownSignal } from "./forms/signals.js";
 import { checkName, hash, inputJson } from "./history.js";
 import { KEY_BYTES_MAX } from "./limits.js";
@@ -70,6 +70,8 @@ interface Submission {
   parcel: Parcel;
   options: SubtaskOptions;
   step?: StepScope;
+  /** That of the call, and of the forms around it. */
+  signal?: AbortSignal;
   content?: Content;
   traceParent?: Parent;
   /** The journal has no earlier run that has made this call. */
@@ -143,6 +145,7 @@ export class Subtasks {
       parcel,
       options,
       step: run.step,
+      signal: run.signalFor(options.signal),
       isNew: Boolean(run.step),
       traceParent: callersParent(run.link),
     };
@@ -282,8 +285,15 @@ export class Subtasks {
     const { link, waits } = this.run;
     const { to, parcel, options } = submission;
     if (link.isCheck) await this.run.halt();
-    const store = () =>
-      link.client.storeFiles(to instanceof Capability ? link.address : to, parcel, options, link);
+    const store = async () => {
+      if (this.#needsPeer(to)) await this.#waitForPeer(submission);
+      return link.client.storeFiles(
+        to instanceof Capability ? link.address : to,
+        parcel,
+        options,
+        link,
+      );
+    };
     submission.content = contentOf(submission, await waits.work(store));
     return submission.content;
   }
@@ -296,6 +306,7 @@ export class Subtasks {
       message: [raw, headers],
       digest,
     } = submission.content ?? (await this.#upload(submission));
+    if (this.#needsPeer(to)) await this.#waitForPeer(submission);
     const [row] = record?.rows ?? [];
     const used = step?.subtasks ?? this.#keys;
     const start = async (target: string | Capability) => {
@@ -321,6 +332,25 @@ export class Subtasks {
     return to instanceof Capability
       ? start(to)
       : client.names.use(String(to), { timeoutMs: options.timeoutMs }, start);
+  }
+
+  #needsPeer(to: Address | Capability): boolean {
+    return !(to instanceof Capability) && this.run.link.client.names.needsPeer(String(to));
+  }
+
+  /**
+   * Wait until the broker knows the address of a name in another cluster. A message can leave with
+   * the name during an outage, but the address of a subtask must never change.
+   */
+  async #waitForPeer({ to, signal }: Submission): Promise<void> {
+    const { link } = this.run;
+    const fields = { name: String(to), wait: true };
+    try {
+      await link.repeat(() => link.client.command("AGENT.RESOLVE", [], fields, { signal }));
+    } catch (failure) {
+      // The submission gets the better error.
+      if (!(failure instanceof RequestError) || link.stoppedBy) throw failure;
+    }
   }
 
   /** A step that is skipped must not change the counts of other calls. Neither must a snapshot. */

@@ -12,6 +12,7 @@ import { invalidRequest, Mq9Error, RequestTimeout, TaskEnded, TaskFailed } from 
 import { type Address, Capability, type Payload, publicAddress } from "./message.js";
 import { shortReason } from "./reason.js";
 import type { CallOptions } from "./retry.js";
+import { checked, checkSchema, type WithSchema } from "./schemas.js";
 import { checkSealOptions, newHead, newId } from "./sealing.js";
 import { followRequest, splitId, Task, type TaskState, WAIT_MS, waitMsUntil } from "./task.js";
 import type { Untyped } from "./values.js";
@@ -111,22 +112,23 @@ export class TaskGroup {
    * Throws TaskFailed as soon as one task has ended without a result; the error has its `index`. Throws RequestTimeout after
    * `timeoutMs`, which is unlimited by default. The other tasks continue in both cases.
    */
+  results<Result>(options: CallOptions & WithSchema<Result>): Promise<Result[]>;
   results<Result = Untyped>(options?: CallOptions): Promise<NoInfer<Result>[]>;
   results(options?: CallOptions): Promise<Untyped[]>;
   async results({
     timeoutMs = Number.POSITIVE_INFINITY,
     signal,
-  }: CallOptions = {}): Promise<unknown[]> {
+    schema,
+  }: CallOptions & Partial<WithSchema> = {}): Promise<unknown[]> {
+    checkSchema(schema);
     const endMs = performance.now() + timeoutMs;
     const results = new Map<number, unknown>();
     let count = 0;
     for await (const page of this.#pages(endMs, signal)) {
       count = page.count;
       await forAll(page.tasks, signal, async (task, signal) => {
-        results.set(
-          task.index,
-          await task.result({ timeoutMs: endMs - performance.now(), signal }),
-        );
+        const result = await task.result({ timeoutMs: endMs - performance.now(), signal });
+        results.set(task.index, await checked(schema, result, `result[${task.index}]`));
       });
       if (!page.isLast && performance.now() >= endMs) {
         throw new RequestTimeout(

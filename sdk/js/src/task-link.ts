@@ -23,7 +23,7 @@ import { type Reference, referenceFields, referenceIn } from "./objects.js";
 import { Backoff, Closed, Event } from "./retry.js";
 import { newHead, newId, splitRoot, type TaskSeal } from "./sealing.js";
 import type { Parent } from "./tracing/trace-context.js";
-import { encodeJson, jsonCopy } from "./values.js";
+import { encodeJson, Json, storedJson } from "./values.js";
 import { FILES, type Fields, OBJECT } from "./wire.js";
 
 const VALUES = ["event", "result", "snapshot"]; // the fields of a TASK.UPDATE that a sealed task encrypts
@@ -163,7 +163,10 @@ export class TaskLink {
    * Send a TASK.UPDATE. `headers` are those of a result by reference or with files. `updateId` is
    * that of its sealed values: a new one by default.
    */
-  async update(fields: Fields, headers?: Record<string, string>, updateId?: string): Promise<void> {
+  async update(given: Fields, headers?: Record<string, string>, updateId?: string): Promise<void> {
+    const fields = { ...given };
+    if (given.snapshot !== undefined)
+      fields.snapshot = new Json(storedJson(given.snapshot, "snapshot"));
     const needsSeal = this.seal || this.hasLateSends;
     const body = needsSeal
       ? await this.client.sealer.inOrder(this.#sealed(fields, headers, updateId))
@@ -194,7 +197,7 @@ export class TaskLink {
   ): Promise<Fields> {
     const { sealer } = this.client;
     const values = VALUES.filter((name) => fields[name] !== undefined).map(async (name) => {
-      if (!this.seal) return [name, jsonCopy(fields[name], name)];
+      if (!this.seal) return [name, new Json(encodeJson(fields[name], name))];
       const { address, id, agent } = this.seal;
       const head = newHead(
         name === "result" && fields.state !== "completed" ? "reason" : name,

@@ -3,11 +3,13 @@
 import { Mq9Error } from "./errors.js";
 import { checkName } from "./history.js";
 import { missingKeyIn } from "./missing-keys.js";
+import { asFirstSeen } from "./older-numbers.js";
 import { type AskOptions, checkType, fits } from "./questions.js";
 import { type Call, Mismatch, recordOf } from "./replay/calls.js";
 import { newRow } from "./replay/journal.js";
 import { lastRowOf } from "./replay/machine.js";
 import type { Run } from "./run.js";
+import { checkSchema, InvalidValue, type Schema, validated } from "./schemas.js";
 import type { TaskSeal } from "./sealing.js";
 import { WAIT_MS } from "./task.js";
 import { wholeMs } from "./times.js";
@@ -25,6 +27,8 @@ export interface WaitForOptions {
   default?: unknown;
   /** The call ignores values of another type. */
   type?: AskOptions["type"];
+  /** Checks and converts the value. The call ignores values that do not fit. */
+  schema?: Schema;
   /** Gives up the wait, for example when another branch has won a race. */
   signal?: AbortSignal;
 }
@@ -36,6 +40,8 @@ interface Signal {
   timeMs: number;
   /** Why the worker cannot open it. */
   missingKey?: Mq9Error;
+  /** Whether the value fits each schema that has checked it. */
+  verdicts?: WeakMap<Schema, boolean>;
 }
 
 /** Undefined if no run has begun this wait, and 0 if it has no deadline. */
@@ -63,6 +69,7 @@ export class Signals {
     const { run } = this;
     checkName(name, "waitFor");
     checkType(options.type);
+    checkSchema(options.schema);
     const timeoutMs =
       options.timeoutMs === Number.POSITIVE_INFINITY ? undefined : wholeMs(options.timeoutMs);
     run.beginWait("waitFor");
@@ -76,26 +83,29 @@ export class Signals {
         signal,
         look: async (call) => {
           await this.#readAll();
-          return this.#find(call, options.type)?.timeMs ?? (deadlineOf(call) || undefined);
+          if (options.schema) await this.#validate(call, options.schema, options.type);
+          return this.#find(call, options)?.timeMs ?? (deadlineOf(call) || undefined);
         },
         execute: async (call) => {
           if (run.isReadOnly) await run.halt();
           await this.#take(call, { ...options, timeoutMs, signal });
           trace?.onRecorded(call);
         },
-        outcome: (call) => this.#outcome(call, options.default),
+        outcome: (call) => this.#outcome(call, options),
         onDropped: (call) => this.#giveBack(call),
       },
     );
   }
 
-  async #outcome(call: Call, preset: unknown): Promise<unknown> {
+  async #outcome(call: Call, { default: preset, schema }: WaitForOptions): Promise<unknown> {
     const row = lastRowOf(call);
     await this.run.value(row); // checks the seal
     if (row.ref === NO_SIGNAL) return preset;
     if (row.ref > this.#last) await this.#readAll();
     const { value, missingKey } = this.#byNumber.get(row.ref) as Signal;
-    return missingKey ? this.run.rethrow(missingKey) : value;
+    if (missingKey) this.run.rethrow(missingKey);
+    const seen = asFirstSeen(value, () => this.run);
+    return schema ? this.run.outputOrPause(call, validated(schema, seen, "signal")) : seen;
   }
 
   /** A snapshot has freed these signals. */
@@ -103,12 +113,15 @@ export class Signals {
     for (const number of numbers) this.#byNumber.delete(number);
   }
 
-  async #take(call: Call, { timeoutMs, type, signal }: WaitForOptions): Promise<void> {
+  async #take(call: Call, { timeoutMs, type, schema, signal }: WaitForOptions): Promise<void> {
     const { run } = this;
     const { began } = recordOf(call);
     for (;;) {
+      // Another branch can read or take signals during a validation.
+      while (schema && this.#nextToValidate(call, schema, type))
+        await this.#validate(call, schema, type);
       signal?.throwIfAborted();
-      const found = this.#find(call, type);
+      const found = this.#find(call, { type, schema });
       if (found?.missingKey) run.rethrow(found.missingKey);
       const dueMs = deadlineOf(call);
       const isOver = dueMs === undefined ? timeoutMs === 0 : dueMs > 0 && dueMs <= this.#readMs;
@@ -158,7 +171,7 @@ export class Signals {
    * The oldest one that has arrived in time, and has the right type. One without its key may be
    * forged, so it comes last.
    */
-  #find(call: Call, type: AskOptions["type"]): Signal | undefined {
+  #find(call: Call, { type, schema }: WaitForOptions): Signal | undefined {
     const dueMs = deadlineOf(call);
     let unopened: Signal | undefined;
     for (const signal of this.#untaken.get(call.name) ?? []) {
@@ -167,12 +180,40 @@ export class Signals {
         unopened ??= signal;
         continue;
       }
+      if (schema && !signal.verdicts?.get(schema)) continue;
       if (fits(signal.value, { type })) return signal;
       this.run.link.client.logger.warn(
         `signal ${signal.number} of a task does not have the type that \`waitFor\` needs`,
       );
     }
     return unopened;
+  }
+
+  /** The oldest signal without a verdict, unless an earlier one fits. */
+  #nextToValidate({ name }: Call, schema: Schema, type: AskOptions["type"]): Signal | undefined {
+    for (const signal of this.#untaken.get(name) ?? []) {
+      if (signal.missingKey || !fits(signal.value, { type })) continue;
+      const verdict = signal.verdicts?.get(schema);
+      if (verdict === undefined) return signal;
+      if (verdict) break;
+    }
+    return undefined;
+  }
+
+  /** Give signals their verdicts, up to the first that fits. A schema can be asynchronous. */
+  async #validate(call: Call, schema: Schema, type: AskOptions["type"]): Promise<void> {
+    const { link, waits } = this.run;
+    for (;;) {
+      const signal = this.#nextToValidate(call, schema, type);
+      if (!signal) return;
+      const validation = await waits.work(() => validated(schema, signal.value, "signal"));
+      const isInvalid = validation instanceof InvalidValue;
+      signal.verdicts ??= new WeakMap();
+      signal.verdicts.set(schema, !isInvalid);
+      if (!isInvalid) continue;
+      const problem = link.seal ? "it does not fit its schema" : validation.text;
+      link.client.logger.warn(`signal ${signal.number} of a task is ignored: ${problem}`);
+    }
   }
 
   /** Return when there is a new signal with this name, or the deadline has passed. Another branch may have read it. */

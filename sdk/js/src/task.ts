@@ -31,6 +31,7 @@ import { describe, shortReason } from "./reason.js";
 import type { StepKind } from "./replay/journal.js";
 import { Backoff, type CallOptions, Closed, Event } from "./retry.js";
 import { type Routing, routingFrom } from "./routing.js";
+import { checked, checkSchema, type WithSchema } from "./schemas.js";
 import {
   checkSealOptions,
   type Head,
@@ -451,10 +452,13 @@ export class Task {
    * Throws TaskFailed if there is none, and RequestTimeout after `timeoutMs`, which is unlimited by default. The task continues
    * in this case. A large result is loaded, up to 256 MiB; `openResult` has no such limit. A file is a Uint8Array.
    */
+  result<Result>(options: CallOptions & WithSchema<Result>): Promise<Result>;
   result<Result = Untyped>(options?: CallOptions): Promise<NoInfer<Result>>;
   result(options?: CallOptions): Promise<Untyped>;
-  async result(options: CallOptions = {}): Promise<unknown> {
-    return this.loaded(await this.completed(options), options.signal);
+  async result({ schema, ...options }: CallOptions & Partial<WithSchema> = {}): Promise<unknown> {
+    checkSchema(schema);
+    const result = this.loaded(await this.completed(options), options.signal);
+    return schema ? checked(schema, await result, "result") : result;
   }
 
   /** @internal */

@@ -8,11 +8,13 @@
  *     a number, a boolean, null, undefined    JSON       `json`
  *
  * `JSON.stringify` changes many values silently: NaN becomes null, and a Set becomes an empty object. Here, a value without a
- * form in JSON is an error with its place. All integers keep their digits: those that a number cannot represent are a BigInt.
+ * form in JSON is an error with its place. All integers keep their digits: see numbers.ts.
  */
 
 import { invalidRequest, type RequestError } from "./errors.js";
+import { hiddenDataOf, warnOfHiddenData } from "./hidden-data.js";
 import { Mailbox } from "./mailbox.js";
+import { LargeDecimal, largeNumberIn } from "./numbers.js";
 
 /**
  * A value whose type the program has not stated, as it can with `task.result<Invoice>()`.
@@ -110,25 +112,28 @@ const LONG_NUMBER = /\d{16}/;
 const STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d+(?:\.\d+)?(?:[eE][+-]?\d+)?/g;
 const MARK = `mq9-integer-${Math.random()}:`;
 
-/** Parse JSON as `JSON.parse` does, but integers that a number cannot represent become a BigInt. */
+/** Parse JSON as `JSON.parse` does, but large numbers keep their digits. */
 // biome-ignore lint/suspicious/noExplicitAny: like JSON.parse
 export function parseJson(text: string): any {
   const value = JSON.parse(text);
   if (!LONG_NUMBER.test(text)) return value;
   const marked = text.replace(STRING_OR_NUMBER, (token) =>
-    isExact(token) ? token : `"${MARK}${token}"`,
+    largeNumberIn(token) === undefined ? token : `"${MARK}${token}"`,
   );
   if (marked === text) return value;
   return JSON.parse(marked, (_, item) =>
-    typeof item === "string" && item.startsWith(MARK) ? BigInt(item.slice(MARK.length)) : item,
+    typeof item === "string" && item.startsWith(MARK)
+      ? largeNumberIn(item.slice(MARK.length))
+      : item,
   );
 }
 
-/** Whether this token of a JSON text can stay: only an integer can have more digits than a number. */
-function isExact(token: string): boolean {
-  if (!/^-?\d{16,}$/.test(token)) return true;
-  const number = Number(token);
-  return Number.isFinite(number) && BigInt(number) === BigInt(token);
+/** The text that `JSON.stringify` gives, but a large number has all its digits. */
+export function printedJson(value: unknown): string {
+  const marked = JSON.stringify(value, (_, item) =>
+    typeof item === "bigint" || item instanceof LargeDecimal ? `${MARK}${item}` : item,
+  );
+  return marked?.replace(new RegExp(`"${MARK}([^"]*)"`, "g"), "$1");
 }
 
 /** A value that is encoded already. */
@@ -136,14 +141,19 @@ export class Json {
   constructor(readonly text: string) {}
 }
 
-/** `value` as JSON. `name` is what an error calls it, for example `result`. With `writeFile`, it can contain files. */
-export function encodeJson(
-  value: unknown,
-  name: string,
-  writeFile?: (file: object) => string,
-): string {
+export interface JsonOptions {
+  /** With this function, the value can contain files. */
+  writeFile?: (file: object) => string;
+  /** The task itself reads the JSON again, so a large float must not become a BigInt. */
+  keepsFloats?: boolean;
+  /** Gets what JSON omits of an instance, with its place. By default, the console gets a warning. */
+  onHiddenData?: (what: string) => void;
+}
+
+/** `value` as JSON. `name` is what an error calls it, for example `result`. */
+export function encodeJson(value: unknown, name: string, options: JsonOptions = {}): string {
   try {
-    return new JsonWriter(name, writeFile).write(value) ?? "null";
+    return new JsonWriter(name, options).write(value) ?? "null";
   } catch (failure) {
     if (!(failure instanceof RangeError)) throw failure;
     throw invalidRequest(
@@ -158,12 +168,30 @@ export function jsonCopy(value: unknown, name: string): unknown {
   return parseJson(encodeJson(value, name));
 }
 
+/** The JSON of a step or a snapshot. */
+export function storedJson(value: unknown, name: string, options: JsonOptions = {}): string {
+  return encodeJson(value, name, { ...options, keepsFloats: true });
+}
+
+/** The value of a step or a snapshot as a later run gets it. */
+export function storedCopy(value: unknown, name: string, options?: JsonOptions): unknown {
+  return parseJson(storedJson(value, name, options));
+}
+
+/** A part of a value as code would name it, such as `result.items[0].price`. */
+export function placeOf(name: string, path: PropertyKey[]): string {
+  const steps = path.map((key) =>
+    /^[A-Za-z_$][\w$]*$/.test(String(key)) ? `.${String(key)}` : `[${JSON.stringify(key)}]`,
+  );
+  return (name + steps.join("")).replace(/^\./, "");
+}
+
 class JsonWriter {
   readonly #path: (string | number)[] = [];
 
   constructor(
     private readonly name: string,
-    private readonly writeFile?: (file: object) => string,
+    private readonly options: JsonOptions,
   ) {}
 
   /** The JSON text of a value; undefined for `undefined`, which JSON omits. */
@@ -172,9 +200,7 @@ class JsonWriter {
       case "string":
         return text(value);
       case "number":
-        if (!Number.isFinite(value)) throw this.#invalid(String(value));
-        // `String` rounds the last digits.
-        return isLarge(value) ? String(BigInt(value)) : String(value);
+        return this.#number(value);
       case "bigint":
       case "boolean":
         return String(value);
@@ -187,13 +213,22 @@ class JsonWriter {
     }
   }
 
+  #number(value: number): string {
+    if (!Number.isFinite(value)) throw this.#invalid(String(value));
+    if (!isLarge(value)) return String(value);
+    const digits = String(BigInt(value)); // `String(value)` rounds the last ones
+    const wouldBeBigInt = digits !== String(value);
+    return wouldBeBigInt && this.options.keepsFloats ? `${digits}.0` : digits;
+  }
+
   #object(value: object): string | undefined {
     if (Array.isArray(value)) return this.#array(value);
     if (value instanceof Mailbox) return text(value.address);
     if (value instanceof Json) return value.text;
+    if (value instanceof LargeDecimal) return value.toString();
     const kind = kindOf(value);
-    if (this.writeFile && ["Attachment", "FileResult", "Blob", "File"].includes(kind))
-      return this.writeFile(value);
+    if (this.options.writeFile && ["Attachment", "FileResult", "Blob", "File"].includes(kind))
+      return this.options.writeFile(value);
     if (kind === "Attachment")
       throw this.#invalid("a file", "only the input and the result of a task can contain one");
     if (kind === "Uint8Array" || kind === "Uint8ClampedArray") return olderBytes(value);
@@ -227,7 +262,16 @@ class JsonWriter {
       };
       throw this.#invalid(kind, hints[kind]);
     }
+    this.#reportHiddenData(value, keys);
     return this.#fields(keys.map((key) => [key, value[key as keyof object]]));
+  }
+
+  #reportHiddenData(value: object, keys: string[]): void {
+    const hidden = hiddenDataOf(value, keys);
+    if (!hidden) return;
+    const { onHiddenData } = this.options;
+    if (onHiddenData) onHiddenData(`${hidden} (${placeOf(this.name, this.#path)})`);
+    else warnOfHiddenData(hidden, value); // without the place, whose keys can be sealed data
   }
 
   #array(items: unknown[]): string {
@@ -266,10 +310,7 @@ class JsonWriter {
   }
 
   #invalid(what: string, hint = ""): RequestError {
-    const steps = this.#path.map((key) =>
-      /^[A-Za-z_$][\w$]*$/.test(String(key)) ? `.${key}` : `[${JSON.stringify(key)}]`,
-    );
-    const place = (this.name + steps.join("")).replace(/^\./, "");
+    const place = placeOf(this.name, this.#path);
     return invalidRequest(`JSON cannot represent ${what} (${place})${hint && `: ${hint}`}`);
   }
 }
@@ -286,6 +327,8 @@ function text(value: string): string {
 /** Whether two values from JSON are equal. The order of fields has no meaning. */
 export function isEqual(one: unknown, other: unknown): boolean {
   if (typeof one !== "object" || typeof other !== "object" || !one || !other) return one === other;
+  if (one instanceof LargeDecimal || other instanceof LargeDecimal)
+    return encodeJson(one, "") === encodeJson(other, "");
   const fields = Object.entries(one);
   if (Array.isArray(one) !== Array.isArray(other) || fields.length !== Object.keys(other).length)
     return false;

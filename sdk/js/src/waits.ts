@@ -83,6 +83,11 @@ export class Waits {
     return false;
   }
 
+  /** Whether the run can end while it waits for this subtask. */
+  maySuspendFor(child: string): boolean {
+    return this.isDurable && [...this.#waits.keys()].some((wait) => wait.child === child);
+  }
+
   get workCount(): number {
     return this.#workCount;
   }

@@ -33,7 +33,7 @@ export async function loadWebSocket(tls?: TlsSettings): Promise<WebSocketOpener>
     throw invalidRequest(
       tls
         ? "the WebSocket of this runtime has no TLS options: use only wss://"
-        : "this runtime has no WebSocket, and the package `ws` cannot be loaded",
+        : "this runtime has no WebSocket, and the package `ws` cannot be loaded: in a bundle, mark it as external",
     );
   }
   return (url, listener) => {

@@ -59,7 +59,7 @@ export type WorkFunction<Input = Untyped, Result = unknown> = (
   task: RunningTask,
 ) => unknown extends Result ? unknown : Result | PromiseLike<Result>;
 
-/** The workers of one consumer. */
+/** The workers of one consumer. @internal */
 export class Workers {
   /**
    * The description of the worker for the broker. Without a configured version, each new worker

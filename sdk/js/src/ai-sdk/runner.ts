@@ -3,6 +3,7 @@
 import { type ModelMessage, ToolLoopAgent } from "ai";
 import { currentTask } from "../context.js";
 import { invalidRequest, TaskFailed } from "../errors.js";
+import { printedJson } from "../values.js";
 import { AgentRun, type RunOptions, type ToolCall } from "./agent-run.js";
 import { checkBudget } from "./budget.js";
 import { withCopy } from "./contexts.js";
@@ -216,5 +217,5 @@ function promptOf(payload: unknown): string {
     throw new TaskFailed(
       "this agent accepts text or JSON; for files, write a function that calls `runAgent`",
     );
-  return typeof payload === "string" ? payload : JSON.stringify(payload);
+  return typeof payload === "string" ? payload : printedJson(payload);
 }

@@ -1,5 +1,6 @@
 /** Responses, results of tools and messages as JSON. They can contain bytes, dates, URLs and more, which must keep their types. */
 
+import { printedJson } from "../values.js";
 import { base64, fromBase64 } from "../wire.js";
 
 const TYPE = "$mq9";
@@ -25,7 +26,7 @@ export function toStored(value: unknown): unknown {
 
 /** The inverse of `toStored`. @internal */
 export function fromStored<T>(stored: unknown): T {
-  return JSON.parse(JSON.stringify(stored), (_, value) => {
+  return JSON.parse(printedJson(stored), (_, value) => {
     if (value?.[TYPE] === "bytes") return bytesIn(value);
     if (value?.[TYPE] === "date") return new Date(value.text ?? Number.NaN);
     if (value?.[TYPE] === "url") return new URL(value.text);

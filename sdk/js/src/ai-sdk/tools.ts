@@ -4,6 +4,7 @@ import { type JSONValue, jsonSchema, type Tool, type ToolSet } from "ai";
 import { invalidRequest, isError, TaskFailed } from "../errors.js";
 import type { Capability } from "../message.js";
 import { checkSealOptions } from "../sealing.js";
+import { printedJson } from "../values.js";
 import { type AgentRun, isForWorker, type ToolCall } from "./agent-run.js";
 import { applyChanges, type Change, changesIn, copyOf } from "./contexts.js";
 import type { ToolOutput } from "./conversation/messages.js";
@@ -191,7 +192,7 @@ async function askAgent(
   if (typeof text !== "string") throw new Error("the tool needs `text`");
   try {
     const result = await run.callAgent(agent, text, call, { isHandOff: handOff, sealFor });
-    const answer = typeof result === "string" ? result : JSON.stringify(result);
+    const answer = typeof result === "string" ? result : printedJson(result);
     if (handOff) run.handOff ??= answer;
     return answer;
   } catch (cause) {

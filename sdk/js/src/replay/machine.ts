@@ -619,6 +619,11 @@ export class Replay {
   /** Adds the events that must outlast the earlier rows to the next row, before a snapshot. */
   mark(): void {
     this.#events.push({ is: "mark", last: this.#last, version: this.version });
+    this.repeatPatches();
+  }
+
+  /** Adds the patch markers of this run to the next row. */
+  repeatPatches(): void {
     for (const [name, isNew] of this.#patches)
       if (isNew) this.#events.push({ is: "patch", name, after: 0 });
   }

@@ -1,0 +1,96 @@
+/** Large numbers and instances on their way through a task. habits.js runs them. */
+
+import assert from "node:assert/strict";
+import { simulate } from "mq9";
+
+const ID = 1323460789004140544n; // a float has it exactly, but prints ...500
+const replay = (task) => task.sleep("replay", 3_600_000);
+
+for (const [digits, type] of [
+  [`${ID}`, "bigint"],
+  [`-${ID}`, "bigint"],
+  [`${ID + 1n}`, "bigint"],
+  ["1323460789004140500", "bigint"],
+  [`${2n ** 70n}`, "bigint"],
+  ["98765432109876543.21", "object"],
+  ["1234567890123456.5", "number"],
+  ["1000000000000000000", "number"],
+  ["0.30000000000000004", "number"],
+]) {
+  const passOn = async ({ id }, task) => {
+    const stored = await task.step("store", () => ({ id }), { input: id });
+    const answer = await task.ask({ id }, { name: "echo", type: "object" });
+    const returned = await task.call("echo", { id });
+    await replay(task);
+    return [{ id }, stored, answer, returned].map((each) => `${each.id} ${typeof each.id}`);
+  };
+  const script = { answers: { echo: (value) => value }, subtasks: { echo: (value) => value } };
+  const outcome = await simulate(passOn, new TextEncoder().encode(`{"id":${digits}}`), script);
+  assert.deepEqual([outcome.result, outcome.warnings], [Array(4).fill(`${digits} ${type}`), []]);
+}
+
+// Wherever the first large number appears, a new task keeps it in each replay.
+for (const source of [
+  (task) => task.step("id", () => ID),
+  (task) => task.waitFor("id"),
+  (task) => task.ask("id", { type: "integer" }),
+  (task) => task.call("id", ""),
+  async (task) => (await task.map("ids", [1, 2, 3], () => task.step("id", () => ID)))[2],
+  async (task) => {
+    if (!task.snapshot) await task.save(ID);
+    return task.snapshot;
+  },
+]) {
+  const work = async (_, task) => {
+    const id = await source(task);
+    await task.step("use", () => 1, { key: id });
+    await replay(task);
+    return `${id}`;
+  };
+  const script = { signals: { id: ID }, answers: { id: ID }, subtasks: { id: ID } };
+  const { result, warnings } = await simulate(work, "", { ...script, crashAfterEachStep: true });
+  assert.deepEqual([result, warnings], [`${ID}`, []], String(source));
+}
+
+// A float of the task itself, such as a time in nanoseconds, stays a float.
+const ownFloats = async (_, task) => {
+  if (!task.snapshot) await task.save({ ns: Number(ID) });
+  const difference = task.snapshot.ns - (await task.step("now", () => Number(ID)));
+  await replay(task);
+  return difference + 1;
+};
+assert.equal((await simulate(ownFloats, "")).result, 1);
+
+// What JSON omits of an instance is a warning with its place.
+class Money {
+  #cents = 1999;
+  get cents() {
+    return this.#cents;
+  }
+}
+class Euros extends Money {
+  currency = "EUR";
+}
+class Secret {
+  #text = "text";
+  reveal() {
+    return this.#text;
+  }
+}
+class Stored extends Money {
+  toJSON() {
+    return { cents: this.cents };
+  }
+}
+class Point {
+  x = 1;
+}
+for (const [value, warning] of [
+  [new Money(), /omits cents of Money \(result\)/],
+  [{ prices: [new Euros()] }, /omits cents of Euros \(result.prices\[0\]\)/],
+  [new Map([["key", new Secret()]]), /private fields of Secret \(result.key\)/],
+  [[new Stored(), new Point(), {}, Object.create(null), new Date()], /^$/],
+]) {
+  const { warnings } = await simulate((_, task) => task.step("price", () => value), "");
+  assert.match(warnings.join(), warning);
+}

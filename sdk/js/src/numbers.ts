@@ -1,0 +1,46 @@
+/** Decides which type a number in JSON gets, so that it keeps its digits. No IO. */
+
+const LARGE_NUMBER = /^(-?\d{16,})(?:\.(\d+))?$/; // a float has every integer with fewer digits
+
+/**
+ * A number from 10^15 on whose fraction a float would change, such as 98765432109876543.21.
+ *
+ * It has all digits as text and when it is sent on. Arithmetic uses the nearest float.
+ */
+export class LargeDecimal extends Number {
+  readonly #digits: string;
+
+  /** @internal */
+  constructor(digits: string) {
+    super(digits);
+    this.#digits = digits;
+  }
+
+  override toString(): string {
+    return this.#digits;
+  }
+}
+
+/** The value of a JSON token if a float would change it. Undefined for all other tokens. */
+export function largeNumberIn(token: string): bigint | LargeDecimal | undefined {
+  const [, whole, fraction] = LARGE_NUMBER.exec(token) ?? [];
+  if (whole === undefined) return undefined;
+  const printed = String(Number(token));
+  if (fraction === undefined) {
+    const integer = BigInt(whole);
+    return printed === whole && fitsFloat(integer) ? undefined : integer;
+  }
+  const padded = (printed.includes(".") ? printed : `${printed}.`).padEnd(token.length, "0");
+  const isWholeFloat = !/[1-9]/.test(fraction) && fitsFloat(BigInt(whole));
+  return padded === token || isWholeFloat ? undefined : new LargeDecimal(token);
+}
+
+/** Whether release 0.9 has read this value as a float, which prints other digits. */
+export function wasFloat(value: unknown): boolean {
+  return value instanceof LargeDecimal || (typeof value === "bigint" && fitsFloat(value));
+}
+
+function fitsFloat(integer: bigint): boolean {
+  const float = Number(integer);
+  return Number.isFinite(float) && BigInt(float) === integer;
+}

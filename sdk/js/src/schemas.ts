@@ -1,0 +1,100 @@
+/** Checks values with a Standard Schema (https://standardschema.dev), such as one of zod. */
+
+import { invalidRequest, RequestError } from "./errors.js";
+import type { RunningTask } from "./running-task.js";
+import { placeOf, type Untyped } from "./values.js";
+import type { WorkFunction } from "./workers.js";
+
+const ISSUES_SHOWN = 5; // the reason of a task is short
+
+/** A Standard Schema, version 1. It accepts an `Input`, and returns an `Output`. */
+export interface Schema<Output = unknown, Input = unknown> {
+  readonly "~standard": {
+    readonly version: 1;
+    readonly vendor: string;
+    readonly validate: (value: unknown) => Validation<Output> | Promise<Validation<Output>>;
+    readonly types?: { readonly input: Input; readonly output: Output } | undefined;
+  };
+}
+
+type Validation<Output> =
+  | { readonly value: Output; readonly issues?: undefined }
+  | { readonly issues: readonly SchemaIssue[] };
+
+export interface SchemaIssue {
+  readonly message: string;
+  readonly path?: readonly (PropertyKey | { readonly key: PropertyKey })[] | undefined;
+}
+
+/** The option of a call that checks and converts the value which it returns. */
+export interface WithSchema<Output = unknown> {
+  schema: Schema<Output>;
+}
+
+/** A value does not fit its schema. If a function ends with this error, its task fails at once. */
+export class InvalidValue extends RequestError {
+  override name = "InvalidValue";
+
+  /** `what` is the name of the value, such as `input`. */
+  constructor(
+    what: string,
+    readonly issues: readonly SchemaIssue[],
+  ) {
+    const texts = issues.slice(0, ISSUES_SHOWN).map(({ message, path = [] }) => {
+      const keys = Array.from(path, (each) => (typeof each === "object" ? each.key : each));
+      return `${placeOf(what, keys)}: ${message}`;
+    });
+    if (issues.length > ISSUES_SHOWN) texts.push(`and ${issues.length - ISSUES_SHOWN} more`);
+    super("INVALID_REQUEST", `the ${what} does not fit its schema: ${texts.join("; ")}`);
+  }
+}
+
+/**
+ * A function whose input and result are checked: `agent.work(typed({ input: Order }, bill))`
+ *
+ * A value that does not fit fails the task at once, with the name of the field.
+ */
+export function typed<Input = Untyped, Result = unknown, const Returned extends Result = Result>(
+  schemas: { input?: Schema<Input>; result?: Schema<unknown, Result> },
+  work: (input: NoInfer<Input>, task: RunningTask) => Returned | PromiseLike<Returned>,
+): WorkFunction {
+  const { input, result, ...others } = schemas;
+  if ("~standard" in schemas || Object.keys(others).length || typeof work !== "function")
+    throw invalidRequest("`typed` needs schemas and a function: typed({ input, result }, work)");
+  checkSchema(input);
+  checkSchema(result);
+  const checking = async (given: unknown, task: RunningTask) => {
+    const value = await checked(input, given, "input");
+    return checked(result, await work(value as Input, task), "result");
+  };
+  // The rules for an answer without a type must see the function of the program.
+  return Object.assign(checking, { toString: () => String(work) });
+}
+
+/** Throws INVALID_REQUEST. */
+export function checkSchema(schema: Schema | undefined): void {
+  if (schema !== undefined && typeof schema?.["~standard"]?.validate !== "function")
+    throw invalidRequest("a schema must be a Standard Schema, such as one of zod 3.24 or newer");
+}
+
+/** The output of the schema, or why it has none. */
+export async function validated(
+  schema: Schema,
+  value: unknown,
+  what: string,
+): Promise<{ value: unknown } | InvalidValue> {
+  const validation = await schema["~standard"].validate(value);
+  return validation.issues ? new InvalidValue(what, validation.issues) : validation;
+}
+
+/** The output of the schema, or without one the value. Throws InvalidValue. */
+export async function checked(
+  schema: Schema | undefined,
+  value: unknown,
+  what: string,
+): Promise<unknown> {
+  if (!schema) return value;
+  const validation = await validated(schema, value, what);
+  if (validation instanceof InvalidValue) throw validation;
+  return validation.value;
+}
