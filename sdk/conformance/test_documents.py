@@ -188,7 +188,7 @@ def test_go_installation(tmp_path: Path) -> None:
         next(each.text for each in programs("sdk/go/README.md") if each.kind == "go")
     )
     steps = page.split("```console\n")[1].partition("```")[0].replace("CLONE/sdk/go", str(folder))
-    script = f"go mod init example && {steps.strip()} && go mod tidy && go build ."
+    script = f"go mod init example && {steps.strip()} && go mod tidy && go vet . && go build ."
     done = subprocess.run(
         ["sh", "-c", script], cwd=tmp_path, capture_output=True, text=True, check=False
     )
