@@ -133,7 +133,7 @@ func (s *socket) readGreeting(ctx context.Context) error {
 	case s.server.needsTLS:
 		return errors.New("the server sent no greeting")
 	default:
-		return errors.New("the server sent no greeting: if it expects TLS first, use tls://")
+		return errors.New("the server sent no greeting: if it expects TLS first, use tls://; if this is its monitoring port, use its NATS port (4222 by default)")
 	}
 	if err := rejection(line); err != nil {
 		return err

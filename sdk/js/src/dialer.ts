@@ -192,6 +192,6 @@ async function checkGreeting(link: Link): Promise<void> {
 function timeoutOf({ socket, greeted, server }: Link): Error {
   if (!socket?.ends || greeted.isSet) return new Error("no answer");
   return new Error(
-    `the server sent no greeting${server.needsTls ? "" : ": if it expects TLS first, use tls://"}`,
+    `the server sent no greeting${server.needsTls ? "" : ": if it expects TLS first, use tls://; if this is its monitoring port, use its NATS port (4222 by default)"}`,
   );
 }
