@@ -21,6 +21,7 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
+from broker_node.access.model_queue import Question, Verdict
 from broker_node.access.search_process import SearchProcess
 from broker_node.base.callbacks import Done
 from broker_node.base.holdings import holds
@@ -34,9 +35,13 @@ from mq9.shares import Shares, TurnQueue
 
 T = TypeVar("T")
 
-# What one reading may do on the event loop: 16 KiB of plain text, or about 2 ms of any other work.
-WORK_ON_LOOP: Final = 32 * 1024
+# What one reading may do on the event loop: 32 KiB of plain text, or up to 3 ms of other work.
+WORK_ON_LOOP: Final = 64 * 1024
 _TURN_S: Final = 0.005  # of all short searches, and of all resumed requests, in one turn
+# A search below either of these costs no more than its request, which the intake already limits.
+# Counting it would end the bursts of small messages.
+_NOTICED_WORK: Final = 2048
+_NOTICED_S: Final = 0.0001
 _RESUMED_PER_TURN: Final = internal_bound("access.searches.resumed", 64)
 # Small searches go to the process together. Then another request has its turn.
 _STEP_BYTES: Final = internal_bound("access.searches.step_bytes", 128 * 1024)
@@ -77,6 +82,7 @@ class SearchTicket:
     results: dict[_Search, Any] = field(default_factory=dict)
     rounds: int = 0  # how often it has waited for searches
     has_begun: bool = False
+    verdicts: dict[Question, Verdict] | None = None  # None until it has waited for the model.
 
 
 @dataclass(slots=True, eq=False)
@@ -191,14 +197,15 @@ class Searches:
 
     def read_within(self, budget: Budget, function: Callable[[bytes], T], content: bytes) -> T:
         """Run a short search on the event loop, or raise OverBudget."""
-        began_s = self._now_s()
+        began_s, left = self._now_s(), budget.left
         try:
             return budget.read(function, content)
         finally:
             seconds = self._now_s() - began_s
-            if seconds and not self._used_s:
-                self._hooks.call_soon(self._on_next_turn)
-            self._used_s += seconds
+            if seconds > _NOTICED_S and left - budget.left > _NOTICED_WORK:
+                if not self._used_s:
+                    self._hooks.call_soon(self._on_next_turn)
+                self._used_s += seconds
 
     def _on_next_turn(self) -> None:
         self._used_s = 0.0

@@ -14,12 +14,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from functools import partial
 from typing import Final, Literal, NamedTuple
 
 import msgspec
 
 from broker_node.commands.content import TaskScreening
 from broker_node.commands.request import Request
+from broker_node.commands.search_order import pause
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.update_terms import TaskUpdate
 from broker_node.mailbox.writing.admission import Offer, attach, attach_files
@@ -40,6 +42,7 @@ _ID_AND_COUNT: Final = re.compile(rb"([0-9a-f]{32}) ([0-9]{1,9})")
 _FILE: Final = re.compile(rb" ?([0-9a-f]{32}) ([0-9]{1,9}) ([^\s~]{1,512})")
 may_name_files: Final = lines("mq9-files").search
 _is_sha256: Final = re.compile(r"[0-9a-f]{64}").fullmatch
+_LARGE_FILE_BYTES: Final = 32 * 1024  # After reading one, a request lets others have a turn.
 
 
 class _Reference(msgspec.Struct, forbid_unknown_fields=True):
@@ -359,8 +362,14 @@ def _find_files(
         except Mq9Error as refusal:
             request.fail(refusal)
 
+    def on_read(failure: Mq9Error | None, reply: ObjectReply) -> None:
+        if len(reply.beginning) > _LARGE_FILE_BYTES and len(wanted) > 1:
+            pause(request, partial(on_found, None, reply))
+        else:
+            on_found(failure, reply)
+
     if wanted:
-        request.partition.transfers.find_object(mailbox.backend, wanted[0], on_found)
+        request.partition.transfers.find_object(mailbox.backend, wanted[0], on_read)
     else:
         then(
             tuple([each.link for each in found if each.link]),

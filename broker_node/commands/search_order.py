@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from itertools import takewhile
 from typing import Final
@@ -12,7 +13,7 @@ from broker_node.access.searches import Lane
 from broker_node.commands.request import Broker, Request, Scope, address_in
 from broker_node.mailbox.writing.screening import name_of_user, search_ticket
 from mq9.access.principal import Author
-from mq9.errors import NotLoaded
+from mq9.errors import Mq9Error, NotLoaded
 from mq9.nats.frames import Publish
 from mq9.protocol.requests import decode
 
@@ -31,6 +32,26 @@ def require_turn(request: Request) -> None:
     lane = Lane(name_of_user(request.author), address_in(request.command.scope, request.argument))
     if searches.is_behind(ticket, lane) and not _may_overtake(request):
         raise NotLoaded(partial(searches.wait, ticket, []))
+
+
+def pause(request: Request, then: Callable[[], None]) -> None:
+    """Continue a handler that has changed nothing after other work, without losing its place."""
+    partition, searches = request.partition, request.broker.access.searches
+    step = then if partition.audit is None else partition.audit.bind(then)
+
+    def resume(failure: Mq9Error | None) -> None:
+        if failure is not None:
+            request.fail(failure)
+        elif partition.transfers.is_closed:
+            request.broker.process(request)
+        else:
+            step()
+
+    ticket = search_ticket(request)
+    if ticket.lane is None or searches.is_immediate:
+        then()
+    else:
+        searches.wait(ticket, [], resume, "")
 
 
 def _may_overtake(request: Request) -> bool:

@@ -27,7 +27,7 @@ from mq9.policy.texts import searched_texts, with_ascii_digits
 # What a form sees around a candidate. The headers of a PEM file come before its key.
 _BEFORE_BYTES: Final = 64
 _AFTER_BYTES: Final = 200
-_CANDIDATE_WORK: Final = 200  # One candidate takes as long as a pass over so many bytes.
+_CANDIDATE_WORK: Final = 400  # One candidate takes as long as a pass over so many bytes.
 
 
 def _compile(expression: str, *, has_groups: bool = False) -> Any:

@@ -32,7 +32,7 @@ from tests.policy.ways import WAYS, site, take
 
 __all__ = ["desk", "site"]  # fixtures
 
-LONG: Final = "word " * 8000
+LONG: Final = "word " * 12_000
 # Of what release 0.9 finds in the first 200 contents. A better detector may change it.
 FINDINGS_DIGEST: Final = "83f48b5e3c1324ca"
 
@@ -189,6 +189,29 @@ def test_only_the_same_user_waits(desk: PolicyMailboxes) -> None:
     subjects = [(client, client.publish("MSG.SEND.box", payload)) for client, payload in sends]
     desk.host.loop.run()
     assert [client.decode(subject)["msg_id"] for client, subject in subjects] == [2, 3, 1]
+
+
+@pytest.mark.parametrize(
+    "line", ["card=reject", pytest.param("injection=tag", marks=pytest.mark.slow)]
+)
+def test_message_does_not_overtake_the_files_of_a_task(desk: PolicyMailboxes, line: str) -> None:
+    desk.use(line)
+    eve = desk.eve
+    files = [File("box", (f"{LONG}{number}".encode(),)).put(eve) for number in range(3)]
+    header = header_block(task="new", files=",".join(f"{each.header} box" for each in files))
+    subjects = [eve.publish("MSG.SEND.box", b"[]", each) for each in (header, b"")]
+    desk.host.loop.run_until(lambda: len(eve.received) == 2)
+    assert [eve.decode(each)["msg_id"] for each in subjects] == [1, 2]
+
+
+def test_requests_beyond_the_memory_for_searches_wait(desk: PolicyMailboxes) -> None:
+    desk.grant("eve may send >", "check > card=reject")
+    for each in desk.brokers:
+        each.broker.access.searches._contents.limit = len(LONG) // 2
+    sends = [(client, box) for client in (desk.eve, desk.boss) for box in ("box", "talk")] * 2
+    subjects = [(client, client.publish(f"MSG.SEND.{box}", LONG.encode())) for client, box in sends]
+    desk.host.loop.run()
+    assert [client.decode(subject)["error"] for client, subject in subjects] == [""] * 8
 
 
 def test_renewal_of_a_lease_does_not_wait(desk: PolicyMailboxes) -> None:

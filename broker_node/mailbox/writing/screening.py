@@ -17,6 +17,7 @@ See docs/design/access.md#content-policy.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 from broker_node.access.guards import ASKER, GuardTicket
@@ -28,6 +29,7 @@ from broker_node.access.model_queue import (
     Verdict,
 )
 from broker_node.access.searches import Lane, Reading, SearchTicket
+from broker_node.base.callbacks import Done
 from broker_node.base.subjects import STREAM_PREFIX
 from broker_node.mailbox.writing.guarding import Arrival, ask_guards
 from mq9 import editions
@@ -137,8 +139,22 @@ def rejection(request: Request, findings: list[Finding], remark: str = "") -> Mq
 
 def ask_model(request: Request, questions: Sequence[Question]) -> dict[Question, Verdict]:
     """Return the verdicts of the model. Raises NotLoaded until they are known."""
-    user = name_of_user(request.author)
-    return request.broker.model_queue.verdicts(user, questions)
+    ticket = search_ticket(request)
+    if ticket.verdicts is not None and all(each in ticket.verdicts for each in questions):
+        return {each: ticket.verdicts[each] for each in questions}
+    ask = partial(request.broker.model_queue.verdicts, name_of_user(request.author), questions)
+
+    def keep_verdicts(resume: Done, failure: Mq9Error | None) -> None:
+        # The request's turn in the queue is now, but it may pause before it asks again.
+        if failure is None:
+            ticket.verdicts = (ticket.verdicts or {}) | ask()
+        resume(failure)
+
+    try:
+        return ask()
+    except NotLoaded as missing:
+        load = missing.with_traceback(None).load
+    raise NotLoaded(lambda resume, account: load(partial(keep_verdicts, resume), account))
 
 
 def topic_question(check: Check, content: bytes) -> TopicQuestion:

@@ -242,6 +242,16 @@ def test_restore_is_no_way_around_a_guard(scene: BrokersWithUsers) -> None:
     assert "cannot wait for the guard" in refusal["description"]
 
 
+def test_restore_waits_for_long_searches(scene: BrokersWithUsers) -> None:
+    scene.grant(
+        "eve may manage, receive $js.S", "eve may publish, subscribe S", "check $js.S card=reject"
+    )
+    eve, long = user(scene), b"word " * 14_000
+    assert restore(eve, archive_of(message(payload=long + CARD.encode())))["error"]["code"] == 403
+    records = [message(seq=seq, payload=each) for seq, each in enumerate((long, b"x", long), 1)]
+    assert restore(eve, archive_of(*records))["state"]["messages"] == 3
+
+
 def test_restore_needs_the_rights_for_its_content(scene: BrokersWithUsers) -> None:
     scene.grant(
         "eve may manage, receive $js.S", "eve may publish, subscribe S", "check $js.S card=reject"
