@@ -43,6 +43,7 @@ from mq9.client.data.times import Duration, Moment
 from mq9.client.data.values import encode_json, is_file
 from mq9.client.data.wire import Payload, SendOptions
 from mq9.client.durable import asking, endings, sleeps
+from mq9.client.durable.call_checks import awaited, checked
 from mq9.client.durable.cleanup import (
     CLEANUP_OF,
     add_cleanup,
@@ -64,7 +65,7 @@ from mq9.client.durable.task_signals import Signals
 from mq9.client.inspection.call_sites import use_in_caller
 from mq9.client.replay.journal import ANSWER, CLEANUP, STEP
 from mq9.client.replay.matching import Mismatch
-from mq9.client.replay.reports import TYPE
+from mq9.client.replay.reports import TYPE, UNAWAITED_REASON
 from mq9.client.replay.stored_errors import NotStored, chain_of
 from mq9.client.requests.commands import CommandClient
 from mq9.client.runs.run import Run, branch_of, branch_scope, current_branch, current_step
@@ -229,6 +230,7 @@ class RunningTask:
         *args: Params.args,
         **keywords: Params.kwargs,
     ) -> Coroutine[Any, Any, Result]: ...
+    @awaited
     def step(
         self, name: str | StepOptions, function: Callable[..., Any], /, *args: Any, **keywords: Any
     ) -> Coroutine[Any, Any, Any]:
@@ -266,10 +268,17 @@ class RunningTask:
         run = self.open_run()
         step = Step(run, plan, self._live_output, in_thread or self._in_thread)
         if not self.id or run.step is not None:
+            self._fail_for_dropped_question()
             return step.result_without_rows()
         run.become_durable()
         return step.result(run.begin(call_of(run, STEP, plan)))
 
+    def _fail_for_dropped_question(self) -> None:
+        """Stop code that cannot pause, because it has no task or is inside a step."""
+        if self.link.unawaited.dropped_question():
+            raise TaskFailed(UNAWAITED_REASON)
+
+    @checked
     def patched(self, name: str) -> bool:
         """Mark a deliberate change of the code: `if task.patched("fraud check"): ...`
 
@@ -281,6 +290,7 @@ class RunningTask:
         run = self.open_run()
         return run.step is not None or run.replay.patched(stored_name(run.secret, name))
 
+    @checked
     def branch(self, name: str) -> AbstractContextManager[None]:
         """Give the calls in a block their own identity and order: `with task.branch(customer):`"""
         with self.link.own_call():
@@ -299,6 +309,7 @@ class RunningTask:
                 )
         return scope.key
 
+    @checked
     def count_model_call(
         self, model: str, *, input_tokens: int = 0, output_tokens: int = 0
     ) -> None:
@@ -317,6 +328,7 @@ class RunningTask:
                     reason="call `count_model_call` inside the step that calls the model",
                 )
 
+    @awaited
     async def sleep(
         self, name: str, duration: Duration | None = None, *, at: Moment | None = None
     ) -> None:
@@ -331,6 +343,7 @@ class RunningTask:
         with self.link.own_call():
             await sleeps.sleep(self.open_run(), name, duration, at)
 
+    @awaited
     async def wait_for(
         self,
         name: str,
@@ -351,6 +364,7 @@ class RunningTask:
         with self.link.own_call():
             return await self._signals.wait_for(name, timeout_s, default, type)
 
+    @awaited
     async def ask(
         self, question: Any, *, name: str | None = None, **options: Unpack[AskOptions]
     ) -> Any:
@@ -366,6 +380,7 @@ class RunningTask:
             options = asking.with_inferred_type(options, use_in_caller())
             return await asking.ask(self.open_run(), self._stored, question, name, options)
 
+    @awaited
     async def on_abort(
         self, name: str | StepOptions, function: Callable[..., Any], /, *args: Any, **keywords: Any
     ) -> None:
@@ -387,6 +402,7 @@ class RunningTask:
 
     # --- For the function: explicit forms ---------------------------------------------------------
 
+    @awaited
     async def map(
         self,
         name: str,
@@ -408,6 +424,7 @@ class RunningTask:
         run = self.open_run()
         return await FanOut(run, plan, on_event_loop(run, function)).all_results()
 
+    @checked
     def as_completed(
         self,
         name: str,
@@ -428,6 +445,7 @@ class RunningTask:
         run = self.open_run()
         return Completions(run, plan, on_event_loop(run, function))
 
+    @checked
     def timeout(
         self, name: str, duration: Duration | None = None, *, at: Moment | None = None
     ) -> AbstractAsyncContextManager[None]:
@@ -442,6 +460,7 @@ class RunningTask:
         with self.link.own_call():
             return Timeout(self.open_run(), name, duration, at)
 
+    @awaited
     async def approve(
         self, question: Any, *, name: str | None = None, timeout_s: Duration | None = None
     ) -> bool:
@@ -454,16 +473,19 @@ class RunningTask:
         with self.link.own_call():
             return await approval.approve(self.open_run(), self._stored, question, name, timeout_s)
 
+    @awaited
     async def now(self) -> datetime:
         """Return the time in UTC at which the task first made this call."""
         self.link.check_running("now")
         return await recorded_values.recorded_time(self.open_run())
 
+    @awaited
     async def uuid(self) -> UUID:
         """Return a random UUID, and the same one in each replay."""
         self.link.check_running("uuid")
         return await recorded_values.recorded_uuid(self.open_run())
 
+    @awaited
     async def random(self) -> Random:
         """Return a random number generator with a recorded seed. Each branch needs its own."""
         self.link.check_running("random")
@@ -471,6 +493,7 @@ class RunningTask:
 
     # --- For the function: other agents -----------------------------------------------------------
 
+    @awaited
     async def submit(
         self,
         mail_address: str,
@@ -498,6 +521,7 @@ class RunningTask:
         with self.link.own_call():
             return await self._subtasks.submit(mail_address, payload, name, options)
 
+    @awaited
     async def call(
         self,
         mail_address: str,
@@ -516,6 +540,7 @@ class RunningTask:
         except TaskFailed as failure:
             raise _failure_of_child(mail_address, failure) from None
 
+    @awaited
     async def relay(self, child: Task, *, source: str = "", idle_s: float | None = None) -> Any:
         """Pass on the live output of a subtask, and return its result as `call` does.
 
@@ -529,6 +554,7 @@ class RunningTask:
         except TaskFailed as failure:
             raise _failure_of_child(child.id.rpartition("/")[0], failure) from None
 
+    @checked
     def send(self, mail_address: str, payload: Payload, **options: Unpack[SendOptions]) -> None:
         """Send a message together with the running step, or else with the result, the next wait or
         the next `save`.
@@ -563,6 +589,7 @@ class RunningTask:
     def snapshot(self, value: Any) -> None:
         self._snapshot = value
 
+    @awaited
     async def save(self, snapshot: Any) -> None:
         """Store the state of the work, which JSON can represent.
 
@@ -600,6 +627,7 @@ class RunningTask:
     async def _save(self, run: Run, value: msgspec.Raw) -> None:
         """Store a snapshot, unless the run only repeats a `save` of an earlier run."""
         await run.waits.enter()
+        run.stop_for_dropped_question()
         if run.dispatcher.mismatch is not None:
             await run.waits.halt()
         if not run.is_repeating:
@@ -634,6 +662,7 @@ class RunningTask:
             if self._signals is not None:
                 self._signals.forget(free["signals"])
 
+    @awaited
     async def progress(self, value: Any) -> None:
         """Tell everyone who watches the task how far it is.
 
@@ -652,6 +681,7 @@ class RunningTask:
                 with run.waits.work() if run.step else run.dispatcher.holding():
                     await self.link.update(event=event)
 
+    @checked
     def emit(
         self,
         value: Any,
@@ -731,11 +761,25 @@ class RunningTask:
             if self._run is not None and self._run.is_durable:
                 await self._after_failure(self._run, failure)
             raise
+        self._report_dropped_calls()
         if (run := self._run) is not None:
             await run.waits.finish(0)
             if run.is_durable and self._has_task:
                 await self._after_return(run)
         return result
+
+    def _report_dropped_calls(self) -> None:
+        """The function has returned: pause for a dropped question, and report the other calls."""
+        if not self.id:
+            self._fail_for_dropped_question()
+            return
+        unawaited = self.link.unawaited
+        question, others = unawaited.dropped_question(), unawaited.take_dropped()
+        if (question or others) and self._has_task:
+            run = self.open_run()
+            run.become_durable()
+            run.stop_for_dropped_question()
+            run.notify_of_dropped(others)
 
     @property
     def _has_task(self) -> bool:
@@ -768,6 +812,7 @@ class RunningTask:
         if mismatch := endings.mismatch_at_end(run, failure) or _lacks_value(run, failure):
             await self._pause(mismatch)
         else:
+            run.notify_of_dropped(self.link.unawaited.take_dropped())
             await endings.record_failure(run, failure)
 
     async def _pause(self, mismatch: Mismatch) -> None:
@@ -816,6 +861,7 @@ class RunningTask:
         finally:
             self._run, self._stored = own_run, own_snapshot
             self._signals, self._subtasks, self._sends = None, None, []
+            self.link.unawaited.clear()
         return run, failure if isinstance(failure, Exception) else None
 
     def hold_cleanup(self) -> Coroutine[Any, Any, None] | None:
@@ -864,6 +910,7 @@ class RunningTask:
         """The function has ended. Calls that it has left running elsewhere get an error."""
         with self._lock:
             self.link.has_ended = True
+        self.link.unawaited.clear()
         if self._run is not None:
             self._run.close()
         if self._subtasks is not None:
@@ -1077,7 +1124,9 @@ class RunningTask:
     async def _hand_over(self, waits: list[Wait]) -> None:
         """Give the task back to the broker: it is paused, goes to another worker, or waits."""
         run = self.open_run()
+        run.stop_for_dropped_question()
         if not run.waits.is_urgent:
+            run.notify_of_dropped(self.link.unawaited.take_dropped())
             waits = [*waits, *await report_native_timeouts(run, waits)]
         if run.dispatcher.mismatch is not None:
             await self._pause(run.dispatcher.mismatch)

@@ -33,6 +33,7 @@ import msgspec
 
 from mq9.client.data.spans import trace_step
 from mq9.client.data.times import Duration, seconds, seconds_list
+from mq9.client.durable.call_checks import checked
 from mq9.client.durable.draining import must_hand_over
 from mq9.client.durable.forms.gates import counted_by_gates, current_gates, pass_gates
 from mq9.client.durable.step_types import (
@@ -102,6 +103,8 @@ class StepOptions:
     type: Any = ...
     key: str | None = None
 
+
+StepOptions.__init__ = checked(StepOptions.__init__)  # type: ignore[method-assign]  # generated
 
 # Most steps have no options, and share these, because a frozen dataclass is slow to build.
 _NO_OPTIONS: Final = StepOptions("")
@@ -221,6 +224,16 @@ def _check_keywords(bound: partial[Any], options: dict[str, Any]) -> None:
         if is_required or (name == "type" and isinstance(options[name], str | int)):
             raise error("INVALID_REQUEST", reason=text)
         _warn_once(text)
+
+
+def _has_unknown_keyword(bound: partial[Any]) -> bool:
+    """Whether a keyword is neither an option of the step nor a parameter of its function."""
+    try:
+        parameters = inspect.signature(bound.func, follow_wrapped=False).parameters
+    except (TypeError, ValueError):  # Some built-in functions have no signature.
+        return False
+    takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
+    return not takes_any and not bound.keywords.keys() <= parameters.keys()
 
 
 @lru_cache
@@ -471,7 +484,10 @@ class Step:
         """Return the error for the caller if the step has failed for good, or else None."""
         if isinstance(failure, TaskFailed):
             return failure
-        if self._plan.attempts is None or number < self._plan.attempts:
+        would_recur = isinstance(failure, TypeError) and _has_unknown_keyword(self._plan.function)
+        if would_recur:
+            self._run.link.final_errors += (failure,)
+        if self._plan.attempts is None or (number < self._plan.attempts and not would_recur):
             return None
         final = TaskFailed(
             f"the step {self._plan.name} has failed in try {number}: {describe(failure)}"

@@ -41,6 +41,7 @@ from mq9.client.data.sealing import new_id
 from mq9.client.data.spans import trace_subtask
 from mq9.client.data.values import FileInValue, encode_payload, is_file
 from mq9.client.data.wire import Payload, SendOptions, send_item
+from mq9.client.durable.call_checks import awaited
 from mq9.client.inspection.added_fields import earlier_forms
 from mq9.client.inspection.step_functions import Argument
 from mq9.client.replay.calls import CHANGED, Call, Mismatch
@@ -517,6 +518,7 @@ class Subtask(Task):
         self._output = output
         self._passed_on = Source()
 
+    @awaited
     async def result(self, *, timeout_s: float | None = None) -> Any:
         return await self.reader.result(timeout_s)
 

@@ -32,6 +32,7 @@ from uuid import UUID
 from mq9.client.data.times import Duration, Moment
 from mq9.client.data.wire import Payload, SendOptions
 from mq9.client.durable.asking import with_inferred_type
+from mq9.client.durable.call_checks import checked
 from mq9.client.durable.forms.fan_out import Completions, FanOut
 from mq9.client.durable.forms.fan_out_plan import FanOutPlan, plan_fan_out
 from mq9.client.durable.forms.gates import Gate, current_gates, is_in_timeout
@@ -159,6 +160,7 @@ class SyncRunningTask:
         """Names the running step for other systems; see `RunningTask.step_key`."""
         return self._task.step_key
 
+    @checked
     def count_model_call(
         self, model: str, *, input_tokens: int = 0, output_tokens: int = 0
     ) -> None:
@@ -198,6 +200,7 @@ class SyncRunningTask:
         *args: Params.args,
         **keywords: Params.kwargs,
     ) -> Result: ...
+    @checked
     def step(
         self, name: str | StepOptions, function: Callable[..., Any], /, *args: Any, **keywords: Any
     ) -> Any:
@@ -230,6 +233,7 @@ class SyncRunningTask:
             outcome.set_result(call())
         return self._outcome(started)
 
+    @checked
     def patched(self, name: str) -> bool:
         """Marks a deliberate change; see `RunningTask.patched`."""
 
@@ -240,10 +244,12 @@ class SyncRunningTask:
             return self._task.patched(name)
         return self._wait(patched(), is_durable=False)
 
+    @checked
     def branch(self, name: str) -> AbstractContextManager[None]:
         """Return a scope for the calls of one thread; see `RunningTask.branch`."""
         return self._task.branch(name)
 
+    @checked
     def first(self, name: str, futures: Sequence[concurrent.futures.Future[Any]]) -> int:
         """Return the index of the future that ends first, and the same one in each replay.
 
@@ -257,12 +263,14 @@ class SyncRunningTask:
 
         return self._wait(first())
 
+    @checked
     def sleep(
         self, name: str, duration: Duration | None = None, *, at: Moment | None = None
     ) -> None:
         """Wait without a worker; see `RunningTask.sleep`."""
         return self._wait(self._task.sleep(name, duration, at=at))
 
+    @checked
     def wait_for(
         self,
         name: str,
@@ -276,6 +284,7 @@ class SyncRunningTask:
             self._task.wait_for(name, timeout_s=timeout_s, default=default, type=type)
         )
 
+    @checked
     def map(
         self,
         name: str,
@@ -298,6 +307,7 @@ class SyncRunningTask:
 
         return self._wait(all_results())
 
+    @checked
     def as_completed(
         self,
         name: str,
@@ -345,6 +355,7 @@ class SyncRunningTask:
             # A canceled loop still gets the results that were recorded before the cancellation.
             yield iter(lambda: self._wait(next_pair(), is_durable=False), None)
 
+    @checked
     def timeout(
         self, name: str, duration: Duration | None = None, *, at: Moment | None = None
     ) -> AbstractContextManager[None]:
@@ -409,38 +420,46 @@ class SyncRunningTask:
         if failure is not None:
             raise failure
 
+    @checked
     def approve(
         self, question: Any, *, name: str | None = None, timeout_s: Duration | None = None
     ) -> bool:
         """Ask the caller for a yes or no; see `RunningTask.approve`."""
         return self._wait(self._task.approve(question, name=name, timeout_s=timeout_s))
 
+    @checked
     def now(self) -> datetime:
         """Return the time at which the task first made this call; see `RunningTask.now`."""
         return self._wait(self._task.now())
 
+    @checked
     def uuid(self) -> UUID:
         """Return a random UUID, and the same one in each replay."""
         return self._wait(self._task.uuid())
 
+    @checked
     def random(self) -> Random:
         """Return a random number generator with a recorded seed; see `RunningTask.random`."""
         return self._wait(self._task.random())
 
+    @checked
     def on_abort(
         self, name: str | StepOptions, function: Callable[..., Any], /, *args: Any, **keywords: Any
     ) -> None:
         """Add a step that runs if the task is canceled or fails; see `RunningTask.on_abort`."""
         return self._wait(self._task.on_abort(name, function, *args, **keywords))
 
+    @checked
     def save(self, snapshot: Any) -> None:
         """Store the state of the work; see `RunningTask.save`."""
         return self._wait(self._task.save(snapshot))
 
+    @checked
     def progress(self, value: Any) -> None:
         """Tell everyone who watches the task how far it is; see `RunningTask.progress`."""
         return self._wait(self._task.progress(value), is_durable=False)
 
+    @checked
     def emit(
         self,
         value: Any,
@@ -452,11 +471,13 @@ class SyncRunningTask:
         """Add a part to the live output; see `RunningTask.emit`."""
         self._task.emit(value, type=type, source=source, id=id)
 
+    @checked
     def ask(self, question: Any, *, name: str | None = None, **options: Unpack[AskOptions]) -> Any:
         """Ask the caller, and return the answer; see `RunningTask.ask`."""
-        options = with_inferred_type(options, use_in_caller())
+        options = with_inferred_type(options, use_in_caller(wrappers=1))
         return self._wait(self._task.ask(question, name=name, **options))
 
+    @checked
     def submit(
         self,
         mail_address: str,
@@ -470,6 +491,7 @@ class SyncRunningTask:
         # see `_is_on_loop`
         return _SyncSubtask(self._wait, child) if isinstance(child, Subtask) else child
 
+    @checked
     def call(
         self,
         mail_address: str,
@@ -481,11 +503,13 @@ class SyncRunningTask:
         """Open a subtask, and return its result; see `RunningTask.call`."""
         return self._wait(self._task.call(mail_address, payload, name=name, **options))
 
+    @checked
     def relay(self, child: SyncTask, *, source: str = "", idle_s: float | None = None) -> Any:
         """Pass on the live output of a subtask, and return its result; see `RunningTask.relay`."""
         inner: Any = getattr(child, "_task", child)  # see `_is_on_loop`
         return self._wait(self._task.relay(inner, source=source, idle_s=idle_s))
 
+    @checked
     def send(self, mail_address: str, payload: Payload, **options: Unpack[SendOptions]) -> None:
         """Send a message exactly once; see `RunningTask.send`."""
         self._task.send(mail_address, payload, **options)
@@ -515,6 +539,8 @@ class _SyncSubtask(SyncTask):
     def __init__(self, wait: Wait, child: Subtask) -> None:
         super().__init__(wait, child)
         self._child = child
+
+    result = checked(SyncTask.result)
 
     def stream(
         self, *, after: str | None = None, questions: bool = False, typed: bool = False

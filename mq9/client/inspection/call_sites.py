@@ -327,9 +327,12 @@ class CallSite:
         return False
 
 
-def use_in_caller() -> AnswerUse:
-    """Return how the function that has called a method `ask` uses the answer."""
-    caller = sys._getframe(2)  # noqa: SLF001  # documented
+def use_in_caller(*, wrappers: int = 0) -> AnswerUse:
+    """Return how the function that has called a method `ask` uses the answer.
+
+    `wrappers` counts the frames of decorators between the two.
+    """
+    caller = sys._getframe(2 + wrappers)  # noqa: SLF001  # documented
     return _use_of_ask(caller.f_code, caller.f_lasti)
 
 

@@ -18,7 +18,8 @@ REACTION: Final = "reaction"
 KEPT_ERROR: Final = "kept error"
 REUSED_KEY: Final = "reused key"
 UNTYPED_ANSWER: Final = "untyped answer"
-NOTICE_CODES: Final = frozenset({REACTION, KEPT_ERROR, REUSED_KEY, UNTYPED_ANSWER})
+DROPPED_CALL: Final = "dropped call"
+NOTICE_CODES: Final = frozenset({REACTION, KEPT_ERROR, REUSED_KEY, UNTYPED_ANSWER, DROPPED_CALL})
 
 
 class Notice(NamedTuple):
@@ -93,6 +94,12 @@ def refusal_notice(name: str, *, is_false: bool, remedy: str) -> Notice:
     form = "a false text, which looks like no answer" if is_false else "a text, which is true"
     text = f"the answer to {name!r} has no type and means no, so the code gets {form}: {remedy}"
     return Notice(name, UNTYPED_ANSWER, text)
+
+
+def dropped_call_notice(method: str) -> Notice:
+    """Report that the function has dropped the coroutine of this method."""
+    text = f"a call of `{method}` was never awaited, so it has done nothing: add `await`"
+    return Notice(method, DROPPED_CALL, text)
 
 
 class UsedKeys:

@@ -27,6 +27,12 @@ TYPE: Final = "type"
 RAISED: Final = "raised"
 ITEMS: Final = "items"
 NATIVE_TIMEOUT: Final = "native timeout"
+UNAWAITED: Final = "unawaited"
+
+UNAWAITED_REASON: Final = (
+    "a question lacks `await`, so nobody is asked: write `await task.approve(...)` or "
+    "`await task.ask(...)`"
+)
 
 _REASONS: Final = {
     ADDED: "the function makes another call than the journal has next",
@@ -44,6 +50,7 @@ _REASONS: Final = {
     ITEMS: "the items of a fan-out have changed: get them from a step, or give them a stable `key`",
     NATIVE_TIMEOUT: "a native timeout around a wait is over, but cannot fire in a suspended task: "
     "use `task.timeout`, or resume the task to wait without a limit",
+    UNAWAITED: UNAWAITED_REASON,
 }
 
 # Both decisions are irreversible, and only a person can know which one is right.

@@ -57,8 +57,8 @@ from mq9.client.replay.journal import (
 )
 from mq9.client.replay.machine import Replay, record_of
 from mq9.client.replay.matching import Call, Mismatch
-from mq9.client.replay.notices import Notice, UsedKeys
-from mq9.client.replay.reports import TYPE, summary
+from mq9.client.replay.notices import Notice, UsedKeys, dropped_call_notice
+from mq9.client.replay.reports import TYPE, UNAWAITED, summary
 from mq9.client.replay.stored_errors import chain_of
 from mq9.client.runs.dispatcher import Dispatcher
 from mq9.client.runs.failed_agents import FailedAgents
@@ -251,6 +251,15 @@ class Run:
         self.dispatcher.stop(Mismatch(TYPE, detail=public_reason(failure)))
         await self.waits.halt()
 
+    def stop_for_dropped_question(self) -> None:
+        """Pause the task if the function may have taken a question without `await` for a yes.
+
+        A clean-up goes on, because it must reach the compensations of the recorded steps.
+        """
+        is_for_cleanup = self.is_collecting and not self.is_checking
+        if not is_for_cleanup and (method := self.link.unawaited.dropped_question()):
+            self.dispatcher.stop(Mismatch(UNAWAITED, detail=f"`{method}` without `await`"))
+
     def become_durable(self) -> None:
         """Store the rows so far, and let the run suspend when only waits remain."""
         if not self.is_durable:
@@ -414,6 +423,7 @@ class Run:
         if not self.replay.matcher.has_read_snapshot:
             self.before_snapshot.append(call)
         if not self.has_stopped():
+            self.stop_for_dropped_question()
             self._observe_order(call)
             self.dispatcher.add(call)
             mismatch = self.dispatcher.mismatch
@@ -592,6 +602,10 @@ class Run:
         """Store and log a notice. A replay check omits it, because it is no difference."""
         if not self.is_collecting:
             self.warn(notice.name, notice.code, short_reason(notice.text))
+
+    def notify_of_dropped(self, methods: Iterable[str]) -> None:
+        for method in methods:
+            self.notify(dropped_call_notice(method))
 
     def warn(self, name: str, code: str, text: str) -> None:
         """Log a warning, and add it to the task's timeline, once for each name and code."""

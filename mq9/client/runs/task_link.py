@@ -31,6 +31,7 @@ from mq9.client.replay.matching import Call
 from mq9.client.requests.commands import CommandClient
 from mq9.client.requests.objects import read_file
 from mq9.client.runs.live_output import BATCH_S
+from mq9.client.runs.unawaited import UnawaitedCalls
 from mq9.client.transport.retry import Closed, backoff_s
 from mq9.errors import DeliveryLost, Mq9Error, RequestError, TaskEnded, UnavailableError, error
 from mq9.protocol.task_states import ASKING, ENDED_WITHOUT_RESULT
@@ -102,6 +103,7 @@ class TaskLink:
         self.has_ended = False  # The function has ended.
         self.stopped_by: Mq9Error | None = None
         self.final_errors: tuple[Exception, ...] = ()  # The next attempt would get these too.
+        self.unawaited = UnawaitedCalls()
 
     @property
     def address(self) -> str:
@@ -372,6 +374,8 @@ class _OwnCall(msgspec.Struct):
         pass
 
     def __exit__(self, _kind: object, failure: BaseException | None, _traceback: object) -> None:
+        if type(failure) in (TypeError, ValueError):  # An option is unknown or malformed.
+            self.link.final_errors += (failure,)
         if not isinstance(failure, Mq9Error):
             return
         is_tree_full = failure.fields.get("limit") == "subtasks"

@@ -1,0 +1,177 @@
+"""A durable call without `await`, or with a wrong option."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from contextlib import suppress
+
+import pytest
+
+import mq9
+from mq9.testing import simulate, simulate_crashes
+
+pytestmark = [pytest.mark.anyio, pytest.mark.filterwarnings("ignore:coroutine .* never awaited")]
+
+ACTIONS = {
+    "step": lambda task, paid: task.step("pay", paid.append, 1),
+    "subtask": lambda task, _: task.call("bank", 1),
+    "items": lambda task, paid: task.map("all", lambda n: task.step("pay", paid.append, n), [1]),
+    "save": lambda task, _: task.save("approved"),
+    "return": lambda *_: asyncio.sleep(0),
+}
+
+
+async def settled(task):
+    """Return the status at the end of the first attempt."""
+    async with asyncio.timeout(60):
+        while True:
+            status = await task.status()
+            if status.state not in ("submitted", "working") or status.waiting_code in (
+                "paused",
+                "retry",
+            ):
+                return status
+            await asyncio.sleep(0.01)
+
+
+@pytest.mark.parametrize("action", ACTIONS)
+@pytest.mark.parametrize("method", ["approve", "ask"])
+async def test_question_without_await_pauses(client, box, method, action):
+    paid = []
+
+    async def refund(_, task):
+        if getattr(task, method)("Refund?"):
+            with suppress(Exception):
+                await ACTIONS[action](task, paid)
+                if action != "return":
+                    paid.append("went on")
+
+    async with client.work(box, refund):
+        status = await settled(await client.submit(box, "order"))
+    assert (status.waiting_code, paid) == ("paused", [])
+    assert "lacks `await`" in status.reason
+
+
+async def test_corrected_function_asks_and_pays(client, box):
+    done, is_corrected = [], False
+
+    async def refund(_, task):
+        await task.step("check", done.append, "check")
+        if await task.approve("Refund?") if is_corrected else task.approve("Refund?"):
+            await task.step("pay", done.append, "pay")
+
+    async with client.work(box, refund):
+        task = await client.submit(box, "order")
+        assert (await settled(task)).waiting_code == "paused"
+        is_corrected = True
+        await task.resume()
+        assert (await settled(task)).state == "input-required"
+        await task.answer(True)
+        status = await settled(task)
+    assert (status.state, status.warnings, done) == ("completed", 0, ["check", "pay"])
+
+
+@pytest.mark.parametrize("use", ["awaited", "gathered", "canceled", "closed", "left"])
+async def test_kept_question_stops_nothing(use):
+    async def prepare(task):
+        question = task.approve("Refund?")
+        if use == "closed":
+            return question.close()
+        if use == "canceled":
+            branch = asyncio.create_task(question)
+            branch.cancel()
+            return await asyncio.wait([branch])
+        await task.step("look", int)
+        if use == "left":
+            return None
+        return await (question if use == "awaited" else asyncio.gather(question))
+
+    async def refund(_, task):
+        await prepare(task)
+        return await task.step("pay", str, "paid")
+
+    report = await simulate_crashes(refund, answers={"Refund?": True})
+    assert (report.outcome.result, len(report.notices)) == ("paid", use == "left")
+
+
+DROPPED = {
+    "step": ("mail", int),
+    "sleep": ("night", 60),
+    "wait_for": ("packed",),
+    "on_abort": ("undo", int),
+    "call": ("bank", 1),
+    "save": (1,),
+    "now": (),
+}
+
+
+@pytest.mark.parametrize("has_step", [False, True])
+@pytest.mark.parametrize("method", DROPPED)
+async def test_other_dropped_call_gets_a_notice(method, has_step):
+    async def order(_, task):
+        getattr(task, method)(*DROPPED[method])
+        if has_step:
+            await task.step("pay", int)
+
+    report = await simulate_crashes(order)
+    assert report.outcome.state == "completed"
+    (notice,) = report.notices
+    assert f"`{method}` was never awaited" in notice
+
+
+async def test_methods_stay_coroutine_functions():
+    async def function(_, task):
+        return inspect.iscoroutinefunction(task.ask)
+
+    assert (await simulate(function)).result is True
+
+
+def pay():
+    return "paid"
+
+
+WRONG = {
+    "ask": lambda task: task.ask("?", timeout=5),
+    "ask position": lambda task: task.ask("?", ["a"]),
+    "choices": lambda task: task.ask("?", choices=5),
+    "approve": lambda task: task.approve("?", default=False),
+    "sleep": lambda task: task.sleep("night", seconds=5),
+    "wait_for": lambda task: task.wait_for("packed", timeout=5),
+    "map": lambda task: task.map("all", str, [1], concurrency=2),
+    "as_completed": lambda task: task.as_completed("all", str, [1], concurrency=2),
+    "timeout": lambda task: task.timeout("offer", seconds=5),
+    "submit": lambda task: task.submit(task.id.split("/")[0], 1, urgency=1),
+    "call": lambda task: task.call(task.id.split("/")[0], 1, name="n", urgency=1),
+    "priority": lambda task: task.call(task.id.split("/")[0], 1, priority="hot"),
+    "send": lambda task: task.send("bank", 1, urgency=1),
+    "headers": lambda task: task.send("bank", 1, headers="text"),
+    "emit": lambda task: task.emit("text", kind="text"),
+    "step": lambda task: task.step("pay", pay, retries=3),
+    "tries": lambda task: task.step("pay", pay, attempts=9, timeout=3),
+    "no name": lambda task: task.step(pay),
+    "StepOptions": lambda task: task.step(mq9.StepOptions("pay", retries=3), pay),
+}
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("mistake", WRONG)
+async def test_wrong_option_fails_the_first_attempt(client, box, mistake, is_async):
+    def in_thread(_, task):
+        return WRONG[mistake](task)
+
+    async def on_loop(_, task):
+        await WRONG[mistake](task)
+
+    async with client.work(box, on_loop if is_async else in_thread):
+        status = await settled(await client.submit(box, "order"))
+    assert (status.state, status.attempt) == ("failed", 1), status.reason
+
+
+async def test_type_error_inside_a_step_is_retried():
+    replies = [[], None]
+
+    def function(_, task):
+        return task.step("count", lambda extra: len(replies.pop()) + extra, extra=1)
+
+    assert (await simulate(function, attempts=2)).result == 1
