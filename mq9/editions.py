@@ -64,8 +64,47 @@ NAMED_RETRIES: Final = Rule(
     process="worker",
     default="If a function catches the error of a step and completes another call, `RetryLater` "
     "repeats that step only if it [names the error](replay.md#which-errors-run-again).",
-    earlier="It also repeats the step without this.",
+    earlier="With 0.8, a `RetryLater` that names no error repeats all failed steps. Release 0.7 "
+    "did not do this.",
     risk="A step runs again although its fallback has succeeded, so an order can be paid twice.",
+)
+KEPT_AGENT_ERRORS: Final = Rule(
+    since="0.9",
+    process="Python or JavaScript worker",
+    default="If a function catches the error of a framework's agent and completes a step, the "
+    "agent runs again only if the attempt [fails for that error](replay.md#which-errors-run-again).",
+    earlier="It runs again after any failed attempt, unless a backup agent has worked.",
+    risk="The agent repeats what the step has done in its place.",
+)
+KEY_WAITS: Final = Rule(
+    since="0.9",
+    process="worker",
+    default="After `on_abort`, a task that lacks the key of a recipient waits for a worker with it.",
+    earlier="The function gets `NO_KEY`, and can catch it.",
+    risk="An outdated agents file fails the task, and its compensation undoes paid work.",
+)
+READ_REFUSALS: Final = Rule(
+    since="0.9",
+    process="Python worker",
+    default="An untyped no stays a true text if the function tests `not answer`, and then looks "
+    'for a yes, as with `answer.startswith("y")`.',
+    earlier="With 0.8, this no is false.",
+    risk="A function that accepts a missing answer takes a no for one.",
+)
+STREAMED_FILES: Final = Rule(
+    since="0.9",
+    process="Python client",
+    default="`File(path).open()` takes no snapshot of a pipe, or of a file above 256 MiB.",
+    earlier="It reads each file into memory at once.",
+    risk="A large file uses up the memory.",
+)
+FALSE_REFUSALS: Final = Rule(
+    since="0.8",
+    process="Python or JavaScript worker",
+    default="If the use of an untyped answer is unknown, a no is a false subclass of `str` in "
+    "Python, and pauses the task in JavaScript.",
+    earlier="The function gets the plain text, also for `yaml.safe_dump` or `answer or default`.",
+    risk="A helper that tests the answer takes a no for a yes.",
 )
 
 # --- Other programs, and servers ------------------------------------------------------------------

@@ -8,6 +8,7 @@ import pytest
 
 from sdk.conformance.driver import Driver, DriverError
 from sdk.conformance.sdks import driver_command
+from sdk.conformance.stepping import begin_step, new_box, run_step
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(120, func_only=True)]
 
@@ -28,3 +29,29 @@ async def test_edition_is_checked_at_the_connect(sdk, shared_server):
         mailbox = await client.mailbox_create(ttl_s=60)
         await driver.close_clients()
     assert mailbox.address
+
+
+@pytest.mark.parametrize("edition", ["0.7", "0.8"])
+async def test_only_edition_0_8_repeats_an_unnamed_error(sdk, shared_server, edition):
+    """S32: the step after the error runs once in any case."""
+    with driver_with(sdk.language, edition) as driver:
+        client = await driver.connect(shared_server.url)
+        box = await new_box(client, ttl_s=600)
+        task, worker = await client.submit(box, "go"), await client.work(box)
+        run = await worker.event("run")
+        call, attempt = await begin_step(run, "pay")
+        await attempt.fail("outage")
+        with pytest.raises(DriverError, match="outage"):
+            await call
+        await run_step(run, "notify", "sent")
+        await run.fail("later", delay_s=0)
+
+        run = await worker.event("run")
+        if edition == "0.8":
+            assert await run_step(run, "pay", "paid") == "paid"
+        else:
+            with pytest.raises(DriverError, match="outage"):
+                await run.step("pay")
+        await run.finish(await run.step("notify"))
+        assert await task.result() == "sent"
+        await driver.close_clients()

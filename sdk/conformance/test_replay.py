@@ -193,6 +193,27 @@ async def test_unrelated_retry_later_keeps_a_fallback(client: Any, place: str) -
     assert await task.result() == "done"
 
 
+@pytest.mark.parametrize("failures", [1, 2])
+async def test_on_abort_is_no_fallback(client: Any, failures: int) -> None:
+    """S32: the step before it runs again, and a cancellation during the delay compensates."""
+    box = await new_box(client)
+    task, worker = await client.submit(box, "go"), await client.work(box, strict=True)
+    for delay_s in [0, 3600][-failures:]:
+        run = await worker.event("run")
+        await fail_step(run, "book", "outage")
+        await run.on_abort("undo")
+        await run.fail("later", delay_s=delay_s)
+    await until(task, waiting_code="sleep")
+    await task.cancel()
+    run = await worker.event("run")
+    await error_of(run.step("book"), "outage")
+    await run.on_abort("undo")
+    await run.step("never runs")
+    attempt = await worker.event("cleanup")
+    assert attempt.name == "undo"
+    await attempt.finish(None)
+
+
 async def test_undone_order_does_not_continue(client: Any) -> None:
     """S32: a function refunds and raises the error again. A further attempt would ship the order."""
     box = await new_box(client)

@@ -155,7 +155,7 @@ func (c *durableCall) prepareQuestion() error {
 	if run.isDurable() || unusedCount < 2 {
 		return nil
 	}
-	detail := "its text differs in each run, so it needs AskNamed"
+	detail := "its text differs in each run: make it in a step"
 	return run.pauseInCall(mismatch{code: mismatchChanged, actual: &c.runCall, detail: detail})
 }
 

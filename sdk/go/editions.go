@@ -14,6 +14,7 @@ type edition int
 // Each rule is the first edition that has it.
 const (
 	namedRetries edition = 9
+	keyWaits     edition = 9
 )
 
 // The default never changes.

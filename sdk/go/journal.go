@@ -96,6 +96,7 @@ type callRecord struct {
 	voidedAt int64         // the first position after its latest void
 
 	voidedDrop *orderEvent // the cancellation that its latest void has taken back
+	voidedEnd  *orderEvent // the outcome that it had at its latest void
 }
 
 // repeatsVoidDrop reports whether a cancellation repeats a void one, after which no run has come
@@ -226,6 +227,27 @@ func newJournal(rows []*row, floor, retriedAt, correctedAt int64) *journal {
 	return j
 }
 
+// restoreErrorsBeforeCleanup undoes the pending voids before the last OnAbort, for the replay of a
+// clean-up. That replay executes no step, so it would stop at a void one, and miss the compensation.
+func (j *journal) restoreErrorsBeforeCleanup() {
+	var last *callRecord
+	for _, record := range j.records {
+		if record.began.Kind == kindCleanup {
+			last = record
+		}
+	}
+	if last == nil || !last.isAfterVoid {
+		return
+	}
+	for _, record := range j.records {
+		isPending := record.began.Kind == kindStep && record.ended == nil && record.dropped == nil
+		isInTheWay := record.began.ID < last.began.ID && last.began.ID < record.voidedAt
+		if isPending && isInTheWay && record.voidedEnd != nil && !record.voidedEnd.Final {
+			record.ended = record.voidedEnd
+		}
+	}
+}
+
 func isRepair(stored *row) bool { return stored.Kind == kindRepair }
 
 // hasResultForOldInput reports whether the call has succeeded before the input of its task was
@@ -338,7 +360,7 @@ func (j *journal) void(record *callRecord) {
 	}
 	j.voidedID, j.voidedPosition = lastOf(j.records).began.ID, position
 	record.wasVoided, record.voidedAt = true, j.last+1
-	record.voidedDrop = record.dropped
+	record.voidedDrop, record.voidedEnd = record.dropped, record.ended
 	if record.dropped = nil; record.hasError() {
 		record.ended = nil
 	}

@@ -765,7 +765,9 @@ func (m *machine) fail(causes, named []*runCall, defers bool) (again []*runCall)
 		return nil
 	}
 	void := unhandledFailures(m.errors, m.calls, callSet(causes), defers)
-	void = append(void, deferredFailures(m.errors, callSet(named))...)
+	if defers {
+		void = append(void, deferredFailures(m.errors, causes, named)...)
+	}
 	void = append(void, canceledSiblings(m.errors, void)...)
 	unreceived := filter(m.open, func(call *runCall) bool { return call.record.hasError() })
 

@@ -55,6 +55,18 @@ func keptErrorNotice(calls []*runCall, runsAgain map[*runCall]bool, lastRecorded
 			return &notice{call.Name, "kept error", fmt.Sprintf(format, call.Kind, call.Name)}
 		}
 	}
+	return finalErrorNotice(calls, runsAgain)
+}
+
+// finalErrorNotice reports the last step that RetryLater asks for in vain. All errors are final.
+func finalErrorNotice(calls []*runCall, runsAgain map[*runCall]bool) *notice {
+	for _, call := range slices.Backward(calls) {
+		if runsAgain[call] && call.Kind == kindStep && !call.isDecision && call.hasFailed() {
+			const format = "RetryLater does not repeat step %q, because its TaskFailed is final: " +
+				"to repeat it, return RetryLater inside the step, or give it more Attempts"
+			return &notice{call.Name, "kept error", fmt.Sprintf(format, call.Name)}
+		}
+	}
 	return nil
 }
 

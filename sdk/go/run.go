@@ -70,6 +70,9 @@ func newTaskRun(task *RunningTask, store *stepStore, rows []*row, floor int64) *
 		waits:       map[*branchWait]struct{}{},
 	}
 	journal := newJournal(rows, floor, store.retriedAt, store.correctedAt)
+	if store.name == task.cleanupOf {
+		journal.restoreErrorsBeforeCleanup()
+	}
 	r.machine = newMachine(journal, task.isStrict, task.version)
 	// The snapshot is a field, so nothing shows whether the function reads it.
 	r.machine.matcher.index.hasReadSnapshot = true

@@ -33,8 +33,8 @@ func unhandledFailures(
 	lastOrphan := -1 // the last success of a branch that is not known to follow any call
 	for number, call := range slices.Backward(calls) {
 		isInVain := call.Kind == kindSubtask && failedSubtasks[call.Name]
-		// Before RetryLater, a sleep or a recorded value is part of a backoff, and no fallback.
-		isBackoff := defers && (call.Kind == kindSleep || call.isValue)
+		// Before RetryLater, a sleep, a recorded value or a clean-up is no fallback.
+		isBackoff := defers && (call.Kind == kindSleep || call.Kind == kindCleanup || call.isValue)
 		hasSucceeded := call.isDelivered && !call.record.hasError() && !isInVain && !isBackoff
 		if hasSucceeded {
 			lastSuccess = max(lastSuccess, number)
@@ -81,9 +81,14 @@ func (c *runCall) hasActed() bool {
 
 // deferredFailures returns the calls that RetryLater repeats, whatever has followed them: those
 // that it names. Repeating the others could pay by card after a fallback has paid by wallet.
-func deferredFailures(failures []seenError, isNamed map[*runCall]bool) (void []*runCall) {
+func deferredFailures(failures []seenError, causes, named []*runCall) (void []*runCall) {
+	isNamed, repeatsAll := callSet(named), false
+	// Only release 0.8 has repeated unnamed errors.
+	if current, _ := currentEdition(); !editionHas(namedRetries) && current == 8 {
+		isNamed, repeatsAll = callSet(causes), len(causes) == 0
+	}
 	for _, each := range failures {
-		if isNamed[each.call] {
+		if isNamed[each.call] || repeatsAll && each.call.hasFailed() {
 			void = append(void, each.call)
 		}
 	}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import secrets
 from contextlib import suppress
 
 import pytest
@@ -72,7 +73,7 @@ async def test_corrected_function_asks_and_pays(client, box):
     assert (status.state, status.warnings, done) == ("completed", 0, ["check", "pay"])
 
 
-@pytest.mark.parametrize("use", ["awaited", "gathered", "canceled", "closed", "left"])
+@pytest.mark.parametrize("use", ["awaited", "gathered", "canceled", "closed"])
 async def test_kept_question_stops_nothing(use):
     async def prepare(task):
         question = task.approve("Refund?")
@@ -83,8 +84,6 @@ async def test_kept_question_stops_nothing(use):
             branch.cancel()
             return await asyncio.wait([branch])
         await task.step("look", int)
-        if use == "left":
-            return None
         return await (question if use == "awaited" else asyncio.gather(question))
 
     async def refund(_, task):
@@ -92,7 +91,43 @@ async def test_kept_question_stops_nothing(use):
         return await task.step("pay", str, "paid")
 
     report = await simulate_crashes(refund, answers={"Refund?": True})
-    assert (report.outcome.result, len(report.notices)) == ("paid", use == "left")
+    assert (report.outcome.result, report.notices) == ("paid", [])
+
+
+async def test_question_left_by_an_error_gets_only_a_notice(client, box):
+    async def review(task):
+        question = task.approve("Refund?")
+        if await task.step("amount", int) == 0:
+            raise LookupError
+        await question
+
+    async def refund(_, task):
+        with suppress(LookupError):
+            await review(task)
+        await task.step("close", int)
+
+    async with client.work(box, refund):
+        status = await settled(await client.submit(box, "order"))
+    assert (status.state, status.warnings) == ("completed", 1)
+
+
+@pytest.mark.parametrize("name", [None, "payment"])
+async def test_varying_approval_is_not_told_to_get_a_name(client, box, name):
+    async def function(_, task):
+        await task.approve(f"Pay {secrets.token_hex()}?", name=name)
+
+    async with client.work(box, function):
+        task = await client.submit(box, "order")
+        while (status := await settled(task)).state == "input-required":
+            await task.answer(True)
+    assert "make it in a step" in status.reason + status.pause.actual
+
+
+async def test_agent_without_async_with_says_so(client):
+    me = client.agent(f"Agent {secrets.token_hex(4)}")
+    for use in (lambda: me.work(lambda _: None), me.receive, lambda: client.submit(me.address, 1)):
+        with pytest.raises(mq9.NotFound, match=r"async with client\.agent"):
+            await use()
 
 
 DROPPED = {

@@ -20,6 +20,7 @@ from mq9.client.agents.functions import ONE_AT_A_TIME
 from mq9.client.consumers.consumer import GROUP_DEFAULT, ConsumeOptions, Consumer
 from mq9.client.data.message import AgentAddress, MailboxInfo, Message
 from mq9.client.data.wire import MailboxSettings, check_options
+from mq9.client.requests.agent_addresses import ADDRESSES_MAX
 from mq9.client.requests.heartbeats import HEARTBEAT_S, Heartbeats, Instance
 from mq9.errors import CapacityError, Mq9Error, NotFound, RequestError, error
 from mq9.protocol.address import public_address
@@ -79,8 +80,11 @@ class Agent:
         self._has_warned = False
         self._is_tracked = False  # The broker tracks instances, which an older one does not.
         self._heartbeats: Heartbeats | None = None  # This is set while the agent runs.
+        if len(client.names.unstarted) < ADDRESSES_MAX:
+            client.names.unstarted |= {name, self.address}
 
     async def __aenter__(self) -> Self:
+        self._client.names.unstarted -= {self.name, self.address}
         heartbeats = self._client.reading().heartbeats
         await self._register(heartbeats)
         self._heartbeats = heartbeats
@@ -144,6 +148,7 @@ class Agent:
 
         Returns None if the mailbox does not exist, or belongs to another key.
         """
+        self._client.names.unstarted -= {self.name, self.address}
         info = await self._mailbox.find()
         if info is not None:
             self.address = AgentAddress(info.mail_address)

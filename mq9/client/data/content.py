@@ -12,10 +12,13 @@ import asyncio
 import io
 import os
 import secrets
+import shutil
+import stat
+import tempfile
 from collections.abc import AsyncIterator, Awaitable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, BinaryIO, Final, Protocol, Self
+from typing import IO, Any, BinaryIO, Final, Protocol, Self
 
 from mq9.client.data.reference import PartChecker, Reference, too_large
 from mq9.client.runtime.background import running_loop
@@ -25,6 +28,7 @@ from mq9.errors import Mq9Error, error
 # The client holds at most this much in memory without an explicit request.
 LOADED_BYTES_MAX: Final = 256 * 1024 * 1024
 _FILE_CHUNK_BYTES: Final = 256 * 1024  # of a local file; reading them hardly delays an event loop
+_SNAPSHOT_MEMORY_BYTES: Final = 1024 * 1024  # A larger snapshot is a temporary file.
 
 
 class ObjectSource(Protocol):
@@ -98,11 +102,30 @@ class _Source(io.RawIOBase):
     def __init__(self, source: bytes | Path | Download) -> None:
         self.rest = memoryview(source if isinstance(source, bytes) else b"")
         self.download = None if isinstance(source, bytes | Path) else source
-        self.file: BinaryIO | None = None
+        self.file: IO[bytes] | None = None
         self.size = len(self.rest) if self.download is None else self.download.reference.size
         if isinstance(source, Path):
             self.file = source.open("rb")
             self.size = os.fstat(self.file.fileno()).st_size
+
+    def take_snapshot(self) -> None:
+        """Replace a local file by a private copy, unless it is huge or no regular file."""
+        original = self.file
+        if original is None or self.size > LOADED_BYTES_MAX:
+            return
+        if not stat.S_ISREG(os.fstat(original.fileno()).st_mode):
+            return
+        copy = tempfile.SpooledTemporaryFile(_SNAPSHOT_MEMORY_BYTES)  # noqa: SIM115  # see `close`
+        with original:
+            try:
+                shutil.copyfileobj(original, copy)
+                self.file, self.size = copy, copy.tell()
+                copy.seek(0)
+            except OSError:  # The directory for temporary files can be read-only or full.
+                with suppress(OSError):
+                    copy.close()
+                original.seek(0)
+                self.file = io.BytesIO(original.read())
 
     def close(self) -> None:
         if self.file is not None:
@@ -131,8 +154,10 @@ class Content(io.BufferedReader):
     Instead of the last bytes, it raises DATA_DAMAGED if the size or the SHA-256 is wrong.
     """
 
-    def __init__(self, source: bytes | Path | Download) -> None:
+    def __init__(self, source: bytes | Path | Download, *, is_snapshot: bool = False) -> None:
         self._source = _Source(source)
+        if is_snapshot:
+            self._source.take_snapshot()
         self.size = self._source.size
         super().__init__(self._source)
 

@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from mq9 import editions
 from mq9.client.data.content import Content, Download, ObjectSource, may_block
 from mq9.client.data.reference import Reference, read_reference
 from mq9.client.runtime.blocking import FinishedBytes, also_blocking
@@ -45,10 +46,22 @@ class File:
     @property
     def size(self) -> int:
         """The number of bytes."""
-        return self.open().size
+        return self._stream().size
 
     def open(self) -> Content:
-        """Return the content as a stream, for `async for` or as a binary file."""
+        """Return the content as a stream, for `async for` or as a binary file.
+
+        For a path, it is a snapshot, so the program can overwrite the file. A pipe and a file above
+        256 MiB are read in place.
+        """
+        if not isinstance(self.source, os.PathLike):
+            return self._stream()
+        if not editions.has(editions.STREAMED_FILES):
+            return Content(Path(self.source).read_bytes())
+        return Content(Path(self.source), is_snapshot=True)
+
+    def _stream(self) -> Content:
+        """Return the content for a caller that uses it at once, and so needs no snapshot."""
         if self.store is not None:
             return Content(Download(self.store, self.source))
         if isinstance(self.source, os.PathLike):
@@ -62,7 +75,7 @@ class File:
 
     def read(self) -> bytes:
         """Return all of the content, in a function without `async`."""
-        return self.open().read()
+        return self._stream().read()
 
     def blocks_caller(self) -> bool:
         return may_block(self.store)
@@ -70,14 +83,14 @@ class File:
     @also_blocking(FinishedBytes)
     async def aread(self) -> bytes:
         """Read and return all of the content."""
-        return await self.open().aread()
+        return await self._stream().aread()
 
     def save(self, path: str | os.PathLike[str]) -> Awaitable[None]:
         """Write the content to a file, which appears only when it is complete.
 
         With `async`, await the result.
         """
-        return self.open().save(path)
+        return self._stream().save(path)
 
     @classmethod
     def __get_pydantic_core_schema__(cls, _source: Any, _handler: Any) -> Any:

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
+from mq9 import editions
 from mq9.client.data.sealing import new_id
 from mq9.client.data.values import encode_json
 from mq9.client.durable.questions import AnswerRules, AskOptions
@@ -151,7 +152,12 @@ def _judged(asked: Asked, rules: AnswerRules) -> dict[str, Any]:
         # An earlier run has accepted it. No row depends on it, so if it cannot
         # become a value of the present type, a new answer is better than a pause.
         fits = _conversion_problem(value | {FITS: True}, rules) is None
-    return value | {FITS: fits} | ({_AS_TEXT: True} if rules.use.text_prefixes else {})
+    is_made_false = editions.has(editions.FALSE_REFUSALS) and not editions.has(
+        editions.READ_REFUSALS
+    )
+    if rules.use.text_prefixes and not is_made_false:
+        return value | {FITS: fits, _AS_TEXT: True}
+    return value | {FITS: fits}
 
 
 def _is_accepted(value: dict[str, Any], rules: AnswerRules) -> bool:
@@ -237,7 +243,7 @@ async def _pause_if_text_varies(run: Run, snapshot: Snapshot, call: Call) -> Non
         return
     if sum(not (each.is_used or each.is_saved) for each in snapshot.answered) > 1:
         run.locate(call)
-        advice = "its text differs in each run, so it needs a `name`"
+        advice = "its text differs in each run: make it in a step"
         run.dispatcher.stop(Mismatch(CHANGED, None, call, advice))
         await run.waits.halt()
 

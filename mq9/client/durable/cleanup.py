@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final
 
+from mq9 import editions
 from mq9.client.consumers.leases import Lease
 from mq9.client.durable.steps import StepPlan, call_of
 from mq9.client.replay.journal import CLEANUP
@@ -33,7 +34,7 @@ async def add_cleanup(run: Run, plan: StepPlan, plans: list[StepPlan], snapshot:
     """See `RunningTask.on_abort`. The row tells the broker that the task needs a clean-up."""
     run.begin_wait("on_abort")
     run.become_durable()
-    run.link.needs_recipients = True
+    run.link.needs_recipients |= editions.has(editions.KEY_WAITS)
     plans.append(plan)
     async with run.begin(call_of(run, CLEANUP, plan)) as opened:
         if opened.is_new and run.is_collecting:

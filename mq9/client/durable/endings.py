@@ -203,7 +203,7 @@ async def record_failure(run: Run, failure: Exception) -> None:
     causes, defers = run.calls_behind(failure), bool(deferrals)
     unnamed = set(causes).difference(*(_named_calls(run, each) for each in deferrals))
     direct = run.calls_behind(failure, with_context=False)
-    agents = run.failed_agents.to_repeat(direct, run.store.rows)
+    agents = run.failed_agents.to_repeat(direct or _replaced_agents(run, failure), run.store.rows)
     again = run.replay.fail(causes, defers=defers, unnamed=unnamed, agents=agents)
     if notice := run.replay.retry_notice(again, defers=defers):
         run.notify(notice)
@@ -227,6 +227,14 @@ async def record_failure(run: Run, failure: Exception) -> None:
             "it is final"
         )
         raise TaskFailed(f"{reason}. To retry before `except` or `finally`, {advice}") from failure
+
+
+def _replaced_agents(run: Run, failure: Exception) -> list[Call]:
+    """Return the failed agents for which the function has raised an exception of its own."""
+    has_other_cause = any(each not in run.failed_agents for each in run.calls_behind(failure)[:1])
+    if has_other_cause or isinstance(failure, RetryLater):
+        return []
+    return run.failed_agents.replaced_by(failure, has_new_work=run.has_new_work)
 
 
 def _named_calls(run: Run, deferral: RetryLater) -> list[Call]:

@@ -124,7 +124,7 @@ class KeyedSteps:
             await self.step(name, fail, key=key, replays_errors=True)
         except Exception as raised:  # It is raised again.
             if calls := self._run.calls_behind(raised, with_context=False):
-                self._run.failed_agents.on_failed(calls[0])
+                self._run.failed_agents.on_failed(calls[0], raised)
             raise
 
     async def settled(self) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from mq9 import editions
 from mq9.client.tasks.refusals import false_if_refusal, parsed, with_false_consent
 from mq9.protocol.consent import CONSENT_FIELDS, consent_in
 
@@ -33,7 +34,8 @@ class AnswerUse(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def reads_text(self, answer: Any) -> bool:
         """Whether the function decides by the text of this answer, and not by its truth."""
-        return isinstance(answer, str) and answer.lower().startswith(self.text_prefixes)
+        is_recognized = isinstance(answer, str) and answer.lower().startswith(self.text_prefixes)
+        return is_recognized and editions.has(editions.READ_REFUSALS)
 
     def fit(self, answer: Any) -> Any:
         """Return the answer in the form that the function understands.
@@ -58,7 +60,7 @@ class AnswerUse(msgspec.Struct, frozen=True, omit_defaults=True):
             return False if consent_in(parsed(value)) is False else value
         if self.is_text or self.words or self.reads_text(value):
             return value
-        return false_if_refusal(value)
+        return false_if_refusal(value) if editions.has(editions.FALSE_REFUSALS) else value
 
     def _as_word(self, answer: Any) -> Any:
         if answer in self.words:
@@ -81,7 +83,9 @@ class AnswerUse(msgspec.Struct, frozen=True, omit_defaults=True):
             if not fields:
                 raise ValueError("the answer must be an object")
         flags = {name: required_consent(fields[name]) for name in self.flags if fields.get(name)}
-        return with_false_consent(fields) | flags
+        if editions.has(editions.FALSE_REFUSALS):
+            fields = with_false_consent(fields)
+        return fields | flags
 
 
 def required_consent(answer: Any) -> bool:

@@ -156,6 +156,7 @@ class Record:
     was_voided: bool = False  # The call has failed, and has run again or will.
     voided_at: int = 0  # The first position after its latest void.
     voided_drop: Dropped | None = None  # The cancellation that its latest void has taken back.
+    voided_end: Ended | None = None  # The outcome that it had at its latest void.
     is_retired: bool = False  # Only an equal call can claim the record, and it blocks no other.
     is_superseded: bool = False  # An equal record replaces this one, so no call can claim it.
     # The calls that were made in the handler of this call's error.
@@ -239,6 +240,21 @@ class Journal:
             self.unwritten.clear()
         for record in self.records.values():
             record.cause = record.began.cause if record.began.cause > self.last_saved else 0
+
+    def restore_errors_before_cleanup(self) -> None:
+        """Undo the pending voids before the last `on_abort`, for the replay of a clean-up.
+
+        That replay executes no step, so it would stop at a void one, and miss the compensation.
+        """
+        records = self.records.values()
+        last = next((each for each in reversed(records) if each.began.kind == CLEANUP), None)
+        if last is None or not last.is_after_void:
+            return
+        for record in records:
+            is_pending = record.began.kind == STEP and not (record.ended or record.dropped)
+            is_in_the_way = record.began.id < last.began.id < record.voided_at
+            if is_pending and is_in_the_way and record.voided_end and not record.voided_end.final:
+                record.ended = record.voided_end
 
     def has_result_for_old_input(self, record: Record) -> bool:
         """Whether the call has succeeded before the input of its task was corrected."""
@@ -334,6 +350,7 @@ class Journal:
                 later.is_required, later.is_after_void = False, True
         self._voided_id, self._voided_position = next(reversed(self.records)), position
         record.was_voided, record.voided_at = True, self.last + 1
+        record.voided_end = record.ended
         record.voided_drop, record.dropped = record.dropped, None
         if record.ended is not None and record.ended.error:
             record.ended = None

@@ -65,7 +65,13 @@ from mq9.client.replay.journal import (
 from mq9.client.replay.matching import Matcher, Pair, Stall
 from mq9.client.replay.notices import Notice, kept_error_notice, reaction_notice
 from mq9.client.replay.repairs import Decisions, token_for
-from mq9.client.replay.retries import canceled_siblings, has_error, is_backoff, unhandled_failures
+from mq9.client.replay.retries import (
+    canceled_siblings,
+    deferred_failures,
+    has_error,
+    is_backoff,
+    unhandled_failures,
+)
 from mq9.protocol.repairs import ACCEPT, RUN
 
 __all__ = ["Replay", "record_of"]
@@ -706,8 +712,7 @@ class Replay:
         received = {each for each in self._delivered if not (defers and is_backoff(each))}
         void = unhandled_failures(self._failures, self._calls, received, causes)
         if defers:
-            named = causes.difference(unnamed)
-            void += [each for each in self._failures if each in named]
+            void += deferred_failures(self._failures, causes, unnamed)
         void += agents
         void += canceled_siblings(self._failures, void)
         void += filter(has_error, self.open)  # The function has not received these.

@@ -19,7 +19,7 @@ from mq9.client.replay.calls import (
     Mismatch,
     differing_arguments,
 )
-from mq9.client.replay.journal import STEP
+from mq9.client.replay.journal import ANSWER, STEP
 from mq9.protocol.reason import short_reason
 
 # The differences that only the client sees.
@@ -59,7 +59,10 @@ _ADVICE: Final = (
     " `run` the call only if it is another one. A decision also holds for the items of the same"
     " fan-out that differ in the same arguments"
 )
-_KEY_ADVICE: Final = ". If a token or an id is new in each run, give the step a `key`"
+_ADVICE_FOR_CHANGE: Final = {
+    STEP: ". If a token or an id is new in each run, give the step a `key`",
+    ANSWER: ". If the text differs in each run, make it in a step",
+}
 _OLD_ARGUMENTS: Final = {WHOLE_INPUT: "input", ALL_CAPTURED: "captured variables"}
 
 
@@ -71,9 +74,8 @@ def pause_fields(mismatch: Mismatch, *, is_sealed: bool) -> dict[str, str]:
     fields = _texts(mismatch, is_sealed=is_sealed)
     if mismatch.token:
         fields["reason"] += _ADVICE
-        is_step = mismatch.actual is not None and mismatch.actual.kind == STEP
-        if is_step and mismatch.code == CHANGED:
-            fields["reason"] += _KEY_ADVICE
+        if mismatch.actual is not None and mismatch.code == CHANGED:
+            fields["reason"] += _ADVICE_FOR_CHANGE.get(mismatch.actual.kind, "")
         fields["call"] = mismatch.token
     return fields
 

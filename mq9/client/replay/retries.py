@@ -11,8 +11,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
+from mq9 import editions
 from mq9.client.replay.calls import Call, record_of
-from mq9.client.replay.journal import RESULT, SLEEP, STEP, SUBTASK, Journal, Record
+from mq9.client.replay.journal import CLEANUP, RESULT, SLEEP, STEP, SUBTASK, Journal, Record
 
 
 def has_error(call: Call) -> bool:
@@ -24,8 +25,20 @@ def has_error(call: Call) -> bool:
 
 
 def is_backoff(call: Call) -> bool:
-    """Whether a call before `RetryLater` only waits or records a value, and so is no fallback."""
-    return call.kind == SLEEP or call.is_value
+    """Whether a call before `RetryLater` only waits or records something, and so is no fallback."""
+    return call.kind in (SLEEP, CLEANUP) or call.is_value
+
+
+def deferred_failures(
+    failures: Iterable[Call], causes: Collection[Call], unnamed: Collection[Call]
+) -> list[Call]:
+    """Return the calls that `RetryLater` repeats, whatever has followed them."""
+    # Only release 0.8 has repeated unnamed errors.
+    if editions.has(editions.NAMED_RETRIES) or editions.current() != "0.8":
+        return [each for each in failures if each in causes and each not in unnamed]
+    if causes:
+        return [each for each in failures if each in causes]
+    return list(filter(has_error, failures))
 
 
 def unhandled_failures(

@@ -38,6 +38,8 @@ Command = Callable[Concatenate[Owner, Params], Coroutine[Any, Any, Result]]
 AGENTS_MAX: Final = 100  # results of the search for an address of an earlier release
 ADDRESSES_MAX: Final = 1024  # the client remembers so many texts that are no names
 
+_NOT_STARTED: Final = "; the agent has not started: write `async with client.agent(...) as me:`"
+
 # A text cannot be a name if it is empty, begins with `$`, or contains `~`.
 _NO_NAME: Final = r"|\$.*|[^~]*+~.*"
 _is_no_name: Final = re.compile(_NO_NAME, re.DOTALL).fullmatch
@@ -50,6 +52,7 @@ class Names:
     def __init__(self) -> None:
         self.resolved: set[str] = set()  # these keys of `own_mailboxes` are names
         self.addresses: set[str] = set()  # texts that are known to be no names
+        self.unstarted: set[str] = set()  # names and addresses of agents before their `with`
         self.lookups: dict[tuple[asyncio.AbstractEventLoop, str], asyncio.Task[str | Mq9Error]] = {}
 
 
@@ -161,6 +164,7 @@ async def find_agent(
     is_missing = failure.code == "MAILBOX_NOT_FOUND"
     if not _may_be_wrong_address(failure):
         return False
+    _explain_unstarted_agent(client, address, failure)
     if "~" in address or isinstance(address, Capability):
         return False  # A complete address and a capability are no names.
 
@@ -181,6 +185,11 @@ async def find_agent(
         await open_with_key(client, new_address)
         own[address] = own.get(new_address, new_address)
     return own.get(address) != used
+
+
+def _explain_unstarted_agent(client: CommandClient, address: str, failure: Mq9Error) -> None:
+    if failure.code == "MAILBOX_NOT_FOUND" and address in client.names.unstarted:
+        failure.text = failure.text.removesuffix(_NOT_STARTED) + _NOT_STARTED
 
 
 def _may_be_wrong_address(failure: Mq9Error) -> bool:

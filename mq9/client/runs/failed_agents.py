@@ -3,7 +3,7 @@
 The error of an agent is the error of a step, and so is final once a later call has succeeded. That
 rule has two exceptions, because an agent has no `attempts`, and its first step does no work:
 
-- The function has raised the error again, without starting another agent.
+- The function has raised the error again, or its own in its place, without starting another agent.
 - The function has started other agents, but nothing has succeeded except their first steps.
 """
 
@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
+from mq9 import editions
 from mq9.client.replay.calls import Call, record_of
 from mq9.client.replay.journal import CALLS, FAILURE, WARNING, Row
 
@@ -21,16 +22,38 @@ class FailedAgents:
     def __init__(self) -> None:
         # Each call, with the stored names of the first steps of the agents that began after it.
         self._backups: dict[Call, set[str]] = {}
+        self._errors: dict[Call, Exception] = {}
 
-    def on_failed(self, call: Call) -> None:
+    def on_failed(self, call: Call, error: Exception) -> None:
+        self._errors[call] = error
         self._backups[call] = set()
 
     def on_begun(self, first_step: str) -> None:
         for names in self._backups.values():
             names.add(first_step)
 
+    def replaced_by(self, failure: Exception, *, has_new_work: bool) -> list[Call]:
+        """Return the calls in place of whose errors the function has raised this one of its own.
+
+        It quotes such an error, or comes from its handler. But a handler can also fail by accident,
+        after its fallback has paid. So its error must be none of I/O, and must have recurred.
+        """
+        calls = []
+        for call, error in self._errors.items():
+            is_quoted = str(error) in str(failure) and str(error) not in ("", str(failure))
+            is_from_handler = failure.__context__ is error and not isinstance(failure, OSError)
+            has_recurred = not has_new_work or record_of(call).was_voided
+            if is_quoted or (is_from_handler and has_recurred):
+                calls.append(call)
+        return calls
+
+    def __contains__(self, call: Call) -> bool:
+        return call in self._errors
+
     def to_repeat(self, uncaught: Collection[Call], rows: Sequence[Row]) -> list[Call]:
         """Return the calls to void. The errors of the `uncaught` ones have ended the attempt."""
+        if not editions.has(editions.KEPT_AGENT_ERRORS):
+            uncaught = self._errors
         return [
             call
             for call, backups in self._backups.items()

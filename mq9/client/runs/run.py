@@ -194,6 +194,8 @@ class Run:
         self.secret = link.first.sealed_id  # This hides a sealed task's names and inputs.
         self.digests = InputDigests(self.secret)
         journal = Journal(store.rows, floor, store.retried_at, store.corrected_at)
+        if store.name != link.name:  # Only a clean-up replays the rows of another task.
+            journal.restore_errors_before_cleanup()
         self.replay = Replay(journal, is_strict=link.worker.is_strict, version=link.worker.version)
         if store.has_corrected_input:  # A yes to "Pay 5?" must not approve "Pay 5000?".
             self.replay.matcher.lockstep.on_diverged()

@@ -71,7 +71,7 @@ async function withBackup([first, backup], task) {
   } catch (failure) {
     if (!backup) {
       await task.step("log", () => effect("log", "error"));
-      throw failure;
+      throw backup === null ? new Error(`the agent has failed: ${failure.message}`) : failure;
     }
     const status = APICallError.isInstance(failure) ? failure.statusCode : null;
     const seen = [failure.name, failure.message, status, await work(backup)];

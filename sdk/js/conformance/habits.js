@@ -27,6 +27,21 @@ const tag = `js.${Date.now()}`;
 await client.agentRegister({ name: tag, tags: [tag], ttl: 600 }, DEADLINE);
 assert.equal((await client.agentDiscover(undefined, { tags: tag })).total, 1);
 
+// A question without `await` gets a notice, and the loser of a race gets none.
+const refunds = await client.mailboxCreate();
+const refunder = client.work(refunds, async (mistake, task) => {
+  const approval = task.approve("Refund?");
+  const payment = task.step("pay", () => "paid");
+  return mistake ? approval && payment : Promise.race([approval, payment]);
+});
+for (const mistake of [true, false]) {
+  const refund = await client.submit(refunds, mistake);
+  await refund.result(DEADLINE);
+  const notices = (await refund.steps()).filter(({ error }) => /never awaited/.test(error));
+  assert.equal(notices.length, Number(mistake));
+}
+await refunder.stop();
+
 const functions = {
   async canceled(task) {
     while (!task.signal.aborted) {

@@ -6,6 +6,7 @@
  * answer, and has ignored a rejected one.
  */
 
+import { editionHas, FALSE_REFUSALS } from "./editions.js";
 import { resultIn } from "./history.js";
 import { consentIn, onlyTests, usesAsText } from "./inspection/approvals.js";
 import { type AskOptions, fits } from "./questions.js";
@@ -65,6 +66,7 @@ export class AnswerRules {
     if (!answer || consent === undefined) return { answer };
     if (consent) return { answer: !choices && this.#isOnlyTested ? true : answer };
     if (this.#isOnlyTested) return { answer: false, isGuessed: true };
+    if (!editionHas(FALSE_REFUSALS)) return { answer };
     // JavaScript has no text or object that is false, so only a pause keeps a no from approving.
     const isSafe = usesAsText(this.source(), this.question, answer);
     return isSafe ? { answer } : { problem: TRUTHY_REFUSAL };

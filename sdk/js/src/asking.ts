@@ -130,7 +130,7 @@ async function execute(run: Run, call: Call, asking: Asking): Promise<void> {
   // question open while that branch continues, and records which of the two was first.
   if (!run.dispatcher.order.isSequential) run.becomeDurable();
   if (hasVaryingText(run)) {
-    const advice = "its text differs in each run, so it needs a `name`";
+    const advice = "its text differs in each run: make it in a step";
     return run.pause(new Mismatch("changed", undefined, call, advice));
   }
   await run.beginNewWork();

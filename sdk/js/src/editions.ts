@@ -8,6 +8,9 @@ const DEFAULT = "0.9"; // It never changes.
 
 // Each rule is the first edition that has it.
 export const NAMED_RETRIES = "0.9";
+export const KEPT_AGENT_ERRORS = "0.9";
+export const KEY_WAITS = "0.9";
+export const FALSE_REFUSALS = "0.8";
 
 /** The edition of this process. Throws if it is unknown. */
 export function currentEdition(): string {

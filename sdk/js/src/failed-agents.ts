@@ -4,11 +4,12 @@
  * The error of an agent is the error of a step, and so is final once a later call has succeeded.
  * That rule has two exceptions, because an agent has no `attempts`, and its first step does no work:
  *
- * - The function has thrown the error again, without starting another agent.
+ * - The function has thrown the error again, or one that quotes it, without starting another agent.
  * - The function has started other agents, but nothing has succeeded except their first steps.
  */
 
-import type { Call } from "./replay/calls.js";
+import { editionHas, KEPT_AGENT_ERRORS } from "./editions.js";
+import { type Call, recordOf } from "./replay/calls.js";
 import type { Row } from "./replay/journal.js";
 import { lastRowOf } from "./replay/machine.js";
 
@@ -31,13 +32,26 @@ export class FailedAgents {
     return this.#backups.has(call);
   }
 
+  /** The calls whose messages are a part of this error's. An equal one can be another outage. */
+  quotedBy(failure: unknown, errorOf: (id: number) => unknown): Call[] {
+    const own = messageOf(failure);
+    return [...this.#backups.keys()].filter((call) => {
+      const quote = messageOf(errorOf(recordOf(call).began.id));
+      return quote !== "" && quote !== own && own.includes(quote);
+    });
+  }
+
   /** The calls to void. The errors of the `uncaught` ones have ended the attempt. */
   toRepeat(uncaught: Call[], rows: Row[]): Call[] {
     const isRepeated = ([call, backups]: [Call, Set<string>]) => {
-      if (!backups.size) return uncaught.includes(call);
+      if (!backups.size) return uncaught.includes(call) || !editionHas(KEPT_AGENT_ERRORS);
       const later = rows.filter((row) => row.number > lastRowOf(call).number);
       return later.every((row) => backups.has(row.name) || WITHOUT_SUCCESS.includes(row.kind));
     };
     return [...this.#backups].filter(isRepeated).map(([call]) => call);
   }
+}
+
+function messageOf(error: unknown): string {
+  return error instanceof Error ? error.message : "";
 }

@@ -4,11 +4,16 @@ import { TaskFailed } from "./errors.js";
 import { errorChain, hasCode, isProgrammingError } from "./failures.js";
 import { className, describe } from "./reason.js";
 import { Mismatch } from "./replay/calls.js";
+import { droppedCallNotice } from "./replay/notices.js";
 import type { Run } from "./run.js";
 
 /** Can set `run.mismatch`. */
 export function onReturned(run: Run): void {
   if (run.waits.isOver || run.mismatch) return;
+  if (run.branches.unawaited.size && !run.isReadOnly && !run.waits.isSuspended) {
+    run.becomeDurable();
+    run.notify(droppedCallNotice([...run.replay.open]));
+  }
   try {
     run.replay.complete();
     for (const warning of run.replay.warnings.splice(0)) run.warn(warning);
@@ -41,7 +46,10 @@ export async function onThrown(run: Run, failure: unknown, isFinal: boolean): Pr
   const defers = [...errorChain(failure)].some(
     (each) => hasCode(each, "RETRY_LATER") && !run.deferralsOfSteps.has(each),
   );
-  const agents = run.failedAgents.toRepeat(causes, run.store.rows);
+  const isOwnError = !causes.length && !hasCode(failure, "RETRY_LATER");
+  const errorOf = (id: number) => run.dispatcher.errorOf(id);
+  const uncaught = isOwnError ? run.failedAgents.quotedBy(failure, errorOf) : causes;
+  const agents = run.failedAgents.toRepeat(uncaught, run.store.rows);
   const again = replay.fail(causes, { defers, agents });
   run.notify(replay.retryNotice(again, { defers }));
   await run.flush().catch(() => {}); // then the next run replays the error, and gets here again

@@ -14,7 +14,7 @@ import { FailedAgents } from "./failed-agents.js";
 import type { FormScope } from "./forms/scopes.js";
 import { anySignal } from "./forms/signals.js";
 import { digestOf, hash, storedName } from "./history.js";
-import type { Branches } from "./inspection/branches.js";
+import { type Branches, expectAwait } from "./inspection/branches.js";
 import { JournalWriter } from "./journal-writer.js";
 import type { Arguments } from "./replay/calls.js";
 import { type Call, type CallFields, Mismatch, recordOf } from "./replay/calls.js";
@@ -121,6 +121,8 @@ export class Run {
     this.waits = parts.waits;
     this.branches = parts.branches;
     const journal = new Journal(store.rows, this.floor, store.retriedAt, store.correctedAt);
+    // Only a clean-up replays the rows of another task.
+    if (store.name !== link.name) journal.restoreErrorsBeforeCleanup();
     this.replay = new Replay(journal, parts);
     this.replay.matcher.index.hasReadSnapshot = this.snapshot.isRead;
     // A yes to "Pay 5?" must not approve "Pay 5000?".
@@ -179,6 +181,7 @@ export class Run {
       return new Promise<never>(() => {});
     });
     result.catch(() => {}); // the function need not wait for it
+    expectAwait(result);
     return result;
   }
 

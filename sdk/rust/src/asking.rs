@@ -204,7 +204,7 @@ impl Execution {
             if is_plain && !state.machine.matcher.index.has_read_snapshot && unused.count() > 1 {
                 let mismatch = Difference::Changed.between(None, state.machine.calls.get(&self.id));
                 state.paused =
-                    Some(mismatch.because("its text differs in each run, so it needs a `name`"));
+                    Some(mismatch.because("its text differs in each run: make it in a step"));
                 self.run.waits.become_durable(); // only such a run can pause
             }
         });

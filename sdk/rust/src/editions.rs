@@ -5,6 +5,7 @@ use crate::environment::variable;
 use crate::errors::Error;
 
 pub(crate) const NAMED_RETRIES: u8 = 9;
+pub(crate) const KEY_WAITS: u8 = 9;
 
 /// The minor version of this process's edition, or an error if the edition is unknown.
 pub(crate) fn current() -> Result<u8, Error> {

@@ -136,7 +136,10 @@ impl Run {
         }
         // The snapshot can have answers that are rows too: the previous run has stored them, and has not written it again.
         rows.iter().for_each(|row| snapshot.on_stored(row));
-        let journal = Journal::new(&rows, snapshot.floor, store.retried_at, store.corrected_at);
+        let mut journal = Journal::new(&rows, snapshot.floor, store.retried_at, store.corrected_at);
+        if is_dry && !link.is_for_check {
+            journal.restore_errors_before_cleanup();
+        }
         let mut machine = Machine::new(
             journal,
             options.strict == Some(true),

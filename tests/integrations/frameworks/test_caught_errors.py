@@ -62,6 +62,14 @@ async def test_first_agent_is_retried_if_its_backup_has_done_nothing(stage: Agen
     assert stage.models.calls == ["model 0"] * 4 + OF_FIRST
 
 
+@pytest.mark.parametrize("framework", ["ai_sdk"], indirect=True)
+async def test_error_that_is_quoted_is_still_retried(stage: AgentUnderTest) -> None:
+    stage.models.outcomes["model 1"] = [503, 503]
+    stage.start(has_backup=True)
+    await (await stage.submit([plan([("search", "order")]), None])).result()
+    assert stage.models.calls == [*OF_FIRST, "log error", "model 1", "model 1"]
+
+
 async def test_error_that_is_only_logged_is_still_retried(stage: AgentUnderTest) -> None:
     stage.models.outcomes["model 1"] = [503, 503]
     stage.start(has_backup=True)

@@ -9,6 +9,7 @@ namespace Mq9;
 internal static class Editions
 {
     public const int NamedRetries = 9;
+    public const int KeyWaits = 9;
 
     /// <summary>The minor version of this process's edition. Throws if it is unknown.</summary>
     public static int Current()

@@ -40,6 +40,8 @@ interface Trace {
    * is read.
    */
   creator?: { stack?: string };
+  /** For the promise of a durable call, the set that has it until it is awaited or settled. */
+  unawaited?: Set<Trace>;
 }
 
 const TRACE = Symbol("mq9");
@@ -75,6 +77,7 @@ const hooks = {
     };
     if (!awaits) return;
     const awaited = awaits[TRACE];
+    awaited?.unawaited?.delete(awaited);
     if (awaited?.awaitsBefore === awaitCount) setLeaf(awaited, true);
     if (awaited?.creator) for (const each of leavesAround(awaited)) each.awaited.add(awaited);
     awaitCount++;
@@ -97,6 +100,7 @@ const hooks = {
   settled(promise: Traced): void {
     const trace = promise[TRACE];
     if (!trace) return;
+    trace.unawaited?.delete(trace);
     // For `await 1`, V8 settles a wrapper at once. Its parent is the async function, and no leaf.
     const wrapping = trace.awaits?.[TRACE];
     if (wrapping?.isLeaf) setLeaf(wrapping, false);
@@ -175,6 +179,12 @@ function within<T>(origin: Origin | undefined, call: () => T): T {
   }
 }
 
+/** Add the promise of a durable call to `Branches.unawaited`, if the runtime shows promises. */
+export function expectAwait(promise: Promise<unknown>): void {
+  const trace = (promise as Traced)[TRACE];
+  if (trace) trace.unawaited = trace.origin.branches.unawaited.add(trace);
+}
+
 /** Call code of the client, whose promises belong to no branch. */
 export function untraced<T>(call: () => T): T {
   return within(undefined, call);
@@ -233,6 +243,8 @@ export class Activity extends Leaves {
 /** The branches of one run. A *turn* lasts until all promises have reacted to an event, so its order is deterministic. */
 export class Branches {
   hasEnded = false;
+  /** The promises of the open durable calls to which no code reacts. */
+  readonly unawaited = new Set<Trace>();
   readonly leaves = new Leaves();
   /** The time before the latest stall is no lateness, or each run would wait twice as long. */
   stalledMs = 0;

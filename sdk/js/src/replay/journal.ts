@@ -178,6 +178,8 @@ export class Recorded {
   voidedAt = 0;
   /** The cancellation that its latest void has taken back. */
   voidedDrop?: Dropped;
+  /** The outcome that it had at its latest void. */
+  voidedEnd?: Ended;
   /** Whether the record is retired: only an equal call can claim it, and it holds up no other. */
   isRetired = false;
   /** An equal record replaces it, so no call can claim it. */
@@ -265,6 +267,20 @@ export class Journal {
     if (rows.at(-1)?.number !== retriedAt) this.unwritten = []; // a run after the retry has written them
     for (const record of this.records)
       record.cause = record.began.cause > this.lastSaved ? record.began.cause : 0;
+  }
+
+  /**
+   * Undo the pending voids before the last `onAbort`, for the replay of a clean-up. That replay
+   * executes no step, so it would stop at a void one, and miss the compensation.
+   */
+  restoreErrorsBeforeCleanup(): void {
+    const last = this.records.findLast(({ began }) => began.kind === "cleanup");
+    if (!last?.isAfterVoid) return;
+    for (const record of this.records) {
+      const isPending = record.began.kind === "step" && !(record.ended || record.dropped);
+      const isInTheWay = record.began.id < last.began.id && last.began.id < record.voidedAt;
+      if (isPending && isInTheWay && !record.voidedEnd?.final) record.ended = record.voidedEnd;
+    }
   }
 
   /** Whether the call has succeeded before the input of its task was corrected. */
@@ -372,6 +388,7 @@ export class Journal {
     this.#voided = { id: (this.records.at(-1) as Recorded).began.id, position };
     record.wasVoided = true;
     record.voidedAt = this.last + 1;
+    record.voidedEnd = record.ended;
     record.voidedDrop = record.dropped;
     record.dropped = undefined;
     if (record.ended?.error) record.ended = undefined;

@@ -11,7 +11,7 @@ import { hasError } from "./retries.js";
 /** A notice about the call with this stored name. The text has no value of the program. */
 export interface Notice {
   name: string;
-  code: "reaction" | "kept error" | "reused key" | "untyped answer";
+  code: "reaction" | "kept error" | "reused key" | "untyped answer" | "dropped call";
   text: string;
 }
 
@@ -50,11 +50,30 @@ export function keptErrorNotice(
   // If the next run repeats a call, it can end in another way.
   if ([...again].some(hasRepeatableError)) return undefined;
   const kept = ownCalls.findLast(hasRepeatableError);
-  if (!kept) return undefined;
+  if (!kept) return finalErrorNotice(ownCalls.filter((call) => again.has(call)));
   const text =
     `RetryLater does not repeat ${kept.kind} "${kept.name}", because a later call has ` +
     "succeeded: to repeat it, throw `new RetryLater(delayMs, error)`";
   return { name: kept.name, code: "kept error", text };
+}
+
+/** Reports the last step that RetryLater asks for in vain. All these errors are final. */
+function finalErrorNotice(again: Call[]): Notice | undefined {
+  const step = again.findLast((call) => call.kind === "step" && !call.isDecision && hasError(call));
+  if (!step) return undefined;
+  const text =
+    `RetryLater does not repeat step "${step.name}", because its TaskFailed is final: to repeat ` +
+    "it, throw RetryLater inside the step, or give it more `attempts`";
+  return { name: step.name, code: "kept error", text };
+}
+
+/** Reports that the function has returned without ever awaiting one of these open calls. */
+export function droppedCallNotice(open: Call[]): Notice {
+  const calls = open.slice(0, 3).map(({ kind, name }) => `; ${kind} "${name}" is open`);
+  const text =
+    "a durable call was never awaited, and its promise is true in a condition: " +
+    `add \`await\`${calls.join("")}`;
+  return { name: open[0]?.name ?? "call", code: "dropped call", text };
 }
 
 /** Remembers the input with which each explicit key has succeeded in this run. */

@@ -6,6 +6,7 @@
  * only if a later call has succeeded: the function may have refunded the order. Others are *void*.
  */
 
+import { currentEdition, editionHas, NAMED_RETRIES } from "../editions.js";
 import type { Call } from "./calls.js";
 
 /** What a run has received from its calls. */
@@ -38,8 +39,8 @@ export function unhandledFailures(outcomes: Outcomes, causes: Set<Call>, defers:
   let lastJoin = -1;
   for (const [number, call] of [...calls.entries()].reverse()) {
     const isInVain = call.kind === "subtask" && failedSubtasks.has(call.name);
-    // Before RetryLater, a sleep or a recorded value is part of a backoff, and no fallback.
-    const isBackoff = defers && (call.kind === "sleep" || call.isValue);
+    // Before RetryLater, a sleep, a recorded value or a clean-up is no fallback.
+    const isBackoff = defers && (call.kind === "sleep" || call.kind === "cleanup" || call.isValue);
     const hasSucceeded = delivered.has(call) && !(hasError(call) || isInVain || isBackoff);
     if (hasSucceeded) lastSuccess = Math.max(lastSuccess, number);
     if (hasSucceeded || handled.has(call)) {
@@ -73,6 +74,9 @@ function hasActed(call: Call): boolean {
  * `cause` names. Repeating the others could pay by card after a fallback has paid by wallet.
  */
 export function deferredFailures({ failures }: Outcomes, causes: Set<Call>): Call[] {
+  // Only release 0.8 has repeated unnamed errors.
+  const repeatsUnnamed = !editionHas(NAMED_RETRIES) && currentEdition() === "0.8";
+  if (repeatsUnnamed && !causes.size) return [...failures.keys()].filter(hasError);
   return [...failures.keys()].filter((each) => causes.has(each));
 }
 

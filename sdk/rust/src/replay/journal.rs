@@ -174,6 +174,8 @@ pub(crate) struct Record {
     pub voided_at: i64,
     /// The cancellation that its latest void has taken back.
     pub voided_drop: Option<Dropped>,
+    /// The error that its latest void has taken back.
+    pub voided_end: Option<Ended>,
     /// Whether the record is retired: only an equal call can claim it, and it holds up no other.
     pub is_retired: bool,
     /// An equal record replaces it, so no call can claim it.
@@ -303,6 +305,28 @@ impl Journal {
         journal
     }
 
+    /// Undo the pending voids before the last `on_abort`, for the replay of a clean-up. That replay
+    /// executes no step, so it would stop at a void one, and miss the compensation.
+    pub fn restore_errors_before_cleanup(&mut self) {
+        let last = self
+            .records
+            .values()
+            .rfind(|each| each.began.kind == CLEANUP);
+        let Some(last_id) = last
+            .filter(|each| each.is_after_void)
+            .map(|each| each.began.id)
+        else {
+            return;
+        };
+        for record in self.records.values_mut() {
+            let is_pending = record.ended.is_none() && record.dropped.is_none();
+            let is_in_the_way = record.began.id < last_id && last_id < record.voided_at;
+            if record.began.kind == STEP && is_pending && is_in_the_way {
+                record.ended = record.voided_end.filter(|ended| !ended.is_final);
+            }
+        }
+    }
+
     /// Returns the records that no call has claimed. At the start of a run, these are the records
     /// of earlier ones.
     pub fn unclaimed(&self) -> impl Iterator<Item = &Record> {
@@ -408,7 +432,7 @@ impl Journal {
         let position = dropped_at
             .or(record.ended.map(|ended| ended.at))
             .unwrap_or(self.last + 1);
-        record.ended.take_if(|ended| ended.error);
+        record.voided_end = record.ended.take_if(|ended| ended.error);
         record.was_voided = true;
         record.voided_at = self.last + 1;
         // A fan-out can void thousands of errors at once, so no record is visited twice.

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 
 use super::calls::{Call, CallId};
 use super::machine::Machine;
+use crate::rows::STEP;
 
 /// A `warning` row that names a call and its safe form. Unlike a mismatch, it changes no outcome
 /// and pauses no worker, not even a strict one.
@@ -56,13 +57,33 @@ impl Machine {
         if repeated.any(|(id, _)| self.has_repeatable_error(*id)) {
             return None; // The next run repeats a call, so it can end in another way.
         }
-        let (_, kept) = self
+        let kept = self
             .calls_of_program()
-            .rfind(|(id, _)| self.has_repeatable_error(**id))?;
+            .rfind(|(id, _)| self.has_repeatable_error(**id));
+        let Some((_, kept)) = kept else {
+            return self.final_error_notice(again);
+        };
         let text = format!(
             "RetryLater does not repeat {} {:?}, because a later call has succeeded: to repeat it, \
              return `Error::retry_later(pause, error.to_string())`",
             kept.began.kind, kept.began.name
+        );
+        Some(Notice {
+            code: "kept error",
+            text,
+        })
+    }
+
+    /// Reports the last step that `RetryLater` asks for in vain. All errors are final.
+    fn final_error_notice(&self, again: &HashSet<CallId>) -> Option<Notice> {
+        let (_, step) = self
+            .calls_of_program()
+            .filter(|(id, _)| again.contains(*id) && self.error_of(**id).is_some())
+            .rfind(|(_, call)| call.began.kind == STEP && !call.is_decision)?;
+        let text = format!(
+            "RetryLater does not repeat step {:?}, because its TaskFailed is final: to repeat it, \
+             return RetryLater inside the step, or give it more `attempts`",
+            step.began.name
         );
         Some(Notice {
             code: "kept error",

@@ -10,7 +10,8 @@ use std::collections::HashSet;
 use super::calls::CallId;
 use super::journal::{Ended, Event};
 use super::machine::Machine;
-use crate::rows::{RESULT, SLEEP, STEP, SUBTASK};
+use crate::editions;
+use crate::rows::{CLEANUP, RESULT, SLEEP, STEP, SUBTASK};
 
 /// A call has failed, or the function has canceled it.
 pub(super) struct Failure {
@@ -31,9 +32,9 @@ impl Machine {
         }
         let causes = HashSet::from_iter(causes.iter().copied());
         let mut again = self.unhandled_failures(&causes, named.is_some());
-        let named = named.unwrap_or_default();
-        let failed = self.failures.iter().map(|each| each.call);
-        again.extend(failed.filter(|call| named.contains(call)));
+        if let Some(named) = named {
+            again.extend(self.deferred_failures(&causes, named));
+        }
         again.extend(self.canceled_siblings(&again));
         // The function has not received these.
         again.extend(
@@ -55,6 +56,21 @@ impl Machine {
         again
     }
 
+    /// The calls that `RetryLater` repeats, whatever has followed them.
+    fn deferred_failures(&self, causes: &HashSet<CallId>, named: &[CallId]) -> Vec<CallId> {
+        let failed = self.failures.iter().map(|each| each.call);
+        // Only release 0.8 has repeated unnamed errors.
+        if editions::has(editions::NAMED_RETRIES) || !matches!(editions::current(), Ok(8)) {
+            return failed.filter(|call| named.contains(call)).collect();
+        }
+        if causes.is_empty() {
+            return failed
+                .filter(|call| self.error_of(*call).is_some())
+                .collect();
+        }
+        failed.filter(|call| causes.contains(call)).collect()
+    }
+
     pub(super) fn error_of(&self, call: CallId) -> Option<Ended> {
         self.record(call)?.error()
     }
@@ -74,8 +90,9 @@ impl Machine {
         for (&id, call) in self.calls.iter().rev() {
             let is_in_vain =
                 call.began.kind == SUBTASK && failed_subtasks.contains(&call.began.name);
-            // Before RetryLater, a sleep or a recorded value is part of a backoff, and no fallback.
-            let is_backoff = defers && (call.began.kind == SLEEP || call.is_value);
+            // Before RetryLater, a sleep, a recorded value or a clean-up is no fallback.
+            let is_idle = call.began.kind == SLEEP || call.began.kind == CLEANUP;
+            let is_backoff = defers && (is_idle || call.is_value);
             let has_succeeded = call.is_delivered && !(has_error(id) || is_in_vain || is_backoff);
             last_success = last_success.max(has_succeeded.then_some(id));
             if has_succeeded && call.follows.is_none() && !call.began.main && !call.is_decision {

@@ -83,6 +83,9 @@ internal sealed class Recorded(JournalEvent began)
     /// <summary>The cancellation that its latest void has taken back.</summary>
     public JournalEvent? VoidedDrop { get; set; }
 
+    /// <summary>The outcome that it had at its latest void.</summary>
+    public JournalEvent? VoidedEnd { get; set; }
+
     /// <summary>
     /// Whether a cancellation repeats a void one, after which no run has come further.
     /// A retry keeps the expiry of a timeout, which then cancels the same calls again.
@@ -363,9 +366,26 @@ internal sealed class Journal
         }
         _voided = (Records[^1].Id, position);
         (record.WasVoided, record.VoidedAt) = (true, Last + 1);
-        record.VoidedDrop = record.Dropped;
+        (record.VoidedDrop, record.VoidedEnd) = (record.Dropped, record.Ended);
         record.Dropped = null;
         record.Ended = record.Ended is { Error: true } ? null : record.Ended;
+    }
+
+    /// <summary>Undoes the pending voids before the last OnAbortAsync, for a clean-up.</summary>
+    /// <remarks>Its replay would stop at a void step, and miss the compensation.</remarks>
+    public void RestoreErrorsBeforeCleanup()
+    {
+        if (Records.FindLast(each => each.Kind == Kind.Cleanup) is not { IsAfterVoid: true } last)
+        {
+            return;
+        }
+        foreach (var record in Records.Where(each => each.Id < last.Id && last.Id < each.VoidedAt))
+        {
+            if (record is { Kind: Kind.Step, Ended: null, Dropped: null, VoidedEnd.Final: false })
+            {
+                record.Ended = record.VoidedEnd;
+            }
+        }
     }
 
     /// <summary>A row of format 1. Its number serves as id and as position.</summary>

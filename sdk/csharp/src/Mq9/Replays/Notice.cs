@@ -41,9 +41,13 @@ internal sealed record Notice(string Name, string Code, string Text)
     public static Notice? OfKeptError(List<Call> calls, List<Call> again, long lastRecorded)
     {
         var nextRunDiffers = calls.Where(IsOfProgram).Any(IsNew) || again.Any(HasRepeatableError);
-        if (nextRunDiffers || calls.LastOrDefault(HasRepeatableError) is not { } kept)
+        if (nextRunDiffers)
         {
             return null;
+        }
+        if (calls.LastOrDefault(HasRepeatableError) is not { } kept)
+        {
+            return OfFinalError(again.FindAll(each => each.HasError));
         }
         var text =
             $"RetryLaterException does not repeat {kept.Kind} \"{kept.Name}\", because a later "
@@ -51,6 +55,19 @@ internal sealed record Notice(string Name, string Code, string Text)
         return new(kept.Name, "kept error", text);
 
         bool IsNew(Call call) => call.Record!.Ended?.At > lastRecorded;
+    }
+
+    /// <summary>Reports the last step that a delay asks for in vain.</summary>
+    private static Notice? OfFinalError(List<Call> failed)
+    {
+        if (failed.FindLast(each => each is { Kind: Kind.Step, IsDecision: false }) is not { } step)
+        {
+            return null;
+        }
+        var text =
+            $"RetryLaterException does not repeat step \"{step.Name}\", because its failure is "
+            + "final: to repeat it, throw the exception inside the step, or give it more Attempts";
+        return new(step.Name, "kept error", text);
     }
 
     /// <summary>Whether a call has a record, and is no decision that a form makes itself.</summary>

@@ -44,6 +44,13 @@ internal sealed class Retries
             // Repeating an error that the exception does not name could pay by card after a
             // fallback has paid by wallet.
             again.AddRange(_failures.Keys.Where(causes.Contains));
+
+            // Only release 0.8 has done that.
+            var repeatsAll = !Editions.Has(Editions.NamedRetries) && Editions.Current() == 8;
+            if (repeatsAll && causes.Count == 0)
+            {
+                again.AddRange(_failures.Keys.Where(each => each.HasError));
+            }
         }
 
         // An error cancels the other branches of its group. If it runs again, so must they.
@@ -70,8 +77,8 @@ internal sealed class Retries
         foreach (var (number, call) in _calls.Index().Reverse())
         {
             var isInVain = call.Kind == Kind.Subtask && failedSubtasks.Contains(call.Name);
-            // Before RetryLater, a sleep or a recorded value is part of a backoff, and no fallback.
-            var isBackoff = defers && (call.Kind == Kind.Sleep || call.IsValue);
+            // Before RetryLater, a sleep, a recorded value or a clean-up is no fallback.
+            var isBackoff = defers && (call.Kind is Kind.Sleep or Kind.Cleanup || call.IsValue);
             var hasSucceeded =
                 _delivered.Contains(call) && !call.HasError && !isInVain && !isBackoff;
             lastSuccess = Math.Max(lastSuccess, hasSucceeded ? number : -1);

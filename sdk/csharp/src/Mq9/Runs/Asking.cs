@@ -214,7 +214,7 @@ internal sealed class Asking<T>(Run run, object? value, AskOptions options)
         }
         if (!run.Waits.IsDurable && HasVaryingText())
         {
-            var advice = "its text differs in each run, so it needs a Name";
+            var advice = "its text differs in each run: make it in a step";
             run.Dispatcher.Apply(_ =>
                 throw new MismatchException(Difference.Changed, null, opened.Call, advice)
             );

@@ -49,7 +49,7 @@ internal sealed class Cleanup : IEnding
     public static async Task AddAsync(Run run, StepPlan plan, CancellationToken cancellation)
     {
         run.BeginWait(nameof(RunningTask.OnAbortAsync));
-        run.Link.NeedsRecipients = true;
+        run.Link.NeedsRecipients |= Editions.Has(Editions.KeyWaits);
         run.BecomeDurable();
         var call = run.Describe(Kind.Cleanup, plan.Name, plan.Input);
         call.Args = CallArguments.Of(run.Secret, "input", plan.Input);

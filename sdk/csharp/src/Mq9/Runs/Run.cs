@@ -142,6 +142,10 @@ internal sealed class Run
     {
         (Owner, Store, Floor, IsCollecting) = (task, store, floor, ending is Cleanup);
         var journal = new Journal([.. store.Rows], floor, store.RetriedAt, store.CorrectedAt);
+        if (IsCollecting && store.Name != Link.Name) // a clean-up, and no replay check
+        {
+            journal.RestoreErrorsBeforeCleanup();
+        }
         _shapes = [.. journal.Records.Select(each => (each.Began.Name, each.Began.Shape))];
         Waits = new(ending, this);
         Writer = new(Link, store, Waits);

@@ -237,7 +237,7 @@ final class Asking {
                             Mismatch.Code.CHANGED,
                             null,
                             call,
-                            "its text differs in each run, so it needs a `name`"));
+                            "its text differs in each run: make it in a step"));
             run.waits.halt();
         }
     }

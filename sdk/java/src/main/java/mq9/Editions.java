@@ -6,6 +6,7 @@ package mq9;
  */
 final class Editions {
     static final int NAMED_RETRIES = 9;
+    static final int KEY_WAITS = 9;
 
     private Editions() {}
 

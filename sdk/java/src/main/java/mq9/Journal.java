@@ -56,6 +56,30 @@ final class Journal {
                 record -> record.cause = record.began.cause > lastSaved ? record.began.cause : 0);
     }
 
+    /**
+     * Undoes the pending voids before the last {@code onAbort}, for the replay of a clean-up. That
+     * replay executes no step, so it would stop at a void one, and miss the compensation.
+     */
+    void restoreErrorsBeforeCleanup() {
+        Recorded last = null;
+        for (Recorded record : records) {
+            if (record.began.kind.equals(Row.CLEANUP)) {
+                last = record;
+            }
+        }
+        if (last == null || !last.isAfterVoid) {
+            return;
+        }
+        for (Recorded record : records) {
+            boolean isStep = record.began.kind.equals(Row.STEP);
+            boolean isPending = isStep && record.ended == null && record.dropped == null;
+            boolean isInTheWay = record.began.id < last.began.id && last.began.id < record.voidedAt;
+            if (isPending && isInTheWay && record.voidedEnd != null && !record.voidedEnd.isFinal) {
+                record.ended = record.voidedEnd;
+            }
+        }
+    }
+
     /** Whether the call has succeeded before the input of its task was corrected. */
     boolean hasResultForOldInput(Recorded record) {
         Row row = record.lastRow();
@@ -216,6 +240,7 @@ final class Journal {
         voidedPosition = position;
         record.wasVoided = true;
         record.voidedAt = last + 1;
+        record.voidedEnd = record.ended;
         record.voidedDrop = record.dropped;
         record.dropped = null;
         if (record.ended != null && record.ended.isError) {

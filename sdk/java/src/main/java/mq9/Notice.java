@@ -16,6 +16,9 @@ record Notice(String name, String code, String text) {
     private static final String KEPT_ERROR =
             "RetryLater does not repeat %s \"%s\", because a later call has succeeded: to repeat"
                     + " it, throw `new RetryLater(pause, reason, error)`";
+    private static final String FINAL_ERROR =
+            "RetryLater does not repeat step \"%s\", because its TaskFailed is final: to repeat it,"
+                    + " throw RetryLater inside the step, or give it more `attempts`";
 
     /** Reports the first call that has followed an error or a cancellation which runs again. */
     static Optional<Notice> ofReaction(List<Call> calls, Set<Call> again) {
@@ -57,7 +60,11 @@ record Notice(String name, String code, String text) {
                 return Optional.of(new Notice(call.name, "kept error", text));
             }
         }
-        return Optional.empty();
+        // All errors that remain are final, so RetryLater asks for their steps in vain.
+        return again.stream()
+                .filter(call -> call.kind.equals(Row.STEP) && !call.isDecision && call.hasError())
+                .reduce((earlier, later) -> later)
+                .map(call -> new Notice(call.name, "kept error", FINAL_ERROR.formatted(call.name)));
     }
 
     /** Whether a call has a record, and is none of a fan-out's coordinator. */

@@ -18,6 +18,7 @@ final class Recorded {
     boolean wasVoided; // it has failed, and has run again or will
     long voidedAt; // the first position after its latest void
     JournalEvent voidedDrop; // the cancellation that its latest void has taken back
+    JournalEvent voidedEnd; // the outcome that it had at its latest void
     boolean isRetired; // only an equal call can claim it, and it holds up no other
     boolean isSuperseded; // an equal record replaces it, so no call can claim it
     final List<Recorded> handlers = new ArrayList<>(); // made in the handler of its error

@@ -50,6 +50,11 @@ final class Retries {
             // Repeating an error that the exception does not name could pay by card after a
             // fallback has paid by wallet.
             failures.keySet().stream().filter(causes::contains).forEach(voided::add);
+            // Only release 0.8 has done that.
+            boolean repeatsAll = !Editions.has(Editions.NAMED_RETRIES) && Editions.current() == 8;
+            if (repeatsAll && causes.isEmpty()) {
+                failures.keySet().stream().filter(Call::hasError).forEach(voided::add);
+            }
         }
         // An error cancels the other branches of its group. If it runs again, so must they.
         long first =
@@ -79,8 +84,9 @@ final class Retries {
         for (int number = calls.size() - 1; number >= 0; number--) {
             Call call = calls.get(number);
             boolean isInVain = call.kind.equals(Row.SUBTASK) && failedSubtasks.contains(call.name);
-            // Before RetryLater, a sleep or a recorded value is part of a backoff, and no fallback.
-            boolean isBackoff = defers && (call.kind.equals(Row.SLEEP) || call.isValue);
+            // Before RetryLater, a sleep, a recorded value or a clean-up is no fallback.
+            boolean isIdle = call.kind.equals(Row.SLEEP) || call.kind.equals(Row.CLEANUP);
+            boolean isBackoff = defers && (isIdle || call.isValue);
             boolean hasSucceeded =
                     delivered.contains(call) && !call.hasError() && !isInVain && !isBackoff;
             if (hasSucceeded) {

@@ -76,6 +76,9 @@ final class Run {
                         floor,
                         store.retriedAt,
                         store.correctedAt);
+        if (isCollecting && !store.name.equals(link.name())) { // a clean-up, and no replay check
+            journal.restoreErrorsBeforeCleanup();
+        }
 
         journal.records.forEach(
                 record -> shapes.add(List.of(record.began.name, record.began.shape)));

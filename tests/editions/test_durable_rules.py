@@ -1,0 +1,199 @@
+"""Durable functions of earlier releases, each beside the opposite program of release 0.9."""
+
+from __future__ import annotations
+
+import tempfile
+from contextlib import suppress
+from functools import partial
+
+import pytest
+
+import mq9
+from mq9.client.data.content import LOADED_BYTES_MAX
+from mq9.errors import error
+from mq9.testing import simulate
+from mq9.testing.server import MemoryServer
+
+pytestmark = pytest.mark.anyio
+
+
+class Down(Exception):
+    pass
+
+
+class Services:
+    """Each service in `outages` fails that often. `used` lists the successful calls."""
+
+    def __init__(self, **outages):
+        self.outages, self.used = outages, []
+
+    async def use(self, name, failure=Down):
+        if self.outages.get(name):
+            self.outages[name] -= 1
+            raise failure(f"{name} is down")
+        self.used.append(name)
+        return name
+
+    async def step(self, task, name):
+        return await task.step(name, self.use, name)
+
+    async def agent(self):
+        import pydantic_ai  # noqa: PLC0415  # It is slow, and most tests do not need it.
+        from pydantic_ai.models.function import FunctionModel  # noqa: PLC0415
+
+        from mq9.integrations.pydantic_ai import run_agent  # noqa: PLC0415
+
+        async def respond(_messages, _info):
+            return pydantic_ai.ModelResponse([pydantic_ai.TextPart(await self.use("model"))])
+
+        await run_agent(pydantic_ai.Agent(FunctionModel(respond), name="a"), "Hi", stream=False)
+
+
+@pytest.mark.parametrize(("edition", "again"), [("0.7", []), ("0.8", ["bob"]), ("", [])])
+async def test_batch_that_defers_without_naming_its_error(monkeypatch, edition, again):
+    monkeypatch.setenv("MQ9_EDITION", edition)
+    services, delays_s = Services(bob=1), [1]
+
+    async def newsletter(_, task):
+        for name in ("ann", "bob", "cy"):
+            with suppress(Down):
+                await services.step(task, name)
+        if delays_s:
+            raise mq9.RetryLater(delays_s.pop())
+
+    await simulate(newsletter)
+    assert services.used == ["ann", "cy", *again]
+
+
+@pytest.mark.parametrize("has_fallback", [False, True])
+async def test_on_abort_alone_is_no_fallback(has_fallback):
+    services, delays_s = Services(card=1), [1]
+
+    async def order(_, task):
+        with suppress(Down):
+            await services.step(task, "card")
+        await task.on_abort("undo", services.use, "undo")
+        if has_fallback:
+            await services.step(task, "wallet")
+        if delays_s:
+            raise mq9.RetryLater(delays_s.pop())
+
+    await simulate(order)
+    assert services.used == ["wallet" if has_fallback else "card"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", ["quoted", "unquoted", "after the handler"])
+async def test_agent_runs_again_after_an_alert(form):
+    services = Services(model=2)
+
+    async def support(_, task):
+        try:
+            return await services.agent()
+        except Down as failure:
+            text = "no reply" if form == "unquoted" else f"no reply: {failure}"
+            await services.step(task, "alert")
+            if form != "after the handler":
+                raise RuntimeError(text) from None
+        raise RuntimeError(text)
+
+    await simulate(support, attempts=4)
+    assert services.used == ["alert", "model"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("accident", "outages", "edition"),
+    [("step", 3, ""), ("I/O", 3, ""), ("other", 1, ""), ("later", 3, ""), ("later", 1, "0.8")],
+)
+async def test_only_edition_0_8_runs_an_agent_after_its_fallback(
+    monkeypatch, accident, outages, edition
+):
+    monkeypatch.setenv("MQ9_EDITION", edition)
+    services = Services(model=1, stock=outages)
+
+    async def support(_, task):
+        try:
+            await services.agent()
+        except Down:
+            await services.step(task, "refund")
+            if accident == "step":
+                await services.step(task, "stock")
+            elif accident != "later":
+                await services.use("stock", ConnectionError if accident == "I/O" else Down)
+        if accident == "later":
+            await services.use("stock")
+
+    await simulate(support, attempts=4)
+    assert services.used == (["refund", "model", "stock"] if edition else ["refund", "stock"])
+
+
+@pytest.mark.slow
+async def test_edition_0_8_catches_a_missing_key_after_on_abort(monkeypatch):
+    monkeypatch.setenv("MQ9_EDITION", "0.8")
+
+    def notify():
+        raise error("NO_KEY", reason="the list of agents lacks the recipient")
+
+    async def order(_, task):
+        await task.on_abort("undo", int)
+        try:
+            await task.step("notify", notify)
+        except mq9.Mq9Error as failure:
+            return failure.code
+
+    with MemoryServer() as server:
+        async with mq9.connect(server.url) as client:
+            box = await client.mailbox_create()
+            async with client.work(box, order):
+                assert await (await client.submit(box, 1)).result(timeout_s=30) == "NO_KEY"
+
+
+@pytest.mark.parametrize(("edition", "result"), [("0.7", "other"), ("0.8", "no"), ("", "other")])
+async def test_no_before_a_look_for_a_yes(monkeypatch, edition, result):
+    monkeypatch.setenv("MQ9_EDITION", edition)
+
+    async def deploy(_, task):
+        answer = await task.ask("Deploy?")
+        if not answer:
+            return "no"
+        return "yes" if answer.startswith("y") else "other"
+
+    assert (await simulate(deploy, answers={"Deploy?": "no"})).result == result
+
+
+@pytest.mark.parametrize("edition", ["0.7", "0.8", ""])
+async def test_no_from_a_helper_is_a_plain_text_in_edition_0_7(monkeypatch, edition):
+    monkeypatch.setenv("MQ9_EDITION", edition)
+
+    async def review(task):
+        return await task.ask("Deploy?")
+
+    async def deploy(_, task):
+        answer = await review(task)
+        return [type(answer) is str, answer or "approve"]
+
+    outcome = await simulate(deploy, answers={"Deploy?": "no"})
+    assert outcome.result == ([True, "no"] if edition == "0.7" else [False, "approve"])
+
+
+@pytest.mark.parametrize("size", [10, 3 << 20])
+@pytest.mark.parametrize("setting", ["default", "edition", "no temporary files"])
+def test_opened_file_can_be_overwritten(monkeypatch, request, tmp_path, size, setting):
+    monkeypatch.setenv("MQ9_EDITION", "0.8" if setting == "edition" else "")
+    path = tmp_path / "report"
+    path.write_bytes(b"a" * size)
+    if setting == "no temporary files":
+        request.addfinalizer(partial(setattr, tempfile, "tempdir", tempfile.tempdir))
+        tempfile.tempdir = str(tmp_path / "missing")  # the documented setting of this module
+    with mq9.File(path).open() as content:
+        path.write_bytes(b"b")
+        assert (content.size, content.read()) == (size, b"a" * size)
+
+
+def test_huge_file_is_read_in_place(tmp_path):
+    with (tmp_path / "video").open("wb", buffering=0) as file:
+        file.truncate(LOADED_BYTES_MAX + 1)
+        with mq9.File(tmp_path / "video").open() as content:
+            file.write(b"new")
+            assert content.read(3) == b"new"
