@@ -31,6 +31,7 @@ from meta_service.settings import ENV_PREFIX, MetaSettings, alternate_secrets, p
 from meta_service.state import StateUpdate
 from meta_service.token_check import TokenCheck
 from meta_service.transport import Identity
+from meta_service.waiting import WaitLog
 from meta_service.watch_cache import WatchCache
 from mq9.certificates import READ_S, ClusterTls, Files, Renewed, cluster_tls
 from mq9.clock import Clock
@@ -47,7 +48,7 @@ log = logging.getLogger(__name__)
 
 GRACE_S: Final = 1.0  # for calls that are in progress when the node stops
 PEERS_S: Final = 1.0  # running peers connect to a node within this time after its start
-WAITING_S: Final = 2.0  # a wait that is shorter, such as an election, is not worth a warning
+WAITING_S: Final = 2.0  # between two checks of what the node waits for
 
 
 class Server:
@@ -201,15 +202,11 @@ class Server:
 
 
 async def _log_waits(engine: Engine) -> None:
-    """Log once what the node waits for, when it has done so at two checks in a row."""
-    previous = logged = ""
+    """Log what the node waits for."""
+    waits = WaitLog(log)
     while True:
-        text = engine.status().waits_for
-        if text == previous and text != logged:
-            logged = text
-            if text:
-                log.warning("this node %s", text)
-        previous = text
+        status = engine.status()
+        waits.check(status.waits_for, anyio.current_time(), has_leader=bool(status.leader))
         await anyio.sleep(WAITING_S)
 
 

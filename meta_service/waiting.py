@@ -5,6 +5,7 @@ The texts contain no counters, so that the log gets a line only when the situati
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from typing import Final
 
@@ -18,6 +19,37 @@ _FEWER_NODES: Final = (
     f"If you have restored a backup onto fewer nodes, stop all, delete {MEMBERS_FILE} in their "
     "directories, and name them in --members. "
 )
+ELECTION: Final = (
+    f"waits for an election. If this lasts, most nodes may have lost their data ({_MANUAL})"
+)
+# Shorter waits are a part of planned work. An election after restarts can include the comparison of
+# logs, which waits 10 s by default. With a leader, the service works while a node restarts.
+WARNING_WITHOUT_LEADER_S: Final = 15.0
+WARNING_WITH_LEADER_S: Final = 30.0
+
+
+class WaitLog:
+    """Logs a wait as a notice when two checks in a row find it, and as a warning when it lasts."""
+
+    def __init__(self, log: logging.Logger) -> None:
+        self._log = log
+        self._text = ""
+        self._since_s = 0.0
+        self._logged_level = logging.NOTSET
+
+    def check(self, text: str, now_s: float, *, has_leader: bool) -> None:
+        """Record the present `waiting_text`."""
+        if text != self._text or not text:
+            self._text, self._since_s, self._logged_level = text, now_s, logging.NOTSET
+            return
+        patience_s = WARNING_WITH_LEADER_S if has_leader else WARNING_WITHOUT_LEADER_S
+        has_lasted = now_s - self._since_s >= patience_s
+        if text == ELECTION and not has_lasted:
+            return  # It needs no command, and its text would alarm the reader.
+        level = logging.WARNING if has_lasted else logging.INFO
+        if level > self._logged_level:
+            self._logged_level = level
+            self._log.log(level, "this node %s", text)
 
 
 def waiting_text(raft: RaftNode, addresses: Mapping[str, Member]) -> str:
@@ -110,4 +142,4 @@ def _text_without_leader(raft: RaftNode) -> str:
             "network, and whether `mq9 cluster status` still lists this node. "
             f"{restore_advice}If most nodes are lost, see {_MANUAL}"
         )
-    return f"waits for an election. If this lasts, most nodes may have lost their data ({_MANUAL})"
+    return ELECTION

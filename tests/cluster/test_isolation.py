@@ -264,3 +264,19 @@ async def test_broker_without_any_connection_redirects_clients(tmp_path: Path) -
         await cluster.settled()
         async with connected([cluster.brokers[single].url]) as returned:
             await create(returned, "again")
+
+
+@pytest.mark.parametrize(("seconds", "warnings"), [(8, 0), (60, 1)])
+def test_only_a_lasting_isolation_is_a_warning(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, seconds: int, warnings: int
+) -> None:
+    clock = ManualClock()
+    session = lonely_session(tmp_path, clock)
+    detector = IsolationDetector(
+        session, PeerStatuses(session.lease_holds, clock), clock, lambda _: None
+    )
+    for _ in range(seconds * 10):
+        clock.advance(0.1)
+        detector.update()
+    assert detector.is_isolated
+    assert caplog.text.count("this broker is isolated") == warnings

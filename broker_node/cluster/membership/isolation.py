@@ -22,6 +22,7 @@ See docs/design/cluster.md#isolation.
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
@@ -43,6 +44,8 @@ ALONE_PATIENCE_LEASES: Final = 0.7
 # The most that one update adds to this time. An event loop that was busy, for example at the start,
 # has not seen what happened meanwhile.
 STEP_S_MAX: Final = 0.5
+# A broker can be isolated for a moment while it or others restart, which is not worth a warning.
+WARNING_AFTER_S: Final = 10.0
 
 
 class IsolationDetector:
@@ -61,6 +64,7 @@ class IsolationDetector:
         self._clock = clock
         self._on_change = on_change
         self._suspected_s = 0.0  # how long this broker has seemed isolated without a break
+        self._warning_s = math.inf  # when the present isolation is worth a warning
         self._updated_s = clock.monotonic_s()
 
     def update(self) -> None:
@@ -99,6 +103,18 @@ class IsolationDetector:
             patience_leases = ALONE_PATIENCE_LEASES if is_alone else PATIENCE_LEASES
             if self._suspected_s >= patience_leases * session.lease_s:
                 self._set_isolated(True)
+        self._warn_if_lasting()
+
+    def _warn_if_lasting(self) -> None:
+        if self._updated_s < self._warning_s:
+            return
+        self._warning_s = math.inf
+        log.warning("this broker is isolated: it %s, and other brokers may serve", self._reason())
+
+    def _reason(self) -> str:
+        if self._session.has_meta_lease():
+            return "reaches too few other brokers with data"
+        return "has no valid lease"
 
     def _has_other_lease(self) -> bool:
         """Return whether another data broker says that the meta service renews its lease."""
@@ -112,12 +128,9 @@ class IsolationDetector:
             return
         self.is_isolated = is_isolated
         if is_isolated:
-            reason = (
-                "reaches too few other brokers with data"
-                if self._session.has_meta_lease()
-                else "has no valid lease"
-            )
-            log.warning("this broker is isolated: it %s, and other brokers may serve", reason)
+            self._warning_s = self._updated_s + WARNING_AFTER_S
+            log.info("this broker %s, and sends its clients to other brokers", self._reason())
         else:
-            log.info("this broker is not isolated any more")
+            self._warning_s = math.inf
+            log.info("this broker accepts clients again")
         self._on_change(is_isolated)
