@@ -189,6 +189,11 @@ begins.
       a probe can ask for a report. Brokers of level 10 would drop these fields.
     RECORDED_REPLIES: a slot stores the reply to a change with a request id. Brokers of level 10
       would run a repeated change again, and never delete the row.
+   KAFKA_MEMBERS: a hand-over stores the members of Kafka groups, in rows that brokers of level 10
+     would never delete.
+   PATTERN_PAGES: a search by pattern has further pages. Brokers of level 10 would repeat the first.
+   MEMORY_SIZES: a replicated stream with `storage: memory` counts its bytes like one in memory.
+     Brokers of level 10 would subtract more for a message than was added.
 """
 
 from __future__ import annotations
@@ -299,3 +304,6 @@ HISTORY_CENSUS: Final = 10
 FULL_BROKERS: Final = 10
 REMOTE_STATES: Final = 11
 RECORDED_REPLIES: Final = 11
+KAFKA_MEMBERS: Final = 11
+PATTERN_PAGES: Final = 11
+MEMORY_SIZES: Final = 11

@@ -1342,7 +1342,7 @@ KAFKA_TRANSFER_S: Final = 60.0
 KAFKA_MEMORY_SHARE: Final = 0.05
 # of a Fetch without new messages; during it, the broker does not notice that the client has gone
 KAFKA_WAIT_MS_MAX: Final = 5000
-#: public mailboxes in one list of topics, about 1 MB
+#: mailboxes that a list of topics reads at a time, about 1 MB; the list has all of them
 KAFKA_TOPICS_LISTED_MAX: Final = 10_000
 # the first member of a group waits for others; kafka-python asks for its topics after 0.1 s
 KAFKA_FIRST_JOIN_S: Final = 0.5

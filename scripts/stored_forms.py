@@ -40,7 +40,7 @@ _AS_JSON: Final = {  # records that other modules store as text
 _KEY_FUNCTION: Final = re.compile(r"(^|_)key$")
 _KEY_CONSTANT: Final = re.compile(r"_(KEY|PREFIX)$")
 # A constant of one byte counts as a part of a key, except for these, which no row contains.
-_NOT_STORED: Final = frozenset({"patterns._INCOMPLETE", "retained._AFTER_ALL"})
+_NOT_STORED: Final = frozenset({"retained._AFTER_ALL"})
 _HEADER: Final = re.compile(r'b"(mq9-[a-z-]+)')
 
 

@@ -22,7 +22,6 @@ from mq9.nats.subjects import matches_tokens
 
 _CHUNK: Final = internal_bound("mailbox.patterns.chunk", 128)
 _SLOT_BYTES: Final = 2
-_INCOMPLETE: Final = b"\xff"  # Takes the place of a position, because there is no second page.
 _definitions: Final = msgspec.msgpack.Decoder(Definition)
 
 
@@ -33,10 +32,14 @@ def find_matches(
     search: MailboxFilter,
     found: list[tuple[bytes, dict[str, Any]]],
 ) -> Generator[int, None, bytes]:
-    """Like `find_mailboxes`, but with only one page. A nonempty result means incomplete."""
+    """Like `find_mailboxes`, but a page can exceed its limit by one chunk.
+
+    A position is one byte with the number of the backend, followed by a row key.
+    """
     pattern = tuple(search.pattern.split(b"."))
-    for backend in (mailboxes.durable, mailboxes.memory):
-        for rows in _chunks(backend.store, page):
+    first, after = int.from_bytes(page.after[:1]), page.after[1:]
+    for number, backend in enumerate((mailboxes.durable, mailboxes.memory)[first:], first):
+        for rows in _chunks(backend.store, page, after):
             for key, row in rows:
                 address = key[_SLOT_BYTES:]
                 if not matches_tokens(pattern, address.split(b".")) or address in mailboxes.retired:
@@ -46,18 +49,21 @@ def find_matches(
                     continue
                 has_expired = 0 < definition.expires_ms <= mailboxes.clock.wall_ms()
                 if not has_expired:
-                    found.append((key, {"mail_address": address.decode()}))
+                    found.append((bytes((number,)) + key, {"mail_address": address.decode()}))
             search.rows_left -= len(rows)
-            if len(found) >= page.limit or search.rows_left <= 0:
-                return _INCOMPLETE
+            if rows and (len(found) >= page.limit or search.rows_left <= 0):
+                last_key, _ = rows[-1]
+                return bytes((number,)) + last_key
             yield len(rows) + 1
             check_open()
+        after = b""
     return b""
 
 
-def _chunks(store: Store, page: Page) -> Iterator[list[Row]]:
+def _chunks(store: Store, page: Page, after: bytes) -> Iterator[list[Row]]:
     """Yield the MAILBOX rows whose address has the prefix of the page, slot after slot."""
     start, stop = slot_range(page.slot)
+    start = max(start, after + b"\0")
     while keys := store.keys(Table.MAILBOX, start, stop, 1):
         slot = keys[0][:_SLOT_BYTES]
         prefix = slot + page.prefix

@@ -65,6 +65,12 @@ class Unused(NamedTuple):
     size: int
 
 
+class Encoded(bytes):
+    """An element of a list that is encoded already."""
+
+    __slots__ = ()
+
+
 class Input:
     """The bytes of one request, and how far they are read."""
 
@@ -233,7 +239,10 @@ def _list_writer(write_element: Write) -> Write:
     def write_list(parts: list[bytes], values: list[Any] | None) -> None:
         parts.append(_I32.pack(_NULL if values is None else len(values)))
         for value in values or ():
-            write_element(parts, value)
+            if type(value) is Encoded:
+                parts.append(value)
+            else:
+                write_element(parts, value)
 
     return write_list
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from broker_node.core.listeners import ConnectOptions, Refusal, may_be_header, options_of
 from broker_node.protocols.kafka.client import KafkaClient
-from broker_node.protocols.kafka.codec import ProtocolError
+from broker_node.protocols.kafka.codec import Encoded, ProtocolError, encode
 from broker_node.protocols.kafka.long_requests import LongRequest
 from broker_node.protocols.kafka.messages import (
     API_VERSIONS,
@@ -27,6 +27,7 @@ from broker_node.protocols.kafka.messages import (
     LeaveGroupRequest,
     ListOffsetsRequest,
     MetadataRequest,
+    MetadataResponse,
     OffsetCommitRequest,
     OffsetFetchRequest,
     ProduceRequest,
@@ -42,6 +43,7 @@ from broker_node.protocols.kafka.messages import (
 )
 from mq9.access.passwords import PasswordCheck
 from mq9.access.principal import Identity
+from mq9.bounds import internal_bound
 from mq9.limits import (
     KAFKA_IDLE_S,
     KAFKA_LOGIN_BYTES_MAX,
@@ -56,6 +58,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("mq9.kafka")
 
 _MECHANISMS: Final = ["PLAIN", "OAUTHBEARER"]
+_TOPICS_PER_TURN: Final = internal_bound("kafka.connection.topics_per_turn", 256)
 _SIZE_BYTES: Final = 4
 
 
@@ -202,7 +205,10 @@ class Connection:
             relayed = await relay.ask(self, request.body, frame)
             if relayed is not None:
                 return relayed
-        return encode_reply(request, await self._process(request))
+        reply = await self._process(request)
+        if isinstance(reply, MetadataResponse):
+            return await _encode_metadata(request, reply)
+        return encode_reply(request, reply)
 
     async def _process(self, request: Request) -> tuple[Any, ...]:
         """Return this broker's reply. Only the first two kinds of requests need no login."""
@@ -250,6 +256,16 @@ async def process(server: KafkaServer, client: KafkaClient, body: Any) -> tuple[
         case InitProducerIdRequest():
             return server.producers.init(body)
     raise ProtocolError("a request that only the broker of the connection can process")
+
+
+async def _encode_metadata(request: Request, reply: MetadataResponse) -> bytes:
+    """Encode a list of topics in turns with other clients, because it has no limit."""
+    encoded: list[Any] = []
+    for topic in reply.topics:
+        encoded.append(Encoded(encode(topic, request.version)))
+        if len(encoded) % _TOPICS_PER_TURN == 0:
+            await asyncio.sleep(0)
+    return encode_reply(request, reply._replace(topics=encoded))
 
 
 def _parse_credentials(mechanism: str, credentials: bytes) -> ConnectOptions:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
 from broker_node.core import (
@@ -29,8 +29,12 @@ if TYPE_CHECKING:
 class KafkaRows(PartitionPart):
     """The Kafka offsets of one partition. A broker without --kafka-port can lead offsets too."""
 
-    def __init__(self, partition: Partition) -> None:
+    def __init__(self, partition: Partition, on_hand_over: Callable[[Partition], None]) -> None:
         self._partition = partition
+        self._on_hand_over = on_hand_over
+
+    def prepare_hand_over(self) -> None:
+        self._on_hand_over(self._partition)
 
     def state_of(self, tenant: OwningTenant) -> TenantItems:
         from broker_node.protocols.kafka import offsets  # noqa: PLC0415  # see `KafkaExtension`
@@ -48,7 +52,11 @@ class KafkaExtension(ServerExtension):
     _server: KafkaServer | None = None
 
     def open(self, partition: Partition) -> KafkaRows:
-        return KafkaRows(partition)
+        return KafkaRows(partition, self._on_hand_over)
+
+    def _on_hand_over(self, partition: Partition) -> None:
+        if self._server is not None:
+            self._server.groups.prepare_hand_over(partition)
 
     @classmethod
     def key_rules(cls, change: SlotChange) -> KeyRules:

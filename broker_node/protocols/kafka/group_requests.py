@@ -16,7 +16,7 @@ from broker_node.protocols.kafka.batches import NO_TRANSACTIONS
 from broker_node.protocols.kafka.brokers import NO_BROKER, Brokers
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.codec import Input, ProtocolError, decode
-from broker_node.protocols.kafka.groups import Group, Groups, MemberOwner
+from broker_node.protocols.kafka.groups import Group, Groups, MemberOwner, circle_in
 from broker_node.protocols.kafka.messages import (
     CommittedTopic,
     ErrorCode,
@@ -41,10 +41,11 @@ from broker_node.protocols.kafka.messages import (
     TopicErrors,
 )
 from broker_node.protocols.kafka.offsets import Offset, Place, StoredOffsets, delete_unused
+from broker_node.protocols.kafka.stored_members import delete_abandoned, store_members, take_members
 from broker_node.protocols.kafka.topic_requests import error_code
 from broker_node.protocols.kafka.topics import AUDIT
 from mq9.errors import Mq9Error, StorageError, UnavailableError, error
-from mq9.features import KAFKA_OFFSETS
+from mq9.features import KAFKA_MEMBERS, KAFKA_OFFSETS
 from mq9.limits import (
     ADDRESS_BYTES_MAX_EXTENDED,
     GROUP_NAME_BYTES_MAX,
@@ -86,8 +87,16 @@ class GroupRequests:
         if partition is not None:
             try:
                 delete_unused(partition, slot)
+                delete_abandoned(partition, slot)
             except StorageError as failure:
                 partition.on_damaged(failure)
+
+    def prepare_hand_over(self, partition: Partition) -> None:
+        """Stage the members of a partition's groups for its next leader."""
+        if self._brokers.feature_level < KAFKA_MEMBERS:
+            return
+        for (circle, name), group in self._groups.of_partition(partition).items():
+            store_members(self._brokers.slot_of_group(name), (circle, name), group)
 
     def _is_served(self, partition: Partition) -> bool:
         """Whether this broker still serves a partition, and has not opened it anew."""
@@ -123,9 +132,10 @@ class GroupRequests:
         except Mq9Error as failure:
             return JoinGroupResponse(_error_code(failure), member=request.member)
         is_first = not group.members
-        name = (client.circle(request.group), request.group)
-        owner = MemberOwner(client.connection, client.port.account.name)
-        reply = self._groups.join(name, group, request, owner)
+        circle = client.circle(request.group)
+        tokens = "" if circle == client.user else circle
+        owner = MemberOwner(client.connection, client.port.account.name, tokens)
+        reply = self._groups.join((circle, request.group), group, request, owner)
         if is_first and not reply.done():
             has_nothing_to_assign = await _has_only_missing_topics(client, request)
             if has_nothing_to_assign and not reply.done():  # The search has taken time.
@@ -135,7 +145,7 @@ class GroupRequests:
     async def sync(self, client: KafkaClient, request: SyncGroupRequest) -> SyncGroupResponse:
         """Wait until the leader of the group has distributed the partitions."""
         try:
-            group, _ = self._find(client, request.group)
+            group, _ = self._find(client, request.group, request.member)
         except Mq9Error as failure:
             return SyncGroupResponse(_error_code(failure))
         return await group.sync(request)
@@ -143,7 +153,7 @@ class GroupRequests:
     def heartbeat(self, client: KafkaClient, request: HeartbeatRequest) -> ErrorResponse:
         """Extend the session of a member."""
         try:
-            group, offsets = self._find(client, request.group)
+            group, offsets = self._find(client, request.group, request.member)
             offsets.keep()
         except Mq9Error as failure:
             return ErrorResponse(_error_code(failure))
@@ -152,7 +162,7 @@ class GroupRequests:
     def leave(self, client: KafkaClient, request: LeaveGroupRequest) -> ErrorResponse:
         """Remove a member."""
         try:
-            group, _ = self._find(client, request.group)
+            group, _ = self._find(client, request.group, request.member)
         except Mq9Error as failure:
             return ErrorResponse(_error_code(failure))
         return ErrorResponse(group.leave(request.member))
@@ -166,7 +176,7 @@ class GroupRequests:
         errors: dict[Place, ErrorCode] = {}
         offsets: dict[Place, Offset] = {}
         try:
-            group, stored = self._find(client, request.group)
+            group, stored = self._find(client, request.group, request.member)
             _check_count(request.topics)
             for topic in request.topics:
                 for number, offset, _, metadata in topic.partitions:
@@ -214,11 +224,14 @@ class GroupRequests:
             found.append(GroupOffsets(topic.name, partitions))
         return OffsetFetchResponse(found, failure)
 
-    def _find(self, client: KafkaClient, name: str) -> tuple[Group, StoredOffsets]:
+    def _find(
+        self, client: KafkaClient, name: str, member: str = ""
+    ) -> tuple[Group, StoredOffsets]:
         """Return a group that this broker coordinates, and its offsets. Raises an Mq9Error.
 
         Groups with the same name are separate: their members for each `KafkaClient.circle`, and
-        their offsets for each user.
+        their offsets for each user. The id of a `member` names the circle for a connection that
+        has not joined, so the request must then fail unless the group has this member.
         """
         if not 0 < len(name.encode()) <= GROUP_NAME_BYTES_MAX:
             raise error(
@@ -230,7 +243,13 @@ class GroupRequests:
         if partition is None or self._brokers.feature_level < KAFKA_OFFSETS:
             raise error("UNAVAILABLE", reason="another broker coordinates the group")
         offsets = StoredOffsets(partition, slot, name, client.user, client.port.account.name)
-        return self._groups.find((client.circle(name), name), partition), offsets
+        full_name = (client.circle(name) or circle_in(member), name)
+        group = self._groups.find(full_name, partition)
+        if not self._groups.has(full_name, group):
+            take_members(slot, full_name, group)
+            if group.members:
+                self._groups.add(full_name, group)
+        return group, offsets
 
 
 def _no_coordinator(code: ErrorCode, text: str | None) -> FindCoordinatorResponse:

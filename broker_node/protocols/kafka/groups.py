@@ -6,8 +6,8 @@
 
 The members find out that others join from the reply to their next heartbeat, and join again. One
 member, the leader of the group, distributes the partitions; the broker only passes the result on.
-All of this is in memory: after a restart of the broker, or a change of the slot's leader, the
-members join again. offsets.py stores what must last.
+All of this is in memory, so the members join again after a crash. In a planned change of the slot's
+leader, stored_members.py passes them on. offsets.py stores what must last.
 
 The first member of a group waits a moment, as with Kafka. Members that start together then need one
 generation, and the leader knows its topics before it distributes them. Otherwise kafka-python
@@ -64,6 +64,19 @@ class MemberOwner(NamedTuple):
 
     connection: int
     account: str = ""
+    # The digest of its owner tokens, if they decide its circle. Only a JoinGroup has the tokens, so
+    # the id of the member carries the digest to its later connections.
+    tokens: str = ""
+
+
+def _new_member_id(owner: MemberOwner) -> str:
+    member_id = "mq9-" + secrets.token_hex(16)
+    return f"{member_id}.{owner.tokens}" if owner.tokens else member_id
+
+
+def circle_in(member_id: str) -> str:
+    """Return the `MemberOwner.tokens` with which a member has joined."""
+    return member_id.partition(".")[2]
 
 
 @dataclass(slots=True, eq=False)
@@ -77,7 +90,8 @@ class Member:
     protocols: dict[str, bytes] = field(default_factory=dict)  # their metadata, by name
     deadline_s: float = 0.0  # of its session
     instance: str = ""  # the name that the client keeps; empty if it has none
-    assignment: bytes = b""
+    assignment: bytes | None = b""  # None: only an earlier coordinator had it
+    knows_id: bool = False  # a JoinGroup has succeeded
     joining: asyncio.Future[JoinGroupResponse] | None = None
     syncing: asyncio.Future[SyncGroupResponse] | None = None
 
@@ -126,7 +140,7 @@ class Group:
         former = None  # the member that the same client was before it started again
         if member is None:
             former = self.find_instance(request.instance)
-            member = Member("mq9-" + secrets.token_hex(16), owner, instance=request.instance or "")
+            member = Member(_new_member_id(owner), owner, instance=request.instance or "")
         member.session_s = request.session_ms / 1000
         rebalance_s = max(request.rebalance_ms / 1000, member.session_s)
         member.rebalance_s = min(rebalance_s, KAFKA_SESSION_S_MAX)
@@ -144,6 +158,12 @@ class Group:
         reply = member.joining
         self._begin_join()
         return reply
+
+    def resume(self, *, is_stable: bool) -> None:
+        """Continue with the members of an earlier coordinator. Its rebalance begins again."""
+        self.is_assigned = is_stable
+        if not is_stable:
+            self._begin_join()
 
     def end_first_wait(self) -> None:
         """Reply to the first member now, unless others have come."""
@@ -178,6 +198,9 @@ class Group:
         member = self.members[request.member]
         if not self.is_assigned and member is self.leader:
             self._assign(request)
+        if member.assignment is None:
+            self._begin_join()
+            return _resolved(SyncGroupResponse(ErrorCode.REBALANCE_IN_PROGRESS))
         if self.is_assigned:
             return _resolved(SyncGroupResponse(ErrorCode.NONE, member.assignment))
         self._stop_waiting(member, ErrorCode.REBALANCE_IN_PROGRESS)
@@ -192,7 +215,8 @@ class Group:
         self.is_assigned = True
         for member in self.members.values():
             if member.syncing is not None:
-                self._reply_sync(member, SyncGroupResponse(ErrorCode.NONE, member.assignment))
+                content = member.assignment or b""
+                self._reply_sync(member, SyncGroupResponse(ErrorCode.NONE, content))
 
     def check(self, member_id: str, generation: int, instance: str | None = None) -> ErrorCode:
         """Extend the session of a member, and return why it may not continue; NONE if it may."""
@@ -249,6 +273,7 @@ class Group:
         of it. So the reply names the former leader, as that of Kafka does.
         """
         member.deadline_s = self.now_s() + member.session_s
+        member.knows_id = True
         return _resolved(
             JoinGroupResponse(ErrorCode.NONE, self.generation, self.protocol, leader, member.id)
         )
@@ -311,6 +336,7 @@ class Group:
         ]
         for member in self.members.values():
             member.assignment = b""
+            member.knows_id = True
             member.deadline_s = now_s + member.session_s
             reply, member.joining = member.joining, None
             if reply is not None and not reply.done():  # else its connection has closed
@@ -342,7 +368,7 @@ class Groups:
         self._groups: dict[GroupName, Group] = {}
 
     def find(self, name: GroupName, partition: Partition) -> Group:
-        """Return the group with this name, or a new empty one, which only `join` keeps."""
+        """Return the group with this name, or a new empty one, which `join` or `add` keeps."""
         group = self._groups.get(name)
         if group is not None and group.partition is partition:
             return group
@@ -358,11 +384,22 @@ class Groups:
             failure = ErrorCode.GROUP_MAX_SIZE_REACHED
         if failure:
             return _resolved(JoinGroupResponse(failure, member=request.member))
+        self.add(name, group)
+        return group.join(request, owner)
+
+    def has(self, name: GroupName, group: Group) -> bool:
+        """Whether a result of `find` is kept already."""
+        return self._groups.get(name) is group
+
+    def of_partition(self, partition: Partition) -> dict[GroupName, Group]:
+        return {name: each for name, each in self._groups.items() if each.partition is partition}
+
+    def add(self, name: GroupName, group: Group) -> None:
+        """Keep a result of `find` for as long as it has members."""
         replaced = self._groups.get(name)
         if replaced is not None and replaced is not group:
             replaced.close()  # It belongs to an earlier partition, and `expire` will not see it.
         self._groups[name] = group
-        return group.join(request, owner)
 
     def _has_room(self, owner: MemberOwner) -> bool:
         """Whether a connection and its account may have one more member, counting all groups."""

@@ -1,7 +1,8 @@
-"""The keys in `Table.KAFKA_OFFSET`, which has two kinds of rows.
+"""The keys in `Table.KAFKA_OFFSET`, which has three kinds of rows.
 
     an offset                 slot (2 bytes), group (16), partition (4), topic
     the last use of a group   slot (2 bytes), zeros (16), group (16)
+    the members of a group    slot (2 bytes), 0xff (16), circle and group (16)
 
 As in all tables, numbers are big endian. The group is a digest, because its name may be longer than
 an LMDB key. If the group has a user, the first four bytes are a digest of the user, so that the
@@ -68,4 +69,17 @@ def kafka_use_key(group_key: bytes) -> bytes:
 def kafka_use_range(slot: int, user: bytes = b"") -> tuple[bytes, bytes]:
     """Return the start and the stop of the last uses in a slot: of all groups, or of a user's."""
     start = _U16.pack(slot) + bytes(_DIGEST_BYTES) + _digest_of_user(user)
+    return start, start + b"\xff" * (_DIGEST_BYTES + 1)
+
+
+def kafka_members_key(slot: int, circle: str, group: str) -> bytes:
+    """Return the key of the row that passes the members of a group to its next coordinator."""
+    name = f"{len(circle)} {circle}{group}".encode()
+    start, _ = kafka_members_range(slot)
+    return start + blake2b(name, digest_size=_DIGEST_BYTES).digest()
+
+
+def kafka_members_range(slot: int) -> tuple[bytes, bytes]:
+    """Return the start and the stop of these rows in a slot."""
+    start = _U16.pack(slot) + b"\xff" * _DIGEST_BYTES
     return start, start + b"\xff" * (_DIGEST_BYTES + 1)

@@ -10,13 +10,15 @@ from __future__ import annotations
 
 import asyncio
 import re
+import sys
 from collections.abc import Callable
 from ipaddress import ip_address
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from broker_node.core import ListPage, MailboxFilter, wait
 from broker_node.protocols.kafka.brokers import NO_BROKER, Brokers
 from broker_node.protocols.kafka.client import KafkaClient
+from broker_node.protocols.kafka.codec import ProtocolError
 from broker_node.protocols.kafka.messages import (
     ErrorCode,
     FetchedPartition,
@@ -36,13 +38,13 @@ from broker_node.protocols.kafka.messages import (
 )
 from broker_node.protocols.kafka.records import Record, encode_batch, encode_gap
 from broker_node.protocols.kafka.topics import AUDIT, Topic, Topics
+from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, StorageError, UnavailableError
-from mq9.features import MAILBOX_PATTERNS
+from mq9.features import MAILBOX_PATTERNS, PATTERN_PAGES
 from mq9.limits import (
     FETCH_BYTES_MAX,
     KAFKA_TOPICS_LISTED_MAX,
     KAFKA_WAIT_MS_MAX,
-    PATTERN_SCAN_MAX,
     QUERY_MESSAGES_MAX,
 )
 from mq9.shares import network_of
@@ -52,6 +54,10 @@ if TYPE_CHECKING:
 
 _END: Final = -1  # in place of a time in ListOffsets; other negative numbers mean the beginning
 _GATHER_S: Final = 0.05  # the pause of a Fetch that has records, but fewer than its `bytes_min`
+# A list of topics waits this long for a new leader, which is enough for a usual failover.
+_LIST_WAIT_S: Final = 5.0
+_LIST_RETRY_S: Final = 0.1
+_NAMES_PER_TURN: Final = internal_bound("kafka.topic_requests.names_per_turn", 256)
 # Without access control, a long random word in its address is the protection of a mailbox.
 _may_be_secret: Final = re.compile(r"[^._-]{16}").search
 
@@ -87,7 +93,11 @@ class TopicRequests:
     # --- Metadata ---------------------------------------------------------------------------------
 
     async def metadata(self, client: KafkaClient, request: MetadataRequest) -> MetadataResponse:
-        """Which topics exist, and which broker leads them."""
+        """Which topics exist, and which broker leads them.
+
+        Raises ProtocolError if a list of all topics would be incomplete. The reply has no field for
+        an error, but clients keep their metadata and ask again if the connection closes.
+        """
         names = await self._list(client) if request.topics is None else request.topics
         # The leaders that have not replied. Each of their topics would otherwise wait for seconds.
         silent: set[int] = set()
@@ -107,40 +117,54 @@ class TopicRequests:
         prefix = client.names.prefix.encode()
         page = ListPage(b"", prefix, KAFKA_TOPICS_LISTED_MAX, full=False, owner=client.id)
         addresses = await self._find(page)
-        # With access control, `may_read` and `may_write` below filter the private mailboxes.
+        # With access control, the grants in `_names_of` filter the private mailboxes.
         # Without it, only a local client gets them, and none whose address may be a secret.
         has_grants = client.port.access is not None
         may_see_unlisted = has_grants or _is_local(client.address)
+        unlisted: list[str] = []
         if may_see_unlisted and self._brokers.feature_level >= MAILBOX_PATTERNS:
-            search = MailboxFilter(
-                is_of_all=True, rows_left=PATTERN_SCAN_MAX, pattern=prefix + b">"
-            )
-            others = await self._find(
-                page._replace(account=client.port.account.name, search=search)
-            )
-            addresses += [each for each in others if has_grants or not _may_be_secret(each)]
-        # A client forgets a topic that the list lacks, so the full names that it uses come first.
-        in_use = filter(client.topic_names.is_full, addresses)
-        short_names = map(client.names.short, addresses)
-        candidates = list(dict.fromkeys([*in_use, *short_names]))
-        names = [
-            name
-            for name in candidates[:KAFKA_TOPICS_LISTED_MAX]
-            if name != AUDIT and (client.may_read(name) or client.may_write(name))
-        ]
-        return [AUDIT, *names] if self._topics.has_audit(client) else names
+            has_pages = self._brokers.feature_level >= PATTERN_PAGES
+            search = MailboxFilter(is_of_all=True, rows_left=sys.maxsize, pattern=prefix + b">")
+            page = page._replace(account=client.port.account.name, search=search)
+            unlisted = await self._find(page if has_pages else page._replace(limit=sys.maxsize))
+        public = set(addresses)
+        names = dict.fromkeys([AUDIT] if self._topics.has_audit(client) else [])
+        for count, address in enumerate(addresses + unlisted):
+            if count % _NAMES_PER_TURN == 0:
+                await asyncio.sleep(0)  # other clients have their turn
+            if has_grants or address in public or not _may_be_secret(address):
+                names.update(dict.fromkeys(_names_of(client, address)))
+        return list(names)
 
     async def _find(self, page: ListPage) -> list[str]:
-        """Return the addresses on one page of mailboxes; none if a broker does not reply.
+        """Return the addresses on this page of mailboxes and all later ones. Raises ProtocolError.
 
-        The page has only public mailboxes, unless its `search` sets `is_of_all`.
+        The pages have only public mailboxes, unless their `search` sets `is_of_all`.
         """
-        found = await wait(
+        now_s = self._broker.clock.monotonic_s
+        until_s = now_s() + _LIST_WAIT_S
+        addresses: list[str] = []
+        while True:
+            try:
+                mailboxes, after = await self._read_page(page)
+            except Mq9Error as failure:
+                if now_s() >= until_s or not isinstance(failure, UnavailableError):
+                    raise ProtocolError(f"cannot list all topics: {failure.text}") from failure
+                await asyncio.sleep(_LIST_RETRY_S)
+                continue
+            addresses += [mailbox["mail_address"] for mailbox in mailboxes]
+            if not after:
+                return addresses
+            page = page._replace(after=after)
+
+    async def _read_page(self, page: ListPage) -> tuple[list[dict[str, Any]], bytes]:
+        """Return the mailboxes of one page, and the position of the next. Raises an Mq9Error."""
+        found: tuple[list[dict[str, Any]], bytes] = await wait(
             lambda done: self._broker.cluster.list_public(
-                page, lambda _failure, mailboxes, _next: done(mailboxes)
+                page, lambda failure, mailboxes, after: done(failure or (mailboxes, after))
             )
         )
-        return [mailbox["mail_address"] for mailbox in found]
+        return found
 
     async def _describe(
         self, client: KafkaClient, name: str, silent: set[int], *, is_listed: bool
@@ -307,6 +331,18 @@ class TopicRequests:
         finally:
             for topic, _ in waiting:
                 topic.stop(owner)
+
+
+def _names_of(client: KafkaClient, address: str) -> list[str]:
+    """Return the topics under which a list shows a mailbox; none if the client may not use it."""
+    names = [client.names.short(address)]
+    if client.topic_names.is_full(address):  # A client forgets a topic that the list lacks.
+        names.insert(0, address)
+    return [
+        name
+        for name in names
+        if name != AUDIT and (client.may_read(name) or client.may_write(name))
+    ]
 
 
 def _is_local(address: str) -> bool:

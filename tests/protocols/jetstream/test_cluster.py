@@ -10,7 +10,7 @@ import pytest
 
 from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.host import StreamHost
-from mq9.features import JETSTREAM
+from mq9.features import JETSTREAM, MEMORY_SIZES
 from tests.cluster.in_process_cluster import SLOTS
 from tests.protocols.jetstream.brokers import Brokers, body
 from tests.protocols.jetstream.clients import Message
@@ -199,3 +199,31 @@ def test_pull_consumer_continues_after_a_failover(cluster: Brokers) -> None:
     rest = client.request(f"$JS.API.CONSUMER.MSG.NEXT.{name}.C", {"batch": 2})
     assert [each.subject for each in rest] == ["x.2", "x.3"]
     assert client.request(f"$JS.API.CONSUMER.MSG.NEXT.{name}.none", {"batch": 1})[0].status == "503"
+
+
+@pytest.mark.parametrize(("level", "size"), [(MEMORY_SIZES, 18), (MEMORY_SIZES - 1, 32)])
+def test_memory_stream_with_replicas_survives_its_leader(
+    cluster: Brokers, level: int, size: int
+) -> None:
+    name, client = cluster.name_at("a"), cluster.clients["b"]
+    cluster["a"].feature_level = level
+    config = {"name": name, "subjects": ["x"], "storage": "memory", "num_replicas": 3}
+    client.api(f"STREAM.CREATE.{name}", config)
+    client.api(f"CONSUMER.CREATE.{name}.C", {"stream_name": name, "config": {"durable_name": "C"}})
+    client.put("x", b"m")
+    cluster.move(cluster.slot(f"$js.{name}"), "c")
+    client.put("x", b"m")
+    info = client.api(f"STREAM.INFO.{name}")
+    assert (info["config"]["storage"], info["state"]["bytes"]) == ("memory", 2 * size)
+    assert client.api(f"CONSUMER.INFO.{name}.C")["num_pending"] == 2
+    for replicas in (1, 3):
+        assert "error" not in client.api(
+            f"STREAM.UPDATE.{name}", config | {"num_replicas": replicas}
+        )
+
+
+def test_stream_in_memory_does_not_claim_replicas_after_an_update(cluster: Brokers) -> None:
+    client, config = cluster.clients["b"], {"name": "S", "storage": "memory"}
+    client.api("STREAM.CREATE.S", config)
+    assert client.api("STREAM.UPDATE.S", config | {"num_replicas": 3})["error"]["err_code"] == 10052
+    assert client.api("STREAM.INFO.S")["config"]["num_replicas"] == 1

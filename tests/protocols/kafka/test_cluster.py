@@ -16,6 +16,7 @@ from tests.cluster.processes import Cluster
 from tests.meta.cluster import until
 from tests.protocols.kafka.clients import (
     READERS,
+    TIMEOUT_S,
     ConfluentReader,
     KafkaReader,
     leaves_sockets,
@@ -99,6 +100,25 @@ async def test_topic_without_a_leader_keeps_its_partition(tmp_path: Path) -> Non
         reader = ConfluentReader(cluster.running[0].kafka_address)
         assert await asyncio.to_thread(reader.leaders, BOXES[0]) == [NO_BROKER]
         cluster.start(leader)
+
+
+async def test_member_commits_after_its_coordinator_has_stopped(cluster: Cluster) -> None:
+    await send(cluster, "first")
+    coordinator = await cluster.owner("analysts")
+    other = next(name for name in cluster.names if name != coordinator)
+    reader = ConfluentReader(cluster.brokers[other].kafka_address)
+    with reader.subscribed("analysts", BOXES[0]) as consumer:
+        message = await asyncio.to_thread(consumer.poll, TIMEOUT_S)
+        assert message is not None
+        member = consumer.memberid()
+        await asyncio.to_thread(cluster.brokers[coordinator].stop)
+        await send(cluster, "second")
+        message = await asyncio.to_thread(consumer.poll, TIMEOUT_S)
+        assert message is not None
+        assert message.value() == f"second {BOXES[0]}".encode()
+        await asyncio.to_thread(lambda: consumer.commit(message=message, asynchronous=False))
+        assert consumer.memberid() == member
+    cluster.start(coordinator)
 
 
 async def test_group_continues_when_its_coordinator_is_killed(cluster: Cluster) -> None:

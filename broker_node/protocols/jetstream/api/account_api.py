@@ -132,9 +132,8 @@ def _info(request: Request, _: ParsedSubject) -> None:
                 used[name] += amount
         # The total does not include this request.
         api = {"level": API_LEVEL, "total": directory.requests - 1, "errors": directory.errors}
-        respond(
-            request, {**used, "streams": len(usages) + len(missing), "limits": limits, "api": api}
-        )
+        body = {**used, "streams": len(usages) + len(missing), "limits": limits, "api": api}
+        respond(request, {**body, "missing": missing} if missing else body)
 
     _with_names(
         request,

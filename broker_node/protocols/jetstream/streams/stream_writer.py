@@ -139,6 +139,7 @@ class StreamWriter:
         self.mailbox = mailbox
         self.store = mailbox.backend.store
         self._reader = reader
+        self._has_memory_sizes = mailbox.backend.is_memory or mailbox.definition.has_memory_sizes
         # `subject_head_key` as a template for the subject.
         self._head_form = subject_head_key(mailbox.id, b"")[:-1].replace(b"%", b"%%") + b"%b\0"
         self._on_durable = on_durable
@@ -170,7 +171,7 @@ class StreamWriter:
     def size_of(self, message: StoredMessage) -> int:
         """The bytes of a message as JetStream counts them."""
         size = len(message.reply) + len(message.header) + len(message.payload)
-        if self.mailbox.backend.is_memory:
+        if self._has_memory_sizes:
             return size + _MEMORY_BYTES
         return size + _FILE_BYTES + (_FILE_HEADER_BYTES if message.header else 0)
 
@@ -181,7 +182,7 @@ class StreamWriter:
         headers.
         """
         content_bytes = size - count * PLAIN_RECORD_BYTES
-        if self.mailbox.backend.is_memory:
+        if self._has_memory_sizes:
             return content_bytes + count * _MEMORY_BYTES
         return content_bytes + count * _FILE_BYTES + headers * _FILE_HEADER_BYTES
 

@@ -55,6 +55,7 @@ from mq9.access.principal import Author, Principal
 from mq9.access.tenants import stream_prefixes
 from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, StorageError
+from mq9.features import MEMORY_SIZES
 from mq9.limits import SLOTS, STREAMS_MAX
 from mq9.shares import has_room
 
@@ -193,7 +194,7 @@ class Streams(PartitionPart):
         info = stream.info()
         others = self.host.directory.others
         followers = stream.config.num_replicas - 1
-        if others is not None and followers > 0 and stream.config.storage == "file":
+        if others is not None and followers > 0 and not stream.mailbox.backend.is_memory:
             info["cluster"]["replicas"] = others.replicas(self._slot_of(stream.name))[:followers]
         return info
 
@@ -305,7 +306,10 @@ class Streams(PartitionPart):
         if not has_room(account.name, STREAMS_MAX, len(accounts), accounts.values()):
             raise JetStreamError(400, 10027, "maximum number of streams reached")
         check_places(partition, account.name, len(config.origins))
-        is_memory = config.storage == "memory"
+        # Only the durable store is replicated, so it has every stream that asks for replicas.
+        wants_memory = config.storage == "memory"
+        is_memory = wants_memory and config.num_replicas <= 1
+        level = partition.mailboxes.owner.feature_level
         definition = Definition(
             0,
             partition.clock.wall_ms(),
@@ -313,6 +317,7 @@ class Streams(PartitionPart):
             retention=FOREVER,
             stream=config.as_json(),
             author=author,
+            has_memory_sizes=wants_memory and level >= MEMORY_SIZES,
         )
 
         def on_durable(failure: Mq9Error | None) -> None:
@@ -341,6 +346,12 @@ class Streams(PartitionPart):
         """
         stream = self.find(config.name)
         updated(stream.config, config)  # This rejects a forbidden change before the reservation.
+        if config.num_replicas > 1 and stream.mailbox.backend.is_memory:
+            reason = (
+                "stream configuration update can not add replicas to a stream in memory; "
+                "create it with num_replicas above 1"
+            )
+            raise JetStreamError(500, 10052, reason)
         self.change(stream, config, author, done)
 
     def change(
