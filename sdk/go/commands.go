@@ -178,7 +178,7 @@ func (c *commands) callOnce(
 			return payload
 		}
 	}
-	err = c.send(a, target, payload, headers, into)
+	err = c.send(a, target, payload, withRequestID(command, headers), into)
 	if a.responsesLost > 0 && isRemoved(command, err) {
 		if len(tokens) > 0 && withCode(err, "MAILBOX_NOT_FOUND") != nil &&
 			c.openWithKey(ctx, tokens[0]) { // no attempt had the token

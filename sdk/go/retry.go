@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"strings"
 	"sync"
 	"time"
 )
@@ -170,7 +171,8 @@ func run[T any](a *attempts, attempt func() (T, error)) (T, error) {
 		if a.ctx.Err() != nil {
 			return nothing, a.interruption()
 		}
-		if errors.Is(err, errResponseLost) {
+		isLostByBroker := strings.Contains(err.Error(), "it is not known whether")
+		if errors.Is(err, errResponseLost) || isLostByBroker {
 			a.responsesLost++
 		}
 		a.isSuspect = errors.Is(err, errLinkRejected)

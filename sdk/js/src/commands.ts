@@ -49,6 +49,7 @@ import { Names } from "./names.js";
 import { Objects, referenceFields, type Uploader } from "./objects.js";
 import { allMessages, firstMessages, type MessagePage, messagePage } from "./queries.js";
 import { shortReason } from "./reason.js";
+import { withRequestId } from "./request-ids.js";
 import { Attempts, type CallOptions } from "./retry.js";
 import { capabilityHeaders, ROUTE_ID, type Routing, routingFrom } from "./routing.js";
 import { checkSealOptions, type Head, newHead, newId, Sealer } from "./sealing.js";
@@ -247,7 +248,8 @@ export class CommandClient {
     decode: (data: Uint8Array) => T,
     headers?: Record<string, string>,
   ): Promise<T> {
-    return attempts.run(() => this.connection.request(attempts, target, payload, headers), decode);
+    const sent = withRequestId(target, headers);
+    return attempts.run(() => this.connection.request(attempts, target, payload, sent), decode);
   }
 
   /**

@@ -3,8 +3,8 @@
  *
  * A call has one deadline. Until then, the client retries an attempt that fails because the broker cannot answer at the
  * moment (`UnavailableError`). All other errors go to the caller at once. Retries are safe: SEND has an `mq9-msg-id`, and
- * repeating another command changes nothing. `responsesLost` marks the cases in which the caller cannot know the effect of
- * an earlier attempt.
+ * other changes have an `mq9-request-id`. Brokers before 0.10 ignore the latter, so `responsesLost`
+ * marks the cases in which the caller cannot know the effect of an earlier attempt.
  *
  * The clock of a call stops while its link is congested: see link-watcher.ts. Its signal does not.
  */
@@ -199,7 +199,8 @@ export class Attempts {
   /** An attempt has failed. Returns its error if a retry may help, and throws it otherwise. */
   #checkRetry(failure: unknown): UnavailableError {
     this.isSuspect = failure instanceof LinkRejected;
-    if (failure instanceof ResponseLost) this.responsesLost += 1;
+    const isLostByBroker = String(failure).includes("it is not known whether");
+    if (failure instanceof ResponseLost || isLostByBroker) this.responsesLost += 1;
     const isFinal = !(failure instanceof UnavailableError) || failure instanceof this.final;
     if (isFinal || failure === this.#deadlineReached) throw failure;
     return failure;

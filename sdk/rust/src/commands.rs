@@ -29,6 +29,7 @@ use crate::options::{
 };
 use crate::queries::MessagePage;
 use crate::replay::journal::FORMAT;
+use crate::request_ids::with_request_id;
 use crate::retry::{Backoff, either, is_late};
 use crate::sealing::MessageSeal;
 use crate::spans::{Context, Span};
@@ -64,6 +65,7 @@ pub(crate) struct Batch {
 }
 
 /// A request that the client may send several times.
+#[derive(Clone)]
 pub(crate) struct Request {
     pub subject: String,
     pub headers: Headers,
@@ -124,6 +126,8 @@ impl Client {
             return (Err(Error::invalid_request("the client is closed")), false);
         }
         let _running = self.core.running_call();
+        let identified = with_request_id(request);
+        let request = identified.as_ref().unwrap_or(request);
         let connection = &self.core.connection;
         let limit = self.timeout.saturating_add(request.wait);
         let (mut at_deadline, mut is_lost) = (None, false); // without a reason, the error at the deadline is TIMEOUT
@@ -149,6 +153,8 @@ impl Client {
                 if !matches!(failure, Error::Unavailable(_)) || request.is_final {
                     return Err(failure);
                 }
+                let is_lost_by_broker = failure.to_string().contains("it is not known whether");
+                is_lost |= is_lost_by_broker;
                 let has_reason = !failure.is_response_lost();
                 if has_reason {
                     at_deadline = Some(failure);

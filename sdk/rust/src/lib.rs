@@ -79,6 +79,7 @@ mod reference;
 mod registry_watch;
 mod releases;
 mod replay;
+mod request_ids;
 mod retry;
 mod routing;
 mod row_writer;

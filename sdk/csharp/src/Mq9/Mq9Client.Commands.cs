@@ -781,6 +781,10 @@ public sealed partial class Mq9Client
         {
             (headers ??= [])[Heartbeats.LeaseHeader] = leaseId;
         }
+        if (RequestIds.IsNeededFor(command.Name))
+        {
+            (headers ??= [])[RequestIds.Header] = RequestIds.Next();
+        }
         var attempts = NewAttempts(command.Wait, command.Retries, cancellation);
         var (start, isRepeated) = (Clock.Now, false);
         // Not MSG.CANCEL: the broker remembers a cancellation, so "not found" for a repeated one means that it was too late.

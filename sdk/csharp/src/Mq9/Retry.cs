@@ -128,7 +128,11 @@ internal sealed class Attempts(TimeSpan timeout, Congestion congestion, Cancella
                 catch (UnavailableException failure) when (failure.Retryable && Retries)
                 {
                     IsSuspect = failure.Outage == Outage.LinkRejected;
-                    HasLostResponse |= failure.Outage != Outage.Other;
+                    var isLostByBroker = failure.Text.Contains(
+                        "it is not known whether",
+                        StringComparison.Ordinal
+                    );
+                    HasLostResponse |= failure.Outage != Outage.Other || isLostByBroker;
                     last = failure.Outage == Outage.Other ? failure : null;
                 }
             }

@@ -112,7 +112,8 @@ final class Attempts {
             }
             boolean isLost = failure instanceof Mq9Exception.ResponseLost;
             isSuspect = failure instanceof Mq9Exception.ResponseLost lost && lost.isSuspect;
-            responsesLost += isLost ? 1 : 0;
+            boolean isLostByBroker = failure.text().contains("it is not known whether");
+            responsesLost += isLost || isLostByBroker ? 1 : 0;
             isRetry = true;
             if (System.nanoTime() - attemptStartNs > LONG_ATTEMPT_NANOS) {
                 pauses.reset();

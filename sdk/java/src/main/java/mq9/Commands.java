@@ -183,11 +183,12 @@ public class Commands {
             String... tokens) {
         String subject = Wire.subject(command, ownAgents.complete(tokens));
         Attempts attempts = attempts(wait);
+        Map<String, String> sent = RequestIds.addTo(headers, command);
         try {
             return attempts.run(
                     () -> {
                         byte[] payload = Wire.body(attempts.withRestOfWait(body));
-                        return Wire.decode(connection.request(attempts, subject, payload, headers));
+                        return Wire.decode(connection.request(attempts, subject, payload, sent));
                     });
         } catch (Mq9Exception.NotFound missing) {
             // If an earlier attempt lost its response, that attempt has removed the object. For an
