@@ -23,7 +23,7 @@ from broker_node.installed import COMMANDS
 from broker_node.monitor.metrics import BrokerCollector
 from broker_node.process.server import Server
 from meta_service.settings import FIELDS as META_FIELDS
-from mq9 import errors, limits
+from mq9 import editions, errors, limits
 from mq9 import settings as settings_module
 from mq9.cli.parameters import ConnectionOption
 from mq9.cli.root import app
@@ -82,6 +82,15 @@ def error_codes() -> str:
             (f"`{code}`", f"`{row.template}`", str(row.status), retry, f"`{kind}`", row.doc)
         )
     return _table(("code", "text", "status", "retry", "exception", "when"), rows)
+
+
+def edition_rules() -> str:
+    """The rules that an earlier edition skips, with the newest such edition."""
+    rows = []
+    for rule in sorted(editions.rules().values(), key=lambda each: each.since, reverse=True):
+        edition = editions.EDITIONS[editions.EDITIONS.index(rule.since) - 1]
+        rows.append((edition, rule.process, rule.default, rule.earlier, rule.risk))
+    return _table(("edition", "set it for the", "default", "with the edition", "risk"), rows)
 
 
 def settings() -> str:
@@ -278,6 +287,7 @@ TABLES: dict[str, Callable[[], str]] = {
     "api": python_api,
     "cli": cli,
     "commands": commands,
+    "editions": edition_rules,
     "errors": error_codes,
     "limits": limit_values,
     "metasettings": meta_settings,

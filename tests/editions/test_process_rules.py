@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
 import sys
 from pathlib import Path
 
@@ -12,6 +10,7 @@ import pytest
 from meta_service.members_file import read_members_file
 from mq9.access import operator_key
 from tests.cli.conftest import COMMAND
+from tests.editions.processes import run
 from tests.meta.restored_node import NAMES, ROSTER, restore
 from tests.support.server import ServerProcess
 
@@ -37,13 +36,6 @@ async def main():
 
 asyncio.run(main())
 """
-
-
-def run(*command: str, **variables: str) -> subprocess.CompletedProcess[str]:
-    inherited = {name: text for name, text in os.environ.items() if not name.startswith("MQ9_")}
-    return subprocess.run(
-        command, env=inherited | variables, capture_output=True, text=True, timeout=100, check=False
-    )
 
 
 @pytest.mark.slow

@@ -113,6 +113,7 @@ FOLDERS: Final[dict[str, Folder]] = {
     "tests/containers": _TESTS,
     "tests/deploy": _TESTS,
     "tests/docs": _TESTS,
+    "tests/editions": _TESTS,
     "tests/examples": _TESTS,
     "tests/features": _TESTS,
     "tests/files": _TESTS,
