@@ -194,6 +194,8 @@ begins.
    PATTERN_PAGES: a search by pattern has further pages. Brokers of level 10 would repeat the first.
    MEMORY_SIZES: a replicated stream with `storage: memory` counts its bytes like one in memory.
      Brokers of level 10 would subtract more for a message than was added.
+    DECLARATIONS: registrations and routed tasks record a temporary agent, and a broker checks the
+      rights for an exclusion at another one. Brokers of level 10 know neither.
 """
 
 from __future__ import annotations
@@ -307,3 +309,4 @@ RECORDED_REPLIES: Final = 11
 KAFKA_MEMBERS: Final = 11
 PATTERN_PAGES: Final = 11
 MEMORY_SIZES: Final = 11
+DECLARATIONS: Final = 11

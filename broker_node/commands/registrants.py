@@ -16,9 +16,9 @@ from mq9.access.policy import ANONYMOUS
 from mq9.access.principal import OPERATOR_NAME
 from mq9.access.tenants import NO_TENANT, Names, first_word
 from mq9.errors import Mq9Error, error
-from mq9.features import REROUTING, TENANT_ADDRESSES
+from mq9.features import DECLARATIONS, REROUTING, TENANT_ADDRESSES
 from mq9.limits import AGENT_LEASE_CHARS_MAX, AGENT_LEASE_CHARS_MIN
-from mq9.protocol.agent_names import LEASE_HEADER
+from mq9.protocol.agent_names import LEASE_HEADER, TEMPORARY_HEADER
 from mq9.protocol.headers import value
 
 # The broker of the client sets this header if it has added a tenant's prefix to the agent's name.
@@ -86,6 +86,17 @@ def record_if_named(request: Request) -> None:
     """
     if request.execution is not None and parse_agent(request.payload, name_only=True).has_name:
         request.record()
+
+
+def is_temporary(request: Request) -> bool:
+    """Return whether a REGISTER is for a temporary agent. Raises INVALID_HEADER or UNAVAILABLE."""
+    given = value(request.header, TEMPORARY_HEADER)
+    if given in (b"", b"0"):
+        return False
+    if given != b"1":
+        raise error("INVALID_HEADER", name=TEMPORARY_HEADER, reason="neither 1 nor 0")
+    request.partition.check_level(DECLARATIONS, "temporary agents")
+    return True
 
 
 def registrant_of(request: Request) -> Registrant:

@@ -31,6 +31,7 @@ from mq9.json_depth import shallow
 from mq9.limits import AGENT_RECORD_BYTES_MAX, GENERATED_ADDRESS_CHARS, HEADERS_BYTES_MAX
 from mq9.nats.frames import Publish
 from mq9.protocol.address import check_address, new_secret
+from mq9.protocol.agent_names import REPLACES_HEADER
 from mq9.protocol.headers import values, with_lines, with_values
 from mq9.protocol.message import Fetched
 from mq9.protocol.options import Trait, headers_with
@@ -121,7 +122,15 @@ class Tenant:
                     payload = _encode(fields | changes)
                 if translate is Tenant.in_agent and self._needs_address(fields):
                     header = with_lines(header, f"{PREFIXED}: true\r\n".encode())
+        if translate is Tenant.in_agent and len(header) <= HEADERS_BYTES_MAX:
+            header = with_values(header, (REPLACES_HEADER,), self._full_predecessor)
         return Publish(subject, message.reply, header, payload)
+
+    def _full_predecessor(self, _name: bytes, value: bytes) -> bytes:
+        """Return the value of mq9-replaces with the full name. The handler refuses a wrong one."""
+        with suppress(msgspec.MsgspecError, UnicodeError):
+            return _encode(self.in_agent(_objects.decode(shallow(value))))
+        return value
 
     def _needs_address(self, agent: Fields) -> bool:
         """Return whether the registry may have to derive an address from a prefixed name."""

@@ -98,6 +98,7 @@ class Agent:
     report_bytes: int = 0  # of its last report
     instance: str = ""  # whose card it has
     is_imported: bool = False  # its card comes from a file or a URL, and not from a program
+    is_temporary: bool = False  # see `Registration`
     roster: Roster | None = None  # if it has several instances
     roster_bytes: int = 0
     pulse: Pulse | None = None  # if it sends heartbeats
@@ -119,6 +120,7 @@ class Agent:
         self.restricted_checksum, self.report_checksum = crc32(registration.restricted), 0
         self.instance = instance_of(registration)
         self.is_imported = not self.instance and _is_import(registration)
+        self.is_temporary = registration.is_temporary
         self.signing_keys = tuple(map(intern, registration.signing_keys))
         self.created_ms = registration.created_ms
         self.known_since_ms = registration.known_since_ms or self.created_ms

@@ -84,6 +84,7 @@ class Registrant(NamedTuple):
     has_grant: Callable[[str], bool] = lambda _mailbox: False
     names: Names = NO_TENANT  # of the tenant that has added its prefix to the name of the agent
     lease_key: bytes = b""  # of the lease in its header
+    is_temporary: bool = False  # its header says so
 
 
 NOBODY: Final = Registrant()

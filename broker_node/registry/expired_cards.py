@@ -19,6 +19,8 @@ from mq9.limits import EXPIRED_CARD_BYTES_MAX, EXPIRED_CARD_KEEP_S
 
 def card_left_by(agent: Agent, now_ms: int) -> Agent | None:
     """Return the card of an agent that expires or unregisters, or None if it leaves none."""
+    if agent.is_temporary:
+        return None
     is_early = now_ms < agent.expires_ms
     last_seen_ms = (agent.left_ms(now_ms) or now_ms) if is_early else agent.last_seen_ms
     kept_until_ms = min(agent.expires_ms, now_ms) + 1000 * EXPIRED_CARD_KEEP_S

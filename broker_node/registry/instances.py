@@ -221,6 +221,8 @@ class Instances:
         Routing keeps the card if the agent's program has ended, because it will probably start
         again.
         """
+        if current.is_temporary:
+            return False
         agent = change.agent
         is_older_client = body.has_name and bool(body.mailbox) and change.now_ms < agent.offline_ms
         has_instance_id = change.sole_id not in ("", UNNAMED)

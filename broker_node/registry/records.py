@@ -80,6 +80,7 @@ class Registration(msgspec.Struct, array_like=True, frozen=True):
     tenant_prefix: str = ""  # that the broker has added to the name
     # `created_ms` of the first run, if the agent has returned while routing had its card; else 0.
     known_since_ms: int = 0
+    is_temporary: bool = False  # routing forgets the card when the agent stops
 
     @property
     def size_bytes(self) -> int:

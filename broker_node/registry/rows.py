@@ -236,6 +236,7 @@ def make_registration(
         name_order=claim.name_order,
         tenant_prefix=body.names.prefix,
         known_since_ms=claim.known_since_ms,
+        is_temporary=client.is_temporary,
     )
 
 

@@ -45,6 +45,10 @@ OwnerOption = Annotated[
         "--mailbox", metavar="ADDRESS", help="The agent's full address, if its mailbox is private."
     ),
 ]
+Replaces = Annotated[
+    str | None, option(metavar="NAME", help="Exclude this agent, and take over its routed work.")
+]
+Temporary = Annotated[bool, option(help="Let routing forget the agent as soon as it stops.")]
 Ttl = Annotated[
     float,
     option(type=duration, help="Remove the agent after this long without a report; 0: never."),
@@ -73,6 +77,8 @@ async def register(
     ] = None,
     tag: Tags = (),
     ttl: Ttl = 0,
+    replaces: Replaces = None,
+    temporary: Temporary = False,
 ) -> None:
     """Register or replace an agent, and print its address."""
     body: dict[str, Any] = {
@@ -87,7 +93,9 @@ async def register(
         body["agent_card"] = read_card(card, name)
         body["source_hash"] = source_hash(str(card))
     async with session.client() as client:
-        address = await client.agent_register({**body, "ttl": round(ttl) or None})
+        address = await client.agent_register(
+            {**body, "ttl": round(ttl) or None}, replaces=replaces, temporary=temporary
+        )
     output.result({"registered": name, "mailbox": address}, address, as_json=session.json)
 
 

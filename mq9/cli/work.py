@@ -17,6 +17,7 @@ import click
 from click.core import ParameterSource
 
 from mq9.cli import output
+from mq9.cli.agent import Replaces, Temporary
 from mq9.cli.command import Session, command
 from mq9.cli.mailbox import (
     AttemptTimeout,
@@ -74,6 +75,8 @@ def work(
     name: Annotated[str | None, option(help="Agent name; default: the function's name.")] = None,
     description: Description = None,
     mailbox: MailboxOption = None,
+    replaces: Replaces = None,
+    temporary: Temporary = False,
     concurrency: Concurrency = 1,
     reload: Reload = False,
     until_empty: Annotated[bool, option(help="Exit when the mailbox is empty.")] = False,
@@ -105,6 +108,8 @@ def work(
                 name or source.short_name,
                 text,
                 mailbox=mailbox,
+                replaces=replaces,
+                temporary=temporary,
                 max_deliver=max_deliver,
                 retry_delay_s=list(retry_delay) or None,
                 attempt_timeout_s=attempt_timeout,

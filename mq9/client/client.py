@@ -17,7 +17,7 @@ from typing import Any, Final, NoReturn, Self, Unpack
 import msgspec
 
 from mq9 import editions
-from mq9.client.agents.agent import Agent
+from mq9.client.agents.agent import Agent, AgentOptions
 from mq9.client.agents.functions import ONE_AT_A_TIME, Function
 from mq9.client.agents.host import AgentHost
 from mq9.client.agents.replay_check import ReplayReport, check_replay
@@ -32,7 +32,7 @@ from mq9.client.data.message import Message
 from mq9.client.data.older_forms import accepts_handler, accepts_older
 from mq9.client.data.sealing import TaskSeal, new_id
 from mq9.client.data.values import FileInValue, is_file
-from mq9.client.data.wire import MailboxSettings, Payload, SendOptions, StartOptions, check_options
+from mq9.client.data.wire import Payload, SendOptions, StartOptions, check_options
 from mq9.client.requests.agent_addresses import resolve
 from mq9.client.requests.commands import TIMEOUT_S
 from mq9.client.requests.delays import DelayCommands
@@ -357,21 +357,24 @@ class Client(
         mailbox: str | None = None,
         card: Mapping[str, Any] | None = None,
         key: str | None = None,
-        **limits: Unpack[MailboxSettings],
+        **options: Unpack[AgentOptions],
     ) -> Agent:
         """Run an agent: `async with client.agent("Payment Agent", "Pays invoices") as me: ...`
 
         Creates its mailbox and registers it, so that others can find and contact it. Sends
         heartbeats during the block, and unregisters the agent at the end. The address of the
         mailbox is `mailbox`, or made from the name. `card` contains more fields for the registry,
-        for example `tags`. `limits` are those of `mailbox_update`, for example `key_limit=1`. Each
+        for example `tags`. `options` include those of `mailbox_update`, as `key_limit=1`. Each
         start sets them, and keeps the other settings of the mailbox.
 
         Only programs with the same `key` can run the agent and read its mailbox. Without it, the
         client uses the variable MQ9_AGENT_KEY, or a key that all programs of this user on this
         machine share.
+
+        `replaces` names an earlier version, which is excluded with this agent as its successor.
+        Routing forgets a `temporary` agent, such as an experiment, as soon as it stops.
         """
-        return Agent(self, name, description, mailbox=mailbox, card=card, key=key, **limits)
+        return Agent(self, name, description, mailbox=mailbox, card=card, key=key, **options)
 
     # --- Closing ----------------------------------------------------------------------------------
 

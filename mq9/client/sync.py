@@ -22,7 +22,7 @@ from contextvars import Context
 from functools import wraps
 from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack
 
-from mq9.client.agents.agent import Agent
+from mq9.client.agents.agent import Agent, AgentOptions
 from mq9.client.agents.functions import ONE_AT_A_TIME
 from mq9.client.agents.replay_check import ReplayReport
 from mq9.client.client import DRAIN_TIMEOUT_S, Client
@@ -31,7 +31,7 @@ from mq9.client.consumers.loop_termination import LoopSignals
 from mq9.client.consumers.receive import calling_thread
 from mq9.client.consumers.receive_termination import receive_loops
 from mq9.client.data.message import Message
-from mq9.client.data.wire import MailboxSettings, Payload, SendOptions, StartOptions
+from mq9.client.data.wire import Payload, SendOptions, StartOptions
 from mq9.client.requests.commands import TIMEOUT_S
 from mq9.client.requests.queries import QueryOptions
 from mq9.client.requests.registry import WatchUpdate
@@ -416,10 +416,12 @@ class SyncClient:
         mailbox: str | None = None,
         card: Mapping[str, Any] | None = None,
         key: str | None = None,
-        **limits: Unpack[MailboxSettings],
+        **options: Unpack[AgentOptions],
     ) -> Iterator[SyncAgent]:
         """Run an agent: `with client.agent(name, description) as me: ...`; see `Client.agent`."""
-        agent = self._client.agent(name, description, mailbox=mailbox, card=card, key=key, **limits)
+        agent = self._client.agent(
+            name, description, mailbox=mailbox, card=card, key=key, **options
+        )
         self.run(lambda _: agent.__aenter__())
         try:
             yield SyncAgent(self, agent)

@@ -26,6 +26,8 @@ from mq9.limits import ADDRESS_BYTES_MAX
 READABLE_CHARS_MAX: Final = 64
 HASH_CHARS: Final = 8
 LEASE_HEADER: Final = "mq9-lease"  # attaches an instance to the lease that AGENT.KEEPALIVE renews
+REPLACES_HEADER: Final = "mq9-replaces"  # names the agent whose routed work a new one takes over
+TEMPORARY_HEADER: Final = "mq9-temporary"  # lets routing forget an agent when it stops
 
 _ADDRESS: Final = re.compile(r"[a-z0-9]+(?:\.[a-z0-9]+)*")
 # Languages differ in what they call a space, so this list is complete: the spaces of Unicode, and

@@ -18,13 +18,15 @@ from mq9.protocol.replies import success
 _NONE: Final = "none"
 # An exclusion with a successor has its own word, because older brokers would ignore a new field.
 _REPLACED: Final = "replaced"
-_KINDS: Final = (EXCLUDED, _REPLACED, REVOKED, _NONE)
+_CHECK: Final = "check"  # It changes nothing.
+_KINDS: Final = (EXCLUDED, _REPLACED, REVOKED, _NONE, _CHECK)
 
 
 def handle(request: Request) -> None:
     """Reply: `{error:""}`, once the decision is durable and routing follows it.
 
     With a successor, `known` says whether the registry has a card with the excluded name.
+    The reply to a check has the present `successor`, and `may_change`.
     """
     request.partition.check_level(REROUTING, "exclusions of agents")
     body = parse_agent(request.payload, name_only=True)
@@ -34,19 +36,19 @@ def handle(request: Request) -> None:
         raise error("INVALID_REQUEST", reason=reason)
     registry = request.broker.registry
     present = registry.exclusion_of(body.name)
+    if kind == _CHECK:
+        may_change = _may_change(request, body, present)
+        request.respond(success(may_change=may_change, successor=present and present.successor))
+        return
     successor = _successor_in(request, body) if kind == _REPLACED else ""
     # A misspelt name must not look like a success. But tasks can outlast the card of their agent.
     is_known = body.name in registry.table.by_name
     if present is None and not (is_known or successor):
         raise error("AGENT_NOT_FOUND")
-    user = "" if request.author is None else request.author.name
-    if not _manages_all_agents(request, body.name):
-        _check_owner(request, body)
-        if present is not None and present.user != user:
-            reason = (
-                "another user has excluded the agent; only that user or an operator can undo it"
-            )
-            raise error("FORBIDDEN", reason=reason)
+    if not _may_change(request, body, present):
+        reason = "another user has excluded the agent; only that user or an operator can undo it"
+        raise error("FORBIDDEN", reason=reason)
+    user = _user_of(request)
     if successor:  # Naming a successor does not end a revocation.
         kind = EXCLUDED if present is None else present.kind
     new = (
@@ -73,6 +75,18 @@ def _successor_in(request: Request, body: AgentBody) -> str:
     if name in ("", body.name) or len(name.encode()) > AGENT_NAME_BYTES_MAX:
         raise error("INVALID_REQUEST", reason="`successor` must be the name of another agent")
     return name
+
+
+def _user_of(request: Request) -> str:
+    return "" if request.author is None else request.author.name
+
+
+def _may_change(request: Request, body: AgentBody, present: Exclusion | None) -> bool:
+    """Return whether the present exclusion permits a change. Raises FORBIDDEN for a stranger."""
+    if _manages_all_agents(request, body.name):
+        return True
+    _check_owner(request, body)
+    return present is None or present.user == _user_of(request)
 
 
 def _manages_all_agents(request: Request, name: str) -> bool:

@@ -14,8 +14,9 @@ import msgspec
 from broker_node.access.trust import Verification
 from broker_node.commands.cards import check_addresses, screened
 from broker_node.commands.names import release_if_unused
-from broker_node.commands.registrants import lease_fields, names_of, registrant_of
+from broker_node.commands.registrants import is_temporary, lease_fields, names_of, registrant_of
 from broker_node.commands.request import Request
+from broker_node.commands.routing.replacement import Replacement
 from broker_node.registry.requests import AgentBody, parse_agent
 from mq9.access.principal import OPERATOR_NAME
 from mq9.access.tenants import check_agent
@@ -42,7 +43,8 @@ def reply_again(request: Request, recorded: bytes) -> None:
     body = parse_agent(request.payload, names=names_of(request))
     instances = request.broker.registry.instances.summary(body)
     lease = lease_fields(request, body, registrant_of(request))
-    request.respond(msgspec.json.encode(msgspec.json.decode(recorded) | instances | lease))
+    # The first leader may have failed between the registration and the replacement.
+    Replacement(request, body).finish(msgspec.json.decode(recorded) | instances | lease)
 
 
 def _presenter(request: Request) -> str:
@@ -140,18 +142,22 @@ def _may_overdraw(request: Request, body: AgentBody) -> bool:
 
 def _register(request: Request, payload: bytes, body: AgentBody, result: Verification) -> None:
     broker = request.broker
-    signature = {
+    replacement = Replacement(request, body)
+    outcome = {
         "signer": broker.access.trust.signer_of(result.proofs),
         "not_verified": result.problem,
+        "temporary": is_temporary(request),
     }
-    fields = {key: text for key, text in signature.items() if text}
+    fields = {key: value for key, value in outcome.items() if value}
 
     def on_registered(failure: Mq9Error | None, mailbox: str) -> None:
-        if failure is None:
-            broker.counters.agents_registered += 1
         instances = broker.registry.instances.summary(body)
         lease = lease_fields(request, body, client)
-        request.finish(failure, success(mailbox=mailbox, **(fields | instances), **lease))
+        if failure is not None:
+            request.fail(failure)
+            return
+        broker.counters.agents_registered += 1
+        replacement.finish({"error": "", "mailbox": mailbox, **fields, **instances, **lease})
 
     def stage() -> None:
         with request.partition.durable.commit.atomic():
@@ -169,12 +175,22 @@ def _register(request: Request, payload: bytes, body: AgentBody, result: Verific
 
     request.partition.mailboxes.quotas.note(request.account)
     client = registrant_of(request)._replace(
-        signing_keys=result.proofs, may_overdraw=_may_overdraw(request, body)
+        signing_keys=result.proofs,
+        may_overdraw=_may_overdraw(request, body),
+        is_temporary=is_temporary(request),
     )
     if not (broker.is_writable or client.may_overdraw):
         raise request.partition.durable.refuse()
     hold, audit = broker.registry.obstacle(body, client), request.partition.audit
-    if hold is None:
+    resume = register if audit is None else audit.bind(register)
+
+    def on_checked(refusal: Mq9Error | None) -> None:
+        if refusal is None and hold is not None:
+            release_if_unused(broker, hold, resume)
+        else:
+            resume(refusal)
+
+    if hold is None and not replacement.is_declared:
         stage()
     else:
-        release_if_unused(broker, hold, register if audit is None else audit.bind(register))
+        replacement.check(on_checked)

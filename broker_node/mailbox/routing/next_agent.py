@@ -83,7 +83,9 @@ def _may_inherit(
     choice: RoutingChoice, request: RouteRequest, survey: Survey, agent: Candidate
 ) -> bool:
     """Whether an agent that would get a new request has the job of the task's gone agent."""
-    if survey.is_named or survey.fit.is_ordered:
+    # Without a temporary agent, the task would have gone where new requests go.
+    was_temporary = choice.evidence is not None and choice.evidence.is_temporary
+    if survey.is_named or survey.fit.is_ordered or was_temporary:
         return True
     earlier = {each.agent: each.verdict for each in choice.routing.candidates}.get(agent.name)
     if not survey.needs_same_job:

@@ -100,6 +100,7 @@ class Candidate(msgspec.Struct, frozen=True):
     left_ms: int = 0
     successor: str = ""  # that the operator has named
     is_imported: bool = False
+    is_temporary: bool = False
 
 
 class Evidence(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -114,6 +115,7 @@ class Evidence(msgspec.Struct, frozen=True, omit_defaults=True):
     vector: bytes = b""  # of the ability without its examples, in half precision
     texts: tuple[str, ...] = ()  # for the judge: the description, and then the nearest skills
     opening: tuple[int, ...] = ()  # see Ability
+    is_temporary: bool = False  # of the agent; only in the record of a task
 
 
 class Match(NamedTuple):
@@ -159,7 +161,10 @@ class Fit(NamedTuple):
     def record_of(self, name: str) -> Evidence | None:
         """Return the part of an agent's evidence that a task stores."""
         match = self.match_of(name)
-        return None if match is None else replace(match.evidence, skill="", vector=b"", texts=())
+        if match is None:
+            return None
+        is_temporary = match.candidate.is_temporary
+        return replace(match.evidence, skill="", vector=b"", texts=(), is_temporary=is_temporary)
 
     @property
     def fitting(self) -> list[Candidate]:

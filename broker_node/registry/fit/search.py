@@ -147,6 +147,8 @@ class ShareSearch:
                 continue
             if self._query.without_gone and agent.is_gone_for_routing(now_ms):
                 continue
+            if agent.is_temporary and agent.left_ms(now_ms):
+                continue  # It has crashed or given up, and nobody expects it back.
             matches.append(Match(self._candidate(agent, evidence, now_ms), evidence))
         return matches
 
@@ -162,6 +164,7 @@ class ShareSearch:
             is_gone=agent.is_gone_for_routing(now_ms),
             is_retired=agent.is_retired,
             is_imported=agent.is_imported,
+            is_temporary=agent.is_temporary,
             known_since_ms=agent.known_since_ms,
             left_ms=agent.left_ms(now_ms),
             successor=self._registry.exclusions.successor_of(agent.key),

@@ -21,6 +21,7 @@ from mq9.client.consumers.consumer import GROUP_DEFAULT, ConsumeOptions, Consume
 from mq9.client.data.message import AgentAddress, MailboxInfo, Message
 from mq9.client.data.wire import MailboxSettings, check_options
 from mq9.client.requests.agent_addresses import ADDRESSES_MAX
+from mq9.client.requests.declarations import Declarations
 from mq9.client.requests.heartbeats import HEARTBEAT_S, Heartbeats, Instance
 from mq9.errors import CapacityError, Mq9Error, NotFound, RequestError, error
 from mq9.protocol.address import public_address
@@ -35,6 +36,13 @@ log = logging.getLogger("mq9.client")
 TTL_S: Final = 86_400  # An agent that stays away for a day is removed.
 # A program that ends with an exception or a signal does not wait long for its broker.
 FAILED_END_TIMEOUT_S: Final = 2.0
+
+
+class AgentOptions(MailboxSettings, total=False):
+    """The settings of an agent's mailbox, and what the agent declares for routing."""
+
+    replaces: str | None
+    temporary: bool
 
 
 class Agent:
@@ -54,9 +62,9 @@ class Agent:
         mailbox: str | None = None,
         card: Mapping[str, Any] | None = None,
         key: str | None = None,
-        **limits: Unpack[MailboxSettings],
+        **options: Unpack[AgentOptions],
     ) -> None:
-        check_options(limits, MailboxSettings)
+        check_options(options, AgentOptions)
         if not name.strip():
             raise error("INVALID_REQUEST", reason="an agent needs a name")
         self.name = name
@@ -64,7 +72,9 @@ class Agent:
         self._instance = Instance(name, self._report_or_register)
         self._client = client
         self._mailbox = AgentMailbox(client, name, mailbox, key)
-        self._limits = limits
+        replaces, is_temporary = options.pop("replaces", None), options.pop("temporary", False)
+        self._declarations = Declarations(replaces, is_temporary, key)
+        self._limits: MailboxSettings = options
         self._card = {**(card or {}), "name": name, "heartbeat": HEARTBEAT_S, "ttl": TTL_S}
         if description:
             self._card["description"] = description
@@ -129,9 +139,11 @@ class Agent:
         self._client.own_mailboxes.update(
             {self.address: mailbox, public_address(dead_letters): dead_letters}
         )
+        headers = await self._declarations.headers(self._client)
         card, lease_id = {**self._identity, **self._card, "mailbox": mailbox}, heartbeats.lease_id
+        headers[LEASE_HEADER] = lease_id
         try:
-            reply = await self._client.channel.register(card, headers={LEASE_HEADER: lease_id})
+            reply = await self._client.channel.register(card, headers=headers)
         except BaseException as failure:  # This includes a cancellation.
             # Without a refusal, the broker may have registered the agent under this lease.
             if not isinstance(failure, (RequestError, CapacityError)):
@@ -141,6 +153,9 @@ class Agent:
         self._instance.is_report_due = bool(self._report)
         self._instance.is_unavailable = False  # A REGISTER deletes the report.
         self._is_tracked = "instances" in reply
+        self._declarations.warn_if_ignored(reply)
+        # A later registration must not undo a rollback.
+        self._declarations = self._declarations._replace(replaces=None)
         self._warn_of(reply.get("other_programs") or [])
 
     async def find_mailbox(self) -> MailboxInfo | None:

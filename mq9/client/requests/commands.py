@@ -72,6 +72,7 @@ from mq9.client.requests.agent_addresses import (
     resolve,
 )
 from mq9.client.requests.channel import Batch, Channel, WindowEvents  # noqa: F401  # re-exported
+from mq9.client.requests.declarations import Declarations
 from mq9.client.requests.objects import ObjectStore
 from mq9.client.requests.queries import Query, QueryOptions, all_messages, first_messages
 from mq9.client.requests.repeats import RepeatedMessages
@@ -652,14 +653,22 @@ class CommandClient:
     # --- Agents -----------------------------------------------------------------------------------
 
     async def agent_register(
-        self, agent_card: Mapping[str, Any], *, timeout_s: float | None = None
+        self,
+        agent_card: Mapping[str, Any],
+        *,
+        replaces: str | None = None,
+        temporary: bool = False,
+        timeout_s: float | None = None,
     ) -> str | None:
         """Register or replace an agent, and return the address to which others send.
 
         `agent_card` contains `name` or `mailbox`, and any fields that describe the agent. Without
-        `mailbox`, the broker makes the address from the name.
+        `mailbox`, the broker makes the address from the name. `Client.agent` explains the options.
         """
-        reply = await self.channel.register(self._with_owner(agent_card), timeout_s)
+        declarations = Declarations(replaces, temporary)
+        headers = await declarations.headers(self) or None
+        reply = await self.channel.register(self._with_owner(agent_card), timeout_s, headers)
+        declarations.warn_if_ignored(reply)
         return reply.get("mailbox")  # None: the broker is an older one
 
     async def agent_report(
