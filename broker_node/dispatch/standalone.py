@@ -27,7 +27,7 @@ from broker_node.registry.clients import OnMailboxOwner
 from broker_node.registry.pulses import Renewal
 from broker_node.registry.registry import Registry
 from broker_node.registry.watching import AgentQuery, OnAgentItems, read_agents
-from broker_node.storage.commit import GroupCommit
+from broker_node.storage.commit import GroupCommit, when_all_settled
 from broker_node.storage.interface import Store
 from broker_node.v1.directory import PublicDirectory
 from mq9.errors import Mq9Error, StorageError
@@ -136,7 +136,10 @@ class Standalone:
         def scan() -> Scan:
             found: list[tuple[bytes, dict[str, Any]]] = []
             next_page = yield from find_mailboxes(self.only_partition, page, found)
-            done(None, [mailbox for _, mailbox in found], next_page)
+            mailboxes = [mailbox for _, mailbox in found]
+            when_all_settled(
+                [self._broker.commit], lambda failure: done(failure, mailboxes, next_page)
+            )
 
         self._broker.scans.run(
             page.owner, scan(), lambda failure: done(failure, [], b""), page.account

@@ -29,7 +29,7 @@ import logging
 import threading
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from queue import SimpleQueue
@@ -37,7 +37,7 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
-from broker_node.base.callbacks import ignore_result
+from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.holdings import holds
 from broker_node.base.latency import Cause, Latency
 from broker_node.storage.interface import Batch, Store
@@ -569,6 +569,24 @@ class GroupCommit:
         while self._queue:
             sealed = self._queue.popleft()
             self._finish(sealed, self._commit(sealed.batch))
+
+
+def when_all_settled(commits: Iterable[Commit], done: Done) -> None:
+    """Call `done` when what a reader has seen is committed, or with UNAVAILABLE if it is undone."""
+    unsettled = [commit for commit in commits if not commit.is_settled]
+    results: list[Mq9Error | None] = []
+
+    def on_settled(failure: Mq9Error | None) -> None:
+        results.append(failure)
+        if len(results) < len(unsettled):
+            return
+        reason = "a change that the reply would show has failed, retry"
+        done(error("UNAVAILABLE", reason=reason) if any(results) else None)
+
+    if not unsettled:
+        done(None)
+    for commit in unsettled:
+        commit.when_settled(on_settled)
 
 
 def complete(waiting: list[Completion], failure: Mq9Error | None) -> None:

@@ -90,6 +90,17 @@ def test_read_waits_for_an_uncommitted_change(cluster: InProcessCluster) -> None
     assert client.decode(inbox)["groups"] == []
 
 
+def test_list_waits_for_an_uncommitted_removal(cluster: InProcessCluster) -> None:
+    client = cluster["b"].client()
+    succeed(client, "MAILBOX.CREATE", {"name": "box", "public": True})
+    with stalled(cluster):
+        assert client.command("MAILBOX.REMOVE.box") == {}
+        inbox = client.publish("MAILBOX.LS")
+        cluster.run()
+        assert not client.received
+    assert client.decode(inbox)["mailboxes"] == []
+
+
 class BrieflyFullStore(MemoryStore):
     """Rejects one commit."""
 

@@ -198,6 +198,14 @@ def test_repetition_waits_for_the_first_run(broker: InProcessBroker) -> None:
     assert second == first
 
 
+def test_run_that_ended_with_its_connection_blocks_no_repetition(broker: InProcessBroker) -> None:
+    client, body = broker.client(), {"what": "messages"}
+    client.send_run("box", [(b"", b"old")] * 500)
+    client.publish("MAILBOX.PURGE.box", body, ID)
+    client.close()
+    assert 0 < broker.client().command("MAILBOX.PURGE.box", body, ID)["removed"] < 500
+
+
 def test_id_belongs_to_one_request(broker: InProcessBroker) -> None:
     client = broker.client()
     succeed(client, "MAILBOX.CREATE", PRIVATE, ID)

@@ -345,3 +345,26 @@ def test_slow_replica_is_named_as_the_cause(caplog: pytest.LogCaptureFixture) ->
     parts = "seconds=3.00 cause=replica peer=c gc=0.00 disk=0.00 loop=0.00 replica=3.00"
     assert f"slow request: command=MSG.SEND slot={SLOT} {parts}" in caplog.text
     assert f"stall: {parts}" in caplog.text
+
+
+@pytest.mark.parametrize("survives", [True, False])
+def test_reader_shares_the_outcome_of_the_last_entry(survives: bool) -> None:
+    slot = ReplicatedSlot()
+    slot.deliver("b", "c")
+    commit = slot.leader.commit
+    assert commit.is_settled
+    results: list[Mq9Error | None] = []
+    commit.batch.put(Table.MESSAGE, KEYS[0], seal(KEYS[0], b"x"))
+    commit.then(results.append)
+    slot.run()
+    slot.deliver("b")
+    last_offset = slot.leader.log.last
+    commit.when_settled(results.append)
+    slot.run()
+    assert (commit.is_settled, results, slot.leader.log.last) == (False, [], last_offset)
+    if survives:
+        slot.deliver("c")
+    else:
+        slot.leader.end()
+    assert [result is None for result in results] == [survives, survives]
+    assert commit.is_settled is survives

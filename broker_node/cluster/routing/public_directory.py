@@ -24,6 +24,7 @@ from broker_node.cluster.view import ClusterView
 from broker_node.commands.forwardable import InternalRequest
 from broker_node.mailbox.reports.listing import Listed, MailboxFilter, Page
 from broker_node.mailbox.reports.search import find_mailboxes
+from broker_node.storage.commit import Commit, when_all_settled
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.features import MAILBOX_PATTERNS, MAILBOX_SEARCH, MAILBOXES_HAVING
 
@@ -145,18 +146,22 @@ class PublicMailboxLists:
         """Read the mailboxes of this broker. `done` gets an error if some are unavailable."""
 
         def scan() -> Scan:
-            reply = yield from self._find(request)
-            done(None, reply)
+            commits: set[Commit] = set()
+            reply = yield from self._find(request, commits)
+            when_all_settled(commits, lambda failure: done(failure, None if failure else reply))
 
         self._scans.run(owner, scan(), lambda failure: done(failure, None), request.account)
 
-    def _find(self, request: _PageRequest) -> Generator[int, None, _PageReply]:
-        """Scan the requested slots in their order, until the page is full."""
+    def _find(
+        self, request: _PageRequest, commits: set[Commit]
+    ) -> Generator[int, None, _PageReply]:
+        """Scan the requested slots in order until the page is full, and note their `commits`."""
         found: list[tuple[Position, dict[str, Any]]] = []
         for slot in request.slots:
             partition = self._partitions.get(slot)
             if partition is None:
                 raise error("UNAVAILABLE", reason="some mailboxes are moving to another broker")
+            commits.add(partition.durable.commit)
             head = _SLOT.pack(slot)
             after = request.after[_SLOT.size :] if request.after.startswith(head) else b""
             if len(found) >= request.limit:

@@ -222,6 +222,8 @@ class Topics:
             raise _unknown(name)
         if partition is None:
             raise _moved()
+        if request.argument in partition.mailboxes.retired:  # A failover can undo the removal.
+            raise _moved()
         mailbox = partition.mailboxes.find(request.argument, request.owner_hash)
         return MailboxTopic(client, request, partition, mailbox)
 

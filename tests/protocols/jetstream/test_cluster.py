@@ -227,3 +227,21 @@ def test_stream_in_memory_does_not_claim_replicas_after_an_update(cluster: Broke
     client.api("STREAM.CREATE.S", config)
     assert client.api("STREAM.UPDATE.S", config | {"num_replicas": 3})["error"]["err_code"] == 10052
     assert client.api("STREAM.INFO.S")["config"]["num_replicas"] == 1
+
+
+def test_repeated_update_does_not_undo_a_later_one(cluster: Brokers) -> None:
+    name, _ = cluster.create("a", "x")
+    config = {"name": name, "subjects": ["x"]}
+    cluster.relieve("c")
+    cluster.network.dialed["c", "a"].other.is_held = True
+    replies = cluster.clients["c"].request(
+        f"$JS.API.STREAM.UPDATE.{name}", config | {"max_msgs": 1}
+    )
+    assert "error" not in cluster.clients["a"].api(
+        f"STREAM.UPDATE.{name}", config | {"max_msgs": 2}
+    )
+    assert not replies
+    cluster.network.connect("c", "a")
+    cluster.advance(1)
+    assert body(replies)["config"]["max_msgs"] == 1
+    assert cluster.clients["a"].api(f"STREAM.INFO.{name}")["config"]["max_msgs"] == 2
