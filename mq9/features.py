@@ -185,6 +185,8 @@ begins.
     HISTORY_CENSUS: the meta leader can ask for the history of each slot, and waits for the reply.
     FULL_BROKERS: a running broker can be declared lost, which meta nodes of level 9 would refuse.
 11. The level of release 0.10.
+    KEPT_ERRORS: the head of a task refers to the notice of an error that never runs again. Brokers
+      of level 10 would drop these fields.
     REMOTE_STATES: the report for a peer has its time, a proxy records that its input has left, and
       a probe can ask for a report. Brokers of level 10 would drop these fields.
     RECORDED_REPLIES: a slot stores the reply to a change with a request id. Brokers of level 10
@@ -304,6 +306,7 @@ REMOTE_TASKS: Final = 10
 REMOVAL_NOTICES: Final = 10
 HISTORY_CENSUS: Final = 10
 FULL_BROKERS: Final = 10
+KEPT_ERRORS: Final = 11
 REMOTE_STATES: Final = 11
 RECORDED_REPLIES: Final = 11
 KAFKA_MEMBERS: Final = 11

@@ -278,6 +278,11 @@ class BrokerCollector(Collector):
             backlog.agent_gone,
         )
         yield GaugeMetricFamily(
+            "mq9_tasks_kept_error",
+            "Tasks that keep deferring with the error of a call that never runs again.",
+            backlog.kept_error,
+        )
+        yield GaugeMetricFamily(
             "mq9_oldest_message_age_seconds",
             "Age of the oldest message that a group has not acknowledged.",
             age_ms / 1000,

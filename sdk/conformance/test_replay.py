@@ -214,6 +214,28 @@ async def test_on_abort_is_no_fallback(client: Any, failures: int) -> None:
     await attempt.finish(None)
 
 
+@pytest.mark.parametrize("is_final", [False, True])
+async def test_status_names_the_error_that_a_delay_keeps(client: Any, is_final: bool) -> None:
+    """S32: the broker finds the notice of each client."""
+    box = await new_box(client)
+    task, worker = await client.submit(box, "go"), await client.work(box)
+    options = {"attempts": 1} if is_final else {}
+    run = await worker.event("run")
+    call, attempt = await begin_step(run, "card", **options)
+    await attempt.fail("declined")
+    await error_of(call, "declined")
+    if not is_final:
+        await run_step(run, "mail", None)
+    await run.fail("later", delay_s=0)
+    run = await worker.event("run")
+    await error_of(run.step("card", **options), "declined")
+    if not is_final:
+        await run.step("mail")
+    await run.fail("later", delay_s=3600)
+    await until(task, waiting_code="sleep")
+    assert "does not repeat step" in (await task.status()).waiting
+
+
 async def test_undone_order_does_not_continue(client: Any) -> None:
     """S32: a function refunds and raises the error again. A further attempt would ship the order."""
     box = await new_box(client)

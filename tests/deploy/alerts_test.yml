@@ -82,6 +82,13 @@ tests:
         exp_samples: [{ labels: '{alertname="Mq9TasksPaused"}', value: 1 }]
   - interval: 1m
     input_series:
+      - { series: 'mq9_tasks_kept_error{instance="b1"}', values: "0x3 2x20" }
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing", alertname="Mq9TasksKeepDeferring"})'
+        eval_time: 20m
+        exp_samples: [{ labels: '{alertname="Mq9TasksKeepDeferring"}', value: 1 }]
+  - interval: 1m
+    input_series:
       - { series: 'mq9_tasks_agent_gone{instance="b1"}', values: "0x3 2x9" }
       - { series: 'mq9_tasks_agent_gone{instance="b2"}', values: "0x3 2x2 0x6" }
     promql_expr_test:

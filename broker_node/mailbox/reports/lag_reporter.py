@@ -35,6 +35,7 @@ from broker_node.mailbox.model import HIDDEN_PREFIX, STREAM_PREFIX, Definition, 
 from broker_node.mailbox.reading.delivery import StoredDelivery
 from broker_node.mailbox.reports.deadlocks import BlockedMailbox
 from broker_node.mailbox.reports.fullness import ALERT_PERCENT, FullnessReporter, QuotaNeed
+from broker_node.mailbox.reports.kept_errors import KEPT_ERROR, check_deferred
 from broker_node.mailbox.reports.letter_counts import LetterCounts
 from broker_node.mailbox.reports.stuck import Sample, examine
 from broker_node.mailbox.reports.unread import REDRIVE_GROUP, UnreadMailboxes
@@ -80,7 +81,16 @@ LISTED_MAILBOXES_MAX: Final = 100  # How many mailboxes each list of /backlogz s
 # The fields of `Backlog` that the broker sets, and not the reporter.
 ACTIVITY: Final = ("sent", "delivered", "acknowledged", "mailboxes", "clients")
 # How the fields of several brokers combine.
-_SUMS: Final = ("lag", "leased", "tasks", "questions", "paused", "agent_gone", *ACTIVITY)
+_SUMS: Final = (
+    "lag",
+    "leased",
+    "tasks",
+    "questions",
+    "paused",
+    "agent_gone",
+    "kept_error",
+    *ACTIVITY,
+)
 _BY_MAILBOX: Final = (
     "asking",
     "dead_letters",
@@ -135,6 +145,7 @@ class Backlog(msgspec.Struct):
     questions: int = 0  # Tasks that wait for an answer of their caller.
     paused: int = 0  # Tasks whose replay does not match their journal.
     agent_gone: int = 0  # An estimate of the routed tasks that wait for an agent that is gone.
+    kept_error: int = 0  # Tasks that keep deferring with an error that never runs again.
 
     # All dicts with int keys are by mailbox id.
     asking: dict[int, int] = {}  # Tasks that wait for an answer.
@@ -337,6 +348,7 @@ class LagReporter:
         )
         yield from self._count_found_letters()
         yield from self._find_stuck()
+        yield from self._count_kept_errors()
         yield from self._count_leased()
         self._sums.unread = self._unread.found
         self._sums.almost_full, self._sums.quotas = self._fullness.mailboxes, self._fullness.quotas
@@ -432,6 +444,21 @@ class LagReporter:
                 if holding is not None:
                     self._sums.holdings[mailbox] = holding
                     yield 4 * SEEK_ROWS * len(holding.parents)
+
+    def _count_kept_errors(self) -> Iterator[int]:
+        """Count the tasks of kept_errors.py. Another cause of their mailbox goes first."""
+        counts: dict[int, int] = {}
+        for partition in [each for each in self._partitions() if each.tasks.deferred]:
+            checks = check_deferred(partition.mailboxes, partition.tasks.deferred)
+            # The partition can close between two steps.
+            while partition in self._partitions() and (check := next(checks, None)):
+                mailbox, keeps_error = check
+                if keeps_error:
+                    self._sums.kept_error += 1
+                    _increment(counts, mailbox)
+                yield 4 * SEEK_ROWS
+        for mailbox in counts.keys() - self._sums.stuck.keys():
+            self._sums.stuck[mailbox], self._sums.causes[mailbox] = counts[mailbox], KEPT_ERROR
 
     def _count_leased(self) -> Iterator[int]:
         """Count leased messages and paused tasks, which only the groups in memory know."""

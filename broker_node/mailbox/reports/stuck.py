@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reports.deadlocks import BlockedMailbox, find_holding
+from broker_node.mailbox.reports.kept_errors import KEPT_ERROR
 from broker_node.mailbox.reports.waiting import AGENT_GONE, Partition, Reason, WaitExplainer
 from broker_node.mailbox.tasks.task_store import Task, TaskHead, TaskStore
 from broker_node.storage.layout import SEQUENCE_BITS, unpack_task_order_key
@@ -65,6 +66,7 @@ class Examination:
     def __init__(self, partition: Partition, mailbox: Mailbox, sample: Sample) -> None:
         self._mailbox = mailbox
         self._sample = sample
+        self._tasks = partition.tasks
         self._now_ms = partition.mailboxes.clock.wall_ms()
         self._reasons = WaitExplainer(partition, mailbox, is_receiver=False)
         self._found = list(self._examine())
@@ -75,8 +77,11 @@ class Examination:
             if head is None:
                 continue
             reason = self._reasons.of(Task(task, head))
-            if reason is not None:
-                yield head, reason
+            if reason is None:
+                continue
+            if KEPT_ERROR in reason:  # An earlier leader may have got its deferral.
+                self._tasks.note_deferred(self._mailbox, Task(task, head))
+            yield head, reason
 
     def stuck(self) -> Stuck | None:
         """Return the tasks that are stuck for the most important reason, if any."""

@@ -21,6 +21,7 @@ from broker_node.mailbox.reading.fair_index import digest_of
 from broker_node.mailbox.reading.fetch_batch import responding_polls
 from broker_node.mailbox.reading.fetcher import Fetcher
 from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.reports.kept_errors import KEPT_ERROR, kept_error_advice
 from broker_node.mailbox.reports.repeated_questions import is_repeated
 from broker_node.mailbox.reports.unread import REDRIVE_GROUP
 from broker_node.mailbox.routing.next_agent import handover_advice
@@ -272,15 +273,19 @@ class WaitExplainer:
             and delivery.state == DELAYED
             and delivery.due_ms > self._clock.wall_ms()
         ):
-            return self._for_delay(head, delivery.due_ms)
+            return self._for_delay(task, delivery.due_ms)
         return self._key_in_use(task, group) if self._mailbox.definition.key_limit else None
 
-    def _for_delay(self, head: TaskHead, due_ms: int) -> Reason:
+    def _for_delay(self, task: Task, due_ms: int) -> Reason:
         """Return the reason for a task whose message was returned with a delay."""
+        head = task.head
         is_postponed = bool(head.attempts) and head.attempts[-1].outcome is TaskState.WORKING
         if is_postponed:
             text = f"waits ({head.reason}) until" if head.reason else "waits until"
-            return self._until(SLEEP, text, due_ms)
+            reason = self._until(SLEEP, text, due_ms)
+            if advice := kept_error_advice(self._mailbox, task):
+                reason |= {"text": f"{reason['text']}; {advice}", KEPT_ERROR: True}
+            return reason
         failure = ""
         if head.reason:
             failure = f"attempt {head.failed_attempts or head.attempt} has failed ({head.reason}); "

@@ -77,6 +77,8 @@ class StepLog(msgspec.Struct, array_like=True):
     has_sealed_decision: bool = False  # The task is sealed, and has had a row of the kind `repair`.
     has_corrected_input: bool = False  # The steps can contain an answer for another input.
     corrected_at: int = 0  # `last` at the latest corrected input; 0 if that has kept no step.
+    kept_error: int = 0  # The number of the open notice of a kept error; 0 if there is none.
+    kept_call: str = ""  # The name of its call; empty if the notice does not have it.
 
     @property
     def has_rows(self) -> bool:

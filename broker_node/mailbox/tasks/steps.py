@@ -24,7 +24,7 @@ from broker_node.storage.object_rows import ObjectLink, step_link_key
 from broker_node.storage.records import seal, unseal
 from mq9.clock import Clock, shown_ms, stored_ms
 from mq9.errors import Mq9Error, error
-from mq9.features import JOURNALS, REPAIRS, RESUMED_TASKS
+from mq9.features import JOURNALS, KEPT_ERRORS, REPAIRS, RESUMED_TASKS
 from mq9.limits import STEP_KEY_BYTES_MAX, STEP_PAGE_BYTES, STEP_PAGE_MAX, TASK_STEPS_MAX
 from mq9.protocol.reason import short_reason
 from mq9.protocol.repairs import REPAIR
@@ -32,6 +32,7 @@ from mq9.protocol.requests import StepItem, check_utf8
 from mq9.protocol.usage import Usage
 
 _CLEANUP: Final = "cleanup"
+_KEPT_ERROR: Final = "kept error"  # The code of a notice of the clients.
 _UNORDERED_KINDS: Final = (
     "step",
     "failure",
@@ -75,6 +76,16 @@ class Step(msgspec.Struct, omit_defaults=True, gc=False):
     def is_progress(self) -> bool:
         """Whether the step is finished work, which resets the attempts of its task."""
         return self.kind in ("step", "result") and not self.error
+
+    @property
+    def is_of_call(self) -> bool:
+        """Whether the row belongs to a call. A run that only replays can write the others too."""
+        return self.kind in _UNORDERED_KINDS
+
+    @property
+    def reports_kept_error(self) -> bool:
+        """Whether this is the notice of a kept error. The Rust client puts the code in `name`."""
+        return self.kind == "warning" and (self.key or self.name) == _KEPT_ERROR
 
 
 _decode: Final = msgspec.json.Decoder(Step).decode
@@ -180,6 +191,8 @@ class Steps:
             log.has_checkpoint |= step.kind == "checkpoint"
             if step.kind == "warning" and self._mailboxes.owner.feature_level >= REPAIRS:
                 log.warnings += 1
+            if log.warnings and self._mailboxes.owner.feature_level >= KEPT_ERRORS:
+                _track_kept_error(log, step)
             if step.usage:
                 log.usage = step.usage + (log.usage or Usage())
             if step.kind == _CLEANUP and not log.cleanup:
@@ -191,6 +204,14 @@ class Steps:
             last_key = step_key(mailbox.id, StepRow.STEP, log.id, log.last)
             self._mailboxes.large_objects.attach(mailbox, step_link_key(last_key), link)
         self._mailboxes.counters.steps_stored += len(steps)
+
+
+def _track_kept_error(log: StepLog, step: Step) -> None:
+    """Remember the notice of a kept error until its call runs again."""
+    if step.reports_kept_error:
+        log.kept_error, log.kept_call = step.number, step.name if step.key else ""
+    elif step.is_of_call and log.kept_call in ("", step.name):
+        log.kept_error, log.kept_call = 0, ""
 
 
 def read_steps(

@@ -137,6 +137,7 @@ from mq9.protocol.task_states import ASKING, ENDED, ENDED_WITHOUT_RESULT, TaskSt
 
 # Each access to a member of an enum takes as long as a call, so the hot path uses constants.
 _SUBMITTED: Final = TaskState.SUBMITTED
+_DEFERRED_MAX: Final = 10_000  # The metric omits further tasks of a partition with kept errors.
 _WORKING: Final = TaskState.WORKING
 _REJECTED: Final = TaskState.REJECTED
 _ANY_GENERATION: Final = -1  # The request has no condition on the generation.
@@ -183,6 +184,8 @@ class Tasks:
         self.delays = transfers.delay_queue
         self.backfill = LabelBackfill(writer.mailboxes, self.store, self.inputs, self.delays)
         self.erasure = Erasure(writer, self.store, transfers)
+        # The mailbox and id of deferred tasks with warnings. reports/kept_errors.py removes them.
+        self.deferred: set[tuple[int, bytes]] = set()
 
     def get(self, mailbox: Mailbox, task_id: bytes) -> Task:
         """Return the task with its latest changes. Raises TASK_NOT_FOUND or TASK_EVICTED."""
@@ -740,11 +743,17 @@ class Tasks:
             failures = group.stored[task.current].attempts
             if reason is not None:
                 text = reason
+                self.note_deferred(mailbox, task)
             else:
                 text = failures[-1][1] if failures else ""
                 if text:
                     head.count_failed_attempt()
             self.store.change(mailbox, task, TaskEvent(_SUBMITTED, reason=text))
+
+    def note_deferred(self, mailbox: Mailbox, task: Task) -> None:
+        """Let the next report check whether this task defers with a kept error."""
+        if task.head.warnings and len(self.deferred) < _DEFERRED_MAX:
+            self.deferred.add((mailbox.id, task.id))
 
     def on_resumed(self, mailbox: Mailbox, group: Group, delivery: Delivery) -> None:
         """Continue an attempt, because the worker of an expired lease has its message again."""

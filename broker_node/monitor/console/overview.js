@@ -20,6 +20,8 @@ const STUCK = {
   retry: "attempts keep failing",
   webhook_failing: "its webhook is failing",
   missing_grant: "a grant is missing",
+  kept_error:
+    "the function keeps deferring, and its failed call never runs again. Correct it, or cancel",
   repeated_question:
     "the agent asks the same question again after each answer. Put the work before the question into steps",
 };

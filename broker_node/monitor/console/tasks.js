@@ -41,7 +41,8 @@ const FILTERS = {
 };
 
 export const isOpen = ({ state }) => !ENDED.includes(state);
-export const isPlannedWait = (waiting) => ["sleep", "signal", "children"].includes(waiting?.code);
+export const isPlannedWait = (waiting) =>
+  ["sleep", "signal", "children"].includes(waiting?.code) && !waiting.kept_error;
 /** A task that waits for a time or for a signal has the state `working`, but no worker. */
 export const stateBadge = ({ state, waiting }) =>
   badge({ sleep: "waiting", signal: "waiting", paused: "paused" }[waiting?.code] ?? state);

@@ -40,7 +40,7 @@ function byMailbox(tasks) {
     lists.map(([address, all]) => ({
       mail_address: address,
       count: all.length,
-      code: all[0].waiting?.code,
+      code: all[0].waiting?.kept_error ? "kept_error" : all[0].waiting?.code,
     })),
   );
 }
@@ -58,7 +58,8 @@ export async function ownState() {
     listed(list.filter((each) => each.messages).map((each) => ({ ...each, count: each.messages })));
   const stuck = byMailbox(
     open.filter(
-      (each) => STUCK.includes(each.waiting?.code) && Date.now() - each.updated_ms > STUCK_MS,
+      ({ waiting, updated_ms: updatedMs }) =>
+        waiting?.kept_error || (STUCK.includes(waiting?.code) && Date.now() - updatedMs > STUCK_MS),
     ),
   );
   const isStuck = (box) => stuck.mailboxes.some((each) => each.mail_address === box.mail_address);

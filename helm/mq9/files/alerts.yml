@@ -176,6 +176,12 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $value }} tasks on {{ $labels.instance }} do not replay: roll the workers back; `mq9 task show` has the mismatch"
+      - alert: Mq9TasksKeepDeferring
+        expr: mq9_tasks_kept_error > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} tasks on {{ $labels.instance }} keep deferring, and their failed call never runs again: `mq9 task show` has the remedies"
       - alert: Mq9TasksWaitForGoneAgent
         expr: mq9_tasks_agent_gone > 0
         for: 5m

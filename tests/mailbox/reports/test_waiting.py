@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from broker_node.mailbox.reports.lag_reporter import LagReporter
+from mq9.limits import SLOTS
 from mq9.testing.broker import InProcessBroker
 from tests.mailbox.reports.waiting_tasks import backlog, create, fail, why
 from tests.mailbox.tasks.commands import fetch, get, send, update
@@ -166,3 +168,50 @@ def test_same_question_after_each_answer_is_a_problem(
         is_problem,
         [("repeated_question", 1)] * is_problem,
     )
+
+
+NOTICE = {"kind": "warning", "name": "card", "key": "kept error", "error": "name the error"}
+
+
+def defer(client: Any, *steps: dict[str, Any]) -> None:
+    (message,) = fetch(client, num_msgs=1)
+    if steps:
+        assert not update(client, message, steps=list(steps))["error"]
+    fail(client, message, outcome="release", delay=60)
+
+
+def test_kept_error_is_found_among_planned_delays(scene: BrokersWithUsers) -> None:
+    client = create(scene.host.client())
+    tasks = [send(client)["task"] for _ in range(19)]
+    for number in range(19):
+        scene.host.advance(0.01)
+        defer(client, NOTICE if number == 9 else NOTICE | {"key": "reaction"})
+    reason = why(client, tasks[9])
+    assert (reason["code"], reason["kept_error"]) == ("sleep", True)
+    assert all(each in reason["text"] for each in ("name the error", "cancel", "MQ9_EDITION"))
+    assert "kept_error" not in why(client, tasks[0])
+    assert (stuck(scene), backlog(scene).kept_error) == ([("kept_error", 1)], 1)
+    assert not client.command(f"TASK.CANCEL.box.{tasks[9]}")["error"]
+    assert (stuck(scene), backlog(scene).kept_error) == ([], 0)
+
+
+def test_kept_error_counts_until_its_call_runs_again(scene: BrokersWithUsers) -> None:
+    client = create(scene.host.client())
+    send(client)
+    defer(client, NOTICE)
+    for name, count in (("reminder", 1), ("card", 0)):
+        scene.host.advance(61)
+        (message,) = fetch(client)
+        assert backlog(scene).kept_error == 1
+        assert not update(client, message, steps=[{"kind": "step", "name": name}] * 9)["error"]
+        fail(client, message, outcome="release", delay=60)
+        assert backlog(scene).kept_error == count
+
+
+def test_kept_error_is_found_after_a_restart(broker: InProcessBroker) -> None:
+    send(broker.client())
+    defer(broker.client(), NOTICE)
+    broker.restart()
+    reporter = LagReporter(broker.broker.store, broker.clock, broker.broker.cluster.partitions)
+    reporter.step(range(SLOTS))
+    assert reporter.report().kept_error == 1

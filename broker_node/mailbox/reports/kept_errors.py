@@ -1,0 +1,79 @@
+"""Recognizes a task that keeps deferring with an error that will never run again.
+
+Its worker says so in a notice. docs/design/replay.md#kept-errors has the reasons.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from broker_node.mailbox.mailboxes import Mailboxes
+from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.tasks.steps import Step, read_steps
+from broker_node.mailbox.tasks.task_store import Task, TaskHead, TaskStore
+from mq9.errors import StorageError
+from mq9.protocol.task_states import TaskState
+
+KEPT_ERROR: Final = "kept_error"
+_REMEDIES: Final = (
+    "If the task waits for this call, it never ends: correct the function, or cancel the task. "
+    "Workers that were written for release 0.8 need MQ9_EDITION=0.8"
+)
+_REPLAY_MS_MAX: Final = 10_000  # A longer run does more than replay and defer again.
+_LAST_ROWS: Final = 8  # Release 0.9 has not noted where its notice is, so these are searched.
+_steps: Final = msgspec.json.Decoder(Step)
+
+
+def kept_error_advice(mailbox: Mailbox, task: Task) -> str:
+    """Return the task's open notice with the remedies, or "" without one. Raises DATA_DAMAGED."""
+    log = task.head.log
+    if log is None or not log.warnings:
+        return ""
+    if log.kept_error:
+        rows, _ = read_steps(mailbox, task.id, log, log.kept_error - 1, 1)
+    else:
+        rows, _ = read_steps(mailbox, task.id, log, max(0, log.last - _LAST_ROWS), _LAST_ROWS)
+    for step in map(_steps.decode, reversed(rows)):
+        if step.reports_kept_error:
+            return f"{step.error}. {_REMEDIES}"
+        if step.is_of_call:
+            break
+    return ""
+
+
+def check_deferred(
+    mailboxes: Mailboxes, deferred: set[tuple[int, bytes]]
+) -> Iterator[tuple[int, bool]]:
+    """For each of `Tasks.deferred`, yield its mailbox's id, and whether it keeps an error.
+
+    The other tasks leave the set.
+    """
+    for mailbox_id, task_id in tuple(deferred):
+        keeps_error = False
+        with suppress(StorageError):  # The next request for the corrupt task reports it.
+            keeps_error = _keeps_error(mailboxes, mailbox_id, task_id)
+        if not keeps_error:
+            deferred.discard((mailbox_id, task_id))
+        yield mailbox_id, keeps_error
+
+
+def _keeps_error(mailboxes: Mailboxes, mailbox_id: int, task_id: bytes) -> bool:
+    mailbox = mailboxes.by_mailbox_id(mailboxes.durable, mailbox_id)
+    if mailbox is None or (head := TaskStore.read_head(mailbox, task_id)) is None:
+        return False
+    is_deferring = _is_deferring(head, mailboxes.clock.wall_ms())
+    return is_deferring and bool(kept_error_advice(mailbox, Task(task_id, head)))
+
+
+def _is_deferring(head: TaskHead, now_ms: int) -> bool:
+    """A short run between two delays counts too, or each one would interrupt the alert."""
+    if not head.attempts or head.wait is not None or head.pause is not None:
+        return False
+    attempt = head.attempts[-1]
+    if head.state is TaskState.WORKING:
+        return now_ms - attempt.started_ms < _REPLAY_MS_MAX
+    return head.state is TaskState.SUBMITTED and head.failed_attempts <= attempt.failed_before
