@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import tempfile
+import subprocess
+import sys
 from contextlib import suppress
-from functools import partial
 
 import pytest
 
@@ -178,17 +178,29 @@ async def test_no_from_a_helper_is_a_plain_text_in_edition_0_7(monkeypatch, edit
 
 
 @pytest.mark.parametrize("size", [10, 3 << 20])
-@pytest.mark.parametrize("setting", ["default", "edition", "no temporary files"])
-def test_opened_file_can_be_overwritten(monkeypatch, request, tmp_path, size, setting):
-    monkeypatch.setenv("MQ9_EDITION", "0.8" if setting == "edition" else "")
+@pytest.mark.parametrize("edition", ["", "0.8"])
+def test_opened_file_can_be_overwritten(monkeypatch, tmp_path, size, edition):
+    monkeypatch.setenv("MQ9_EDITION", edition)
     path = tmp_path / "report"
     path.write_bytes(b"a" * size)
-    if setting == "no temporary files":
-        request.addfinalizer(partial(setattr, tempfile, "tempdir", tempfile.tempdir))
-        tempfile.tempdir = str(tmp_path / "missing")  # the documented setting of this module
     with mq9.File(path).open() as content:
         path.write_bytes(b"b")
         assert (content.size, content.read()) == (size, b"a" * size)
+
+
+@pytest.mark.slow
+def test_snapshot_needs_no_space_for_a_temporary_file(tmp_path):
+    path, size = tmp_path / "report", 3 << 20
+    path.write_bytes(b"a" * size)
+    program = """
+import os, resource, sys, mq9
+file = mq9.File(sys.argv[1])
+resource.setrlimit(resource.RLIMIT_FSIZE, (4096, 4096))
+with file.open() as content:
+    os.truncate(sys.argv[1], 0)
+    print(content.read().count(b"a"))
+"""
+    assert int(subprocess.check_output([sys.executable, "-B", "-c", program, path])) == size
 
 
 def test_huge_file_is_read_in_place(tmp_path):
