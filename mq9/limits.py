@@ -190,7 +190,10 @@ PATTERNS_MAX: Final = 50
 PATTERN_CHARS_MAX: Final = 200
 # of a compiled pattern; in the worst case, each byte of a message needs all of them
 PATTERN_INSTRUCTIONS_MAX: Final = 2000
-#: of a payload or a file: about 4 ms. A larger one has the finding `partial`
+#: of a payload or a file. A larger one has the finding `partial`. With `card`, `iban` and `secret`,
+#: this much takes 3 ms of CPU time as plain text, 25 ms as JSON with escapes, 40 ms as base64, and
+#: 100 ms as a photo. A child process does this work; only the same user's requests for the mailbox
+#: wait for it
 POLICY_SEARCH_BYTES_MAX: Final = PAYLOAD_BYTES_MAX
 #: of one form of a kind in a message, because each needs a checksum; more count as a finding
 POLICY_CANDIDATES_MAX: Final = 500
