@@ -9,7 +9,7 @@ from typing import Any
 
 def references_in(value: bytes) -> set[tuple[bytes, bytes]]:
     """Return the mailbox and the id in each reference."""
-    found = set()
+    found: set[tuple[bytes, bytes]] = set()
 
     def on_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         for name, member in pairs:
