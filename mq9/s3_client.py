@@ -82,7 +82,7 @@ class S3Client:
             started_s = self._clock.monotonic_s()
             try:
                 result = job(client)
-            except Exception as failure:
+            except Exception as failure:  # This module must load without the classes of boto3.
                 attempts += 1
                 if attempts == 1:
                     # A long attempt has made progress, except during its final silence.

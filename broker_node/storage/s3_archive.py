@@ -201,7 +201,7 @@ def _read(url: str, size: int, client: S3Client) -> bytes:
     """Return the content of an object that should have `size` bytes, or b"" if it is missing."""
     try:
         data = _download(url, size + s3.FRAMING_BYTES_MAX, client)
-    except Exception as failure:
+    except Exception as failure:  # This module must load without the classes of boto3.
         if code_of(failure) == "NoSuchKey":
             return b""
         if status_of(failure) != 403:
@@ -224,7 +224,7 @@ def _write(url: str, data: bytes, client: S3Client) -> bytes:
             if _download(url, len(data) + 1, client) == data:
                 return b""
             problem = OSError(f"{url} has other content than the broker has sent")
-        except Exception as failure:
+        except Exception as failure:  # This module must load without the classes of boto3.
             # Without the permission to list, a missing object is reported as forbidden.
             if status_of(failure) not in {403, 404}:
                 raise
@@ -241,7 +241,7 @@ def _delete(
         bucket, key = s3.split(url)
         try:
             client.call("delete_object", Bucket=bucket, Key=key)
-        except Exception as failure:
+        except Exception as failure:  # This module must load without the classes of boto3.
             status = status_of(failure)
             may_work_later = is_transient(failure) or is_about_credentials(failure)
             if not status or may_work_later or code_of(failure) == "NoSuchBucket":

@@ -27,7 +27,7 @@ def is_foreign(endpoint: Endpoint, root: Path, timeout_s: float) -> bool:
         return True
     ids = _running_ids(root)
     if ids:
-        return info.get("server_id") not in filter(None, ids.values())
+        return info.get("server_id") not in [each for each in ids.values() if each]
     # Releases before 0.9 store no id.
     monitor = f"http://{endpoint.at(info.get('monitor_port', 0))}"
     return monitor not in map(monitor_of, _brokers_of(root))
