@@ -431,7 +431,8 @@ def _print_agents(session: Session, agents: Agents) -> None:
     if agents.partial:
         output.note("agents may be missing, because a broker or another cluster has not replied")
     if session.json:
-        output.json_line({"agents": list(agents), "total": agents.total})
+        marks = output.partial(agents.partial or agents.total > len(agents))
+        output.json_line({"agents": list(agents), "total": agents.total, **marks})
         return
     has_signers = any(agent.get("signer") for agent in agents)
     is_explained = any("match" in agent for agent in agents)

@@ -5,8 +5,6 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-import msgspec
-
 from mq9.cli import output
 from mq9.errors import Forbidden, NotFound, error
 from mq9.protocol.agent_names import clean_name
@@ -25,7 +23,7 @@ async def show(session: Session, name: str) -> None:
         with suppress(Forbidden, NotFound):  # It is private, or has not had a message yet.
             mailbox = await client.mailbox_info(agent["mailbox"])
     if session.json:
-        groups = None if mailbox is None else msgspec.to_builtins(mailbox.groups)
+        groups = None if mailbox is None else output.groups_json(mailbox)
         output.json_line({**agent, "groups": groups})
     else:
         output.fields({title: value for title, value in _fields(agent, mailbox).items() if value})

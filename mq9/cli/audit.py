@@ -102,6 +102,8 @@ def _warn_of_gap(partition: int, offset: int, reply: dict[str, Any]) -> None:
         output.note(
             f"skipped {missing} events of partition {partition}: they are deleted or damaged"
         )
+        if reply["events"]:
+            reply["events"][0] |= output.partial(True)
 
 
 async def _read(

@@ -50,11 +50,12 @@ async def run(
     if address is not None:
         groups = _of_mailbox(address, groups, names)
     groups.sort(key=lambda each: (each.mail_address, int(each.id), each.group, each.group_id))
+    lacks_names = any(each.id not in names for each in groups)
     if session.json:
-        output.json_line({"groups": msgspec.to_builtins(groups)})
+        output.json_line({"groups": msgspec.to_builtins(groups), **output.partial(lacks_names)})
         return
     output.table(("MAILBOX", "GROUP", *map(str.upper, NAMES), "SLOT", "LEADER"), map(_row, groups))
-    if any(each.id not in names for each in groups):
+    if lacks_names:
         output.note(
             "some names are missing: they need a running replica, and the monitoring pages of a broker (--monitor)"
         )

@@ -81,20 +81,49 @@ def _matches(letter: Message, origins: set[str] | None, text: str | None) -> boo
     return is_from_source and (text or "") in letter.headers.get(PREFIX + "error", "")
 
 
-async def _oldest(
-    letters: AsyncIterator[Message], limit: int, mailbox: str
-) -> AsyncIterator[Message]:
-    """Yield up to `limit` letters, and print a note if another one follows."""
-    count = 0
-    async for letter in letters:
-        if count == limit:
-            output.note(
-                f"stopped after the oldest {limit} dead letters of {mailbox.partition('~')[0]}; "
-                "raise --limit to see the newer ones, or use --from or --error"
-            )
+class _Listing:
+    """Prints dead letters. Each JSON line waits for the next, so that the last can be marked."""
+
+    def __init__(self, *, as_json: bool, names_mailboxes: bool) -> None:
+        self._as_json = as_json
+        self._names_mailboxes = names_mailboxes
+        self._rows: list[tuple[object, ...]] = []
+        self._last: tuple[Message, dict[str, str]] | None = None
+        self._is_partial = False
+
+    async def add_oldest(self, letters: AsyncIterator[Message], limit: int, mailbox: str) -> None:
+        """Add up to `limit` letters, and say so if another one follows."""
+        where = {"mail_address": mailbox} if self._names_mailboxes else {}
+        count = 0
+        async for letter in letters:
+            if count == limit:
+                self.note_gap(
+                    f"stopped after the oldest {limit} dead letters of {mailbox.partition('~')[0]}; "
+                    "raise --limit to see the newer ones, or use --from or --error"
+                )
+                return
+            count += 1
+            if self._as_json:
+                self._print_last(is_partial=False)
+                self._last = letter, where
+            else:
+                self._rows.append((*where.values(), *_row(letter)))
+
+    def note_gap(self, text: str) -> None:
+        self._is_partial = True
+        output.note(text)
+
+    def finish(self) -> None:
+        if self._as_json:
+            self._print_last(is_partial=self._is_partial)
             return
-        count += 1
-        yield letter
+        titles = ("ID", "TIME", "FROM", "DELIVERIES", "ERROR")
+        output.table(("MAILBOX", *titles) if self._names_mailboxes else titles, self._rows)
+
+    def _print_last(self, *, is_partial: bool) -> None:
+        if self._last is not None:
+            letter, where = self._last
+            output.message_json(letter, **where, **output.partial(is_partial))
 
 
 @command(app, "ls")
@@ -111,15 +140,7 @@ async def ls(
     ] = 1000,
 ) -> None:
     """List the dead letters of a mailbox or of all mailboxes, with their origins and reasons."""
-    rows: list[tuple[object, ...]] = []
-
-    def add(letter: Message, mailbox: str) -> None:
-        where = {} if address else {"mail_address": mailbox}
-        if session.json:
-            output.message_json(letter, **where)
-        else:
-            rows.append((*where.values(), *_row(letter)))
-
+    listing = _Listing(as_json=session.json, names_mailboxes=not address)
     async with session.open(address, dead_letters=True) as client:
         origins = await _origins(session, client, from_)
         mailboxes = await mailboxes_having(client, "dead_letters") if address is None else [address]
@@ -128,15 +149,12 @@ async def ls(
                 each async for each in _letters(client, mailbox) if _matches(each, origins, error)
             )
             try:
-                async for letter in _oldest(selected, limit, mailbox):
-                    add(letter, mailbox)
+                await listing.add_oldest(selected, limit, mailbox)
             except (Forbidden, NotFound) as failure:
                 if address:
                     raise
-                output.note(f"{mailbox} is left out: {failure.text}")
-    if not session.json:
-        titles = ("ID", "TIME", "FROM", "DELIVERIES", "ERROR")
-        output.table(titles if address else ("MAILBOX", *titles), rows)
+                listing.note_gap(f"{mailbox} is left out: {failure.text}")
+    listing.finish()
 
 
 def _row(message: Message) -> tuple[object, ...]:

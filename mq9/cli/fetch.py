@@ -126,15 +126,21 @@ async def query(
 ) -> None:
     """Print stored messages in id order. Leases nothing and changes no group."""
     async with session.open(address) as client:
-        printed = 0
+        count = 0
+        last = None  # The message at the limit waits, because its JSON says whether more follow.
         # One more message shows whether the limit hides any.
         async for message in client.query_all(
             address, key=key, tags=tag, since=since, from_id=from_id, limit=limit + 1
         ):
-            if printed == limit:
-                output.note(
-                    f"there are more messages: raise --limit, or add --from-id {message.msg_id}"
-                )
-            else:
+            count += 1
+            if count < limit:
                 await files.deliver(message, save, as_json=session.json, raw=raw)
-                printed += 1
+            elif count == limit:
+                last = message
+        if last is not None:
+            marks = output.partial(session.json and count > limit)
+            await files.deliver(last, save, as_json=session.json, raw=raw, **marks)
+        if count > limit:
+            output.note(
+                f"there are more messages: raise --limit, or add --from-id {message.msg_id}"
+            )

@@ -54,7 +54,7 @@ def file_errors() -> Iterator[None]:
 
 
 async def deliver(
-    message: Message, directory: str | None, *, as_json: bool, raw: bool, **more: str
+    message: Message, directory: str | None, *, as_json: bool, raw: bool, **more: object
 ) -> bool:
     """Print or save a message, and return whether the user has got its content.
 

@@ -65,8 +65,14 @@ def _stream_name(text: str) -> str:
     return name
 
 
-async def all_items(client: Client, call: str, field: str, name: str = "") -> list[Any]:
-    """Return the items of all pages of a list, which each reply has in `field`."""
+async def all_items(
+    client: Client, call: str, field: str, name: str = ""
+) -> tuple[list[Any], dict[str, Any]]:
+    """Return the items of all pages of a list, which each reply has in `field`.
+
+    The second result has the JSON fields that say what the list lacks.
+    """
+    all_missing: list[str] = []
     items: list[Any] = []
     offset = 0
     while True:
@@ -76,18 +82,22 @@ async def all_items(client: Client, call: str, field: str, name: str = "") -> li
         if missing:
             output.note(f"the list lacks {', '.join(missing)}, whose broker does not answer")
         items += page
+        all_missing += missing
         offset += len(page) + len(missing)
         if offset >= reply["total"] or not (page or missing):
-            return items
+            break
+    if all_missing:
+        return items, {**output.partial(True), "missing": all_missing}
+    return items, {}
 
 
 @command(stream, "ls")
 async def ls(session: Session) -> None:
     """List the streams that you may read or manage, including those of buckets."""
     async with session.client() as client:
-        streams = await all_items(client, "STREAM.LIST", "streams")
+        streams, gaps = await all_items(client, "STREAM.LIST", "streams")
     if session.json:
-        output.json_line({"streams": streams})
+        output.json_line({"streams": streams, **gaps})
         return
     rows = [
         (
@@ -109,14 +119,14 @@ async def info(session: Session, name: Name) -> None:
     async with session.client() as client:
         found = await call_api(client, "STREAM.INFO", name)
         try:
-            consumers = await all_items(client, "CONSUMER.LIST", "consumers", name)
+            consumers, gaps = await all_items(client, "CONSUMER.LIST", "consumers", name)
         except Mq9Error as failure:
             if failure.code != "FORBIDDEN":
                 raise
             output.note(f"the consumers are not shown: {failure.text}")
-            consumers = []
+            consumers, gaps = [], output.partial(True)
     if session.json:
-        output.json_line({**found, "consumers": consumers})
+        output.json_line({**found, "consumers": consumers, **gaps})
         return
     config = found["config"]
     state = found["state"]
@@ -165,7 +175,7 @@ async def bucket_ls(session: Session) -> None:
     `mq9 stream` shows and removes their streams.
     """
     async with session.client() as client:
-        streams = await all_items(client, "STREAM.LIST", "streams")
+        streams, gaps = await all_items(client, "STREAM.LIST", "streams")
     buckets = []
     for each in streams:
         prefix, _, name = each["config"]["name"].partition("_")
@@ -175,7 +185,7 @@ async def bucket_ls(session: Session) -> None:
                 {"name": name, "kind": _KINDS[prefix], **state, "stream": each["config"]["name"]}
             )
     if session.json:
-        output.json_line({"buckets": buckets})
+        output.json_line({"buckets": buckets, **gaps})
         return
     rows = [
         (

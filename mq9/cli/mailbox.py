@@ -233,6 +233,7 @@ async def ls(
     from mq9.client.data.message import MailboxInfo  # noqa: PLC0415
 
     mailboxes: list[MailboxInfo] = []
+    is_cut = False
     async with (
         session.client() as client,
         aclosing(find_mailboxes(client, prefix=prefix, contains=text, all=all_ or None)) as found,
@@ -240,11 +241,13 @@ async def ls(
         async for each in found:
             if len(mailboxes) == limit:
                 output.note(f"there are more than {limit} mailboxes; see --limit")
+                is_cut = True
                 break
             mailboxes.append(msgspec.convert(each, MailboxInfo))
     mailboxes.sort(key=lambda each: each.mail_address)
     if session.json:
-        output.json_line({"mailboxes": [_to_builtins(each) for each in mailboxes]})
+        listed = [_to_builtins(each) for each in mailboxes]
+        output.json_line({"mailboxes": listed, **output.partial(is_cut)})
         return
     rows = [
         (
@@ -503,4 +506,4 @@ def _to_builtins(info: MailboxInfo) -> Any:
     """Return the description of a mailbox as a dict for JSON."""
     import msgspec  # noqa: PLC0415  # --help does not need it
 
-    return msgspec.to_builtins(info)
+    return msgspec.to_builtins(info) | {"groups": output.groups_json(info)}

@@ -97,7 +97,7 @@ async def ls(
     if len(found) > limit:
         output.note(f"these are {limit} of {len(found)} sessions; see --limit")
     if session.json:
-        output.json_line({"sessions": found[:limit]})
+        output.json_line({"sessions": found[:limit], **output.partial(len(found) > limit)})
         return
     rows = [
         (

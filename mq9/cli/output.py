@@ -23,7 +23,7 @@ from mq9.limits import GROUP_LAG_COUNT_MAX
 if TYPE_CHECKING:
     from click._termui_impl import ProgressBar
 
-    from mq9.client.data.message import Message
+    from mq9.client.data.message import MailboxInfo, Message
 
 
 # The first two ranges are control characters, which start escape sequences. The other characters
@@ -105,6 +105,11 @@ def json_line(value: object) -> None:
     text = json.dumps(value, ensure_ascii=not is_unicode, default=str)
     sys.stdout.write(text.translate(_ESCAPED) + "\n")
     sys.stdout.flush()
+
+
+def partial(is_partial: bool) -> dict[str, bool]:
+    """Return the JSON field that marks an incomplete result, or nothing for a complete one."""
+    return {"partial": True} if is_partial else {}
 
 
 def result(values: dict[str, Any], text: str | None, *, as_json: bool) -> None:
@@ -199,6 +204,13 @@ def lag_text(lag: int) -> str:
     return f"{lag}+" if lag >= GROUP_LAG_COUNT_MAX else str(lag)
 
 
+def groups_json(mailbox: MailboxInfo) -> list[dict[str, Any]]:
+    """Return the groups of a mailbox for JSON. One whose lag is only a minimum is marked."""
+    import msgspec  # noqa: PLC0415  # --help does not need it
+
+    return [msgspec.to_builtins(each) | partial(each.is_lag_capped) for each in mailbox.groups]
+
+
 def size_text(size_bytes: float) -> str:
     """Format a size with its unit: 1.5 MiB."""
     for unit in ("B", "KiB", "MiB", "GiB"):
@@ -208,14 +220,14 @@ def size_text(size_bytes: float) -> str:
     return f"{size_bytes:.1f} TiB"
 
 
-def message(received: Message, *, as_json: bool, raw: bool, **more: str) -> None:
+def message(received: Message, *, as_json: bool, raw: bool, **more: object) -> None:
     """Print one message at once: only its payload (`raw`), as JSON, or for people."""
     if raw:
         _print_payload(received)
     elif as_json:
         message_json(received, **more)
     else:
-        _print_message_text(received, *more.values())
+        _print_message_text(received, *map(str, more.values()))
 
 
 def _print_payload(received: Message) -> None:

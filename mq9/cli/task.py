@@ -316,7 +316,8 @@ async def ls(
                 if short_id != id_:
                     tasks += await _tasks_of(client, each, wanted, id=short_id, **filters)
             tasks = sorted(tasks, key=lambda task: -task.updated_ms)[:wanted]
-        if len(tasks) > limit:
+        is_cut = len(tasks) > limit
+        if is_cut:
             output.note(f"there are more than {limit} tasks; see --limit, and `mq9 task count`")
             del tasks[limit:]
         questions = {
@@ -324,13 +325,15 @@ async def ls(
             for task in tasks
             if task.waiting_code == "answer" or task.state in ASKING
         }
-    _print_tasks(tasks, questions, as_json=session.json)
+    _print_tasks(tasks, questions, as_json=session.json, is_cut=is_cut)
 
 
-def _print_tasks(tasks: list[TaskStatus], questions: dict[str, str], *, as_json: bool) -> None:
+def _print_tasks(
+    tasks: list[TaskStatus], questions: dict[str, str], *, as_json: bool, is_cut: bool
+) -> None:
     if as_json:
         listed = [{**as_builtins(task), "question": questions.get(task.id, "")} for task in tasks]
-        output.json_line({"tasks": listed})
+        output.json_line({"tasks": listed, **output.partial(is_cut)})
         return
     columns = ("TASK", "STATE", "ATTEMPT", "AGE", "LAST CHANGE", "QUESTION OR REASON")
     rows = [_task_row(task, questions.get(task.id, "")) for task in tasks]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
@@ -107,18 +108,28 @@ async def count(session: SearchSession, address: AddressOrAll = None) -> None:
     """Count tasks by state, and failed ones by error."""
     states: Counter[str] = Counter()
     errors: Counter[str] = Counter()
+    is_partial = False
     async with session.open(address) as client:
         async for each in addresses_of(client, address, session.state):
             found = await client.task_count(each, **session.filters())
             states.update(found.states)
+            is_partial |= found.is_partial
             errors.update({group.group: group.count for group in found.errors})
+    if is_partial:
+        # Each mailbox reports only its largest groups, so these tasks can belong to any group.
+        ungrouped = states["failed"] - errors.total()
+        output.note(
+            f"each error group has at least its count: {ungrouped} failed tasks are not grouped. "
+            "--error-group gives the exact count of one group"
+        )
     if session.json:
         groups = [{"group": group, "count": number} for group, number in errors.most_common()]
-        output.json_line({"total": states.total(), "states": dict(states), "errors": groups})
+        counts = {"total": states.total(), "states": dict(states), "errors": groups}
+        output.json_line({**counts, **output.partial(is_partial)})
         return
     output.fields({"total": states.total(), **dict(states.most_common())})
     if errors:
+        prefix = "at least " if is_partial and sys.stdout.isatty() else ""  # A pipe gets numbers.
+        rows = [(f"{prefix}{number}", group) for group, number in errors.most_common()]
         output.line("")
-        output.table(
-            ("FAILED", "ERROR GROUP"), [(number, group) for group, number in errors.most_common()]
-        )
+        output.table(("FAILED", "ERROR GROUP"), rows)

@@ -94,8 +94,10 @@ async def show(
         details["input"] = await task.input()
         tree = await tree_of(task)
         events = [event async for event in task.events(follow=False)]
-        steps = await StepReader(client, task, reply).read()
+        step_reader = StepReader(client, task, reply)
+        steps = await step_reader.read()
     if session.json:
+        details |= output.partial(step_reader.is_partial)
         details["steps"] = [each for each in steps if each.kind != ARRIVAL]
         details["signals"] = [signal_fields(each) for each in steps if each.kind == ARRIVAL]
         output.json_line(

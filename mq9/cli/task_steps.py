@@ -58,6 +58,7 @@ class StepReader:
         self._last_step = 0
         self._last_signal = 0
         self._is_evicted = False
+        self.is_partial = False  # The last read has not got the steps that the task may have.
 
     async def read(self) -> list[Step]:
         """Return the new steps and signals in time order. An older broker returns none."""
@@ -70,9 +71,11 @@ class StepReader:
             if failure.code == "TASK_EVICTED" and not self._is_evicted:
                 self._is_evicted = True
                 output.note("the broker has evicted the steps and signals of this task")
+            self.is_partial = failure.code != "UNKNOWN_COMMAND"
             if failure.code in ("UNKNOWN_COMMAND", "UNAVAILABLE", "TASK_EVICTED"):
                 return []
             raise
+        self.is_partial = False
         if steps:
             self._last_step = steps[-1].number
         if signals:

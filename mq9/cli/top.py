@@ -286,7 +286,9 @@ def top(
         rows = [row for broker in brokers for row in broker.mailboxes]
         rows = sorted(rows, key=lambda row: -row[sort])[:limit]
         if session.json:
-            output.json_line({"brokers": states, "mailboxes": rows})
+            output.json_line(
+                {"brokers": states, "mailboxes": rows, **output.partial(bool(failures))}
+            )
         else:
             if is_live:
                 sys.stdout.write(CLEAR)

@@ -7,9 +7,10 @@ import json
 import pytest
 
 import mq9
-from mq9.limits import FETCH_BYTES_MAX
+from mq9.limits import ERROR_GROUPS_MAX, FETCH_BYTES_MAX
 from mq9.testing.server import MemoryServer
 from tests.cli.conftest import Cli
+from tests.support.server import ServerProcess
 
 
 def test_query_says_where_it_has_stopped(cli: Cli, box: str) -> None:
@@ -35,3 +36,57 @@ def test_large_messages_that_fell_due_together(cli: Cli) -> None:
         for command in (("mailbox", "export"), ("query", "--json")):
             lines = cli.ok(*command, box, "-s", server.url).lines
             assert [json.loads(line)["msg_id"] for line in lines] == ids
+
+
+@pytest.mark.slow
+@pytest.mark.anyio
+async def test_json_of_a_cut_list_is_marked(cli: Cli, server: ServerProcess) -> None:
+    async with mq9.connect(server.url) as client:
+        await client.mailbox_create("jobs", public=True)
+        await client.mailbox_create("mail", public=True, dead_letter="dead")
+        for name in ("one", "two"):
+            await client.submit("jobs", name)
+            await client.agent_register({"name": name, "mailbox": "jobs"})
+            await client.send("mail", name)
+        for message in await client.fetch("mail", group_name="g", deliver="earliest"):
+            fields = {"group_name": "g", "msg_id": message.msg_id, "outcome": "dead"}
+            await client.command("MSG.ACK", "mail", fields=fields)
+        for command in ("query jobs", "task ls jobs", "mailbox ls", "agent ls", "dlq ls dead"):
+            words = (*command.split(), "--json", "-s", server.url)
+            assert cli(*words, "-n", "1").json["partial"] is True, command
+            assert "partial" not in cli.ok(*words, "-n", "2").out, command
+
+
+@pytest.mark.slow
+@pytest.mark.anyio
+async def test_capped_count_of_errors_says_at_least(cli: Cli, server: ServerProcess) -> None:
+    async with mq9.connect(server.url) as client:
+        await client.mailbox_create("jobs")
+        words = ("task", "count", "jobs", "-s", server.url)
+        for number in range(ERROR_GROUPS_MAX + 1):
+            if number == ERROR_GROUPS_MAX:
+                assert "partial" not in cli.ok(*words, "--json").json
+            await client.submit("jobs", number)
+            fetch = {"group_name": "workers", "config": {"fence": True}}
+            [job] = (await client.command("MSG.FETCH", "jobs", fields=fetch))["messages"]
+            reason = f"no {'x' * (number // 8 + 1)} for {'y' * (number % 8 + 1)}"
+            update = {"fence": job["fence"], "state": "failed", "reason": reason}
+            await client.command("TASK.UPDATE", f"jobs.{job['task']}", fields=update)
+        assert (await client.command("TASK.COUNT", "jobs", fields={}))["partial"] is True
+        assert cli(*words, "--json").json["partial"] is True
+        assert "at least" in cli(*words).err
+
+
+def test_marked_line_is_imported_once(cli: Cli, box: str) -> None:
+    copy = "copy." + box.partition("~")[0]
+    cli.ok("mailbox", "create", copy)
+    for text in "ab":
+        cli.ok("send", box, text)
+    for limit in "12":
+        cli.ok(
+            "mailbox",
+            "import",
+            copy,
+            stdin=cli.ok("query", box, "--json", "-n", limit).out.encode(),
+        )
+    assert cli.ok("query", copy, "--raw").out == "a\nb\n"

@@ -9,6 +9,10 @@ from typing import Final
 
 # By file: its functions, or none for the whole file.
 LEFT_OUT: Final[dict[str, tuple[str, ...]]] = {
+    # CI tests the hand-over of Kafka groups on the cluster in process.
+    "tests/protocols/kafka/test_cluster.py": (
+        "test_member_commits_after_its_coordinator_has_stopped",
+    ),
     # Backups, restores and conversions between further sizes.
     "tests/access/test_moved_data.py": ("test_restored_data_with_several_workers",),
     "tests/cli/test_backup_moment.py": (

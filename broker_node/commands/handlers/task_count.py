@@ -29,7 +29,10 @@ _decoder: Final = msgspec.json.Decoder(TaskCountRequest)
 
 
 def handle(request: Request) -> None:
-    """Reply: `{error, total, states, errors, next?}`. The counts include all earlier pages."""
+    """Reply: `{error, total, states, errors, partial?, next?}`, including all earlier pages.
+
+    With `partial`, groups of errors were dropped, and the counts of the others are minimums.
+    """
     body, mailbox = decode(_decoder, request.payload), request.mailbox()
     cursor = decode_cursor(body.after, _Cursor())
     check_times(body.filter)
@@ -52,7 +55,9 @@ def _count(request: Request, search: TaskSearch, cursor: _Cursor) -> Scan:
         if search.has_ended:
             break
     largest = dict(errors.most_common(ERROR_GROUPS_MAX))
-    more: dict[str, str] = {}
+    more: dict[str, object] = {}
+    if sum(largest.values()) < states[TaskState.FAILED]:
+        more["partial"] = True
     if not search.has_ended:
         more["next"] = encode_cursor(_Cursor(search.position, dict(states), largest))
     groups = [{"group": group, "count": count} for group, count in largest.items()]

@@ -185,8 +185,6 @@ class MessageReader:
         tags: tuple[bytes, ...],
     ) -> Iterator[tuple[int, int, StoredMessage | NotLoaded | None, int]]:
         """Like `tier`, with None for a message without the tags. It skips and records gaps."""
-        if not _may_have(mailbox, tier, snapshot):
-            return
         gaps, until_id = self._gaps.of(mailbox.id, tier, tags), snapshot.end_id
         while after_id < until_id:
             # A later reader may have recorded a gap where this one still has a replaced message.
@@ -230,7 +228,7 @@ class MessageReader:
         budget = FETCH_BYTES_MAX
         rows = 0
         for tier in range(TIERS):
-            if not (params.tiers >> tier) & 1:
+            if not (params.tiers >> tier) & 1 or not _may_have(mailbox, tier, snapshot):
                 continue
             tier_after_id = max(after_id, params.after[tier])
             if params.tags:

@@ -95,11 +95,12 @@ async function totals(search) {
       forAll(retry, "all failed", { state: ["failed", "rejected"].filter(has) }),
     has("canceled") && forAll(retry, "all canceled", { state: "canceled" }),
   ];
+  const isPartial = counts.some((each) => each?.partial);
   const rows = errors
     .slice(0, GROUPS_SHOWN)
     .map(([group, number]) => [
       groupLink(group),
-      count(number),
+      isPartial ? `at least ${count(number)}` : count(number),
       forAll(retry, "these", { state: "failed", error_group: group }),
     ]);
   return [

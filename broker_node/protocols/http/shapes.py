@@ -480,12 +480,14 @@ class Totals(Reply):
     """The numbers of the tasks that match a filter.
 
     Repeat the request with `after` until there is no `next`. The last reply has the result.
+    With `partial`, `errors` lacks groups, and each of its counts is a minimum.
     """
 
     total: int
     states: dict[str, int]
     errors: list[ErrorGroup]
     next: str = ""
+    partial: bool = False
 
 
 class Progress(Reply):

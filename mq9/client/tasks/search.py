@@ -52,6 +52,11 @@ class TaskCount(msgspec.Struct, frozen=True):
     states: dict[str, int] = {}
     errors: tuple[ErrorGroup, ...] = ()
 
+    @property
+    def is_partial(self) -> bool:
+        """Whether `errors` lacks groups, so that each of its counts means "at least"."""
+        return sum(each.count for each in self.errors) < self.states.get("failed", 0)
+
 
 class BulkFailure(msgspec.Struct, frozen=True):
     """Why a bulk operation has not changed a task. `task` is an id for `Client.task`."""
