@@ -65,17 +65,9 @@ def handle(request: Request) -> None:
             fields["last_msg_id"] = last_id
         if end_id:
             fields["end_id"] = snapshot.end_id
-        _respond(request, mailbox, success(**fields))
+        request.respond(success(**fields))
 
     partition.run_scan(request, mailbox, scan())
-
-
-def _respond(request: Request, mailbox: Mailbox, reply: bytes) -> None:
-    """Reply, but only after the commit of deletions that the store may have shown already."""
-    if len(mailbox.staged.deletions) > len(mailbox.staged.replaced):
-        mailbox.backend.commit.then(request.finish, reply)
-    else:
-        request.respond(reply)
 
 
 def _find(

@@ -16,6 +16,7 @@ from hashlib import blake2b
 from typing import Final
 
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.reading.snapshots import being_replaced
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, mailbox_range, message_key, pack_u64, tier_range
 from broker_node.storage.records import seal
@@ -93,10 +94,18 @@ def _id_in(key: bytes) -> int:
 # --- Queries, of stored messages only -------------------------------------------------------------
 
 
+def _replaced(mailbox: Mailbox, tier: int, after_id: int) -> dict[int, bytes]:
+    """Return the digests of visible messages whose rows a staged replacement may have removed."""
+    replaced = being_replaced(mailbox, tier, after_id, mailbox.visible_id)
+    return {msg_id: digest_in(message.header) for msg_id, message in replaced}
+
+
 def digest_of(mailbox: Mailbox, tier: int, msg_id: int) -> bytes:
     """Return the digest of the fair key of a stored message, or NO_KEY."""
     if not has_keys_after(mailbox, tier, msg_id - 1):
         return NO_KEY
+    if old := mailbox.staged.replaced.get(msg_id):
+        return digest_in(old.message.header)
     keys = mailbox.backend.store.keys(
         Table.FAIR_KEY, *tier_range(mailbox.id, tier, msg_id - 1, msg_id), 1
     )
@@ -108,13 +117,25 @@ def ids_after(mailbox: Mailbox, tier: int, after_id: int, limit: int) -> list[in
     keys = mailbox.store.keys(
         Table.MESSAGE, *tier_range(mailbox.id, tier, after_id, mailbox.visible_id), limit
     )
-    return [int.from_bytes(key[-8:]) for key in keys]
+    msg_ids = [int.from_bytes(key[-8:]) for key in keys]
+    if not mailbox.staged.replaced:
+        return msg_ids
+    return sorted({*msg_ids, *_replaced(mailbox, tier, after_id)})[:limit]
 
 
 def digests_after(
     mailbox: Mailbox, tier: int, after_id: int, limit: int
 ) -> list[tuple[int, bytes]]:
     """Like `ids_after`, but return each id with its digest or NO_KEY."""
+    stored = _stored_digests(mailbox, tier, after_id, limit)
+    if not mailbox.staged.replaced:
+        return stored
+    return sorted((dict(stored) | _replaced(mailbox, tier, after_id)).items())[:limit]
+
+
+def _stored_digests(
+    mailbox: Mailbox, tier: int, after_id: int, limit: int
+) -> list[tuple[int, bytes]]:
     keys = mailbox.store.keys(
         Table.MESSAGE, *tier_range(mailbox.id, tier, after_id, mailbox.visible_id), limit
     )
@@ -131,10 +152,14 @@ def ids_of_key(mailbox: Mailbox, tier: int, digest: bytes, after_id: int, limit:
     """Return the ids of the next visible messages of a tier that have this fair key."""
     prefix = _prefix(mailbox, tier, digest)
     start, stop = prefix + pack_u64(after_id + 1), prefix + pack_u64(mailbox.visible_id + 1)
-    return [
+    msg_ids = [
         int.from_bytes(key[-8:])
         for key in mailbox.backend.store.keys(Table.FAIR_KEY, start, stop, limit)
     ]
+    if not mailbox.staged.replaced:
+        return msg_ids
+    msg_ids += [each for each, own in _replaced(mailbox, tier, after_id).items() if own == digest]
+    return sorted(set(msg_ids))[:limit]
 
 
 def id_before(mailbox: Mailbox, tier: int, after_id: int, msg_id: int) -> int:
@@ -145,6 +170,8 @@ def id_before(mailbox: Mailbox, tier: int, after_id: int, msg_id: int) -> int:
     """
     if mailbox.archive is not None or msg_id - 1 == after_id:
         return msg_id - 1
+    if mailbox.staged.replaced and (kept := being_replaced(mailbox, tier, after_id, msg_id - 1)):
+        after_id, _ = kept[-1]
     row = mailbox.backend.store.last(
         Table.MESSAGE, *tier_range(mailbox.id, tier, after_id, msg_id - 1)
     )

@@ -73,17 +73,19 @@ def test_uncommitted_first_value_is_not_read(broker: InProcessBroker) -> None:
     assert ids(client.decode(reply)) == []
 
 
-def test_query_shows_a_deletion_only_after_its_commit(broker: InProcessBroker) -> None:
-    client = broker.client()
-    client.send("box", b"old", key="price")
+@pytest.mark.parametrize(("key_limit", "expected"), [(0, [1, 2, 3]), (1, [1, 3])])
+def test_group_with_fair_keys_gets_the_old_value(
+    broker: InProcessBroker, key_limit: int, expected: list[int]
+) -> None:
+    client, (command, body) = broker.client(), READS["group"]
+    client.command("MAILBOX.UPDATE.box", {"key_limit": key_limit})
+    client.command(f"{command}.box", body)
+    for key, fair_key in ("ax", "bx", "cy"):
+        client.send("box", b"old", key=key, fair_key=fair_key)
     defer_reads(broker)
-    query = client.publish("MSG.QUERY.box", {"key": "price"})
-    mailbox, replies_at_commit = mailbox_of(broker), []
-    broker.broker.partition.deleter.delete(
-        mailbox, 1, lambda _: replies_at_commit.append(len(client.received))
-    )
-    broker.loop.run()
-    assert (replies_at_commit, ids(client.decode(query))) == ([0], [])
+    reply = client.publish(f"{command}.box", body)
+    client.send("box", b"new", key="a", fair_key="x")
+    assert sorted(ids(client.decode(reply))) == expected
 
 
 @pytest.mark.parametrize("read", ["query with tags", "fetch with tags"])
