@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import partial
 
 from broker_node.commands.request import Request, id_owner
-from broker_node.commands.request_slots import slot_for
+from broker_node.commands.request_slots import slot_hash_for
 from broker_node.mailbox.recorded_replies import new_execution
 from mq9.errors import error
 from mq9.features import RECORDED_REPLIES
@@ -36,10 +36,8 @@ def run_once(request: Request) -> None:
         return
 
     # A single server uses the slots too, so that its rows stay valid when it becomes a cluster.
-    slot = request.slot if request.slot >= 0 else slot_for(request, partition.mailboxes.slots)
-    execution = new_execution(
-        slot, id_owner(request.author), given_id, request.subject, request.payload
-    )
+    identity = id_owner(request.author), given_id, request.subject, request.payload
+    execution = new_execution(slot_hash_for(request), partition.mailboxes.slots, *identity)
     if execution.key in partition.replies.running:
         _try_later(request)
     elif (reply := partition.replies.find(execution)) is not None:

@@ -38,6 +38,11 @@ def slot_for(request: Request, slots: int) -> int:
     return slot_of_mailbox(address_in(scope, request.argument), slots)
 
 
+def slot_hash_for(request: Request) -> int:
+    """Return the 32 bits whose remainder is the slot of a request, for any number of slots."""
+    return slot_for(request, 1 << 32)
+
+
 def _numbered_slot(text: bytes, slots: int) -> int:
     """Return the slot that a request names by its number. Raises INVALID_REQUEST."""
     is_number = text.isdigit() and len(text) <= _SLOT_DIGITS_MAX

@@ -24,7 +24,7 @@ from broker_node.base.holdings import holds
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import StorageBackend
 from broker_node.storage.interface import Table
-from broker_node.storage.layout import ExpiryKind, StepRow, pin_key
+from broker_node.storage.layout import ExpiryKind, reply_key
 from broker_node.storage.records import seal, unseal
 from mq9.errors import Mq9Error
 
@@ -42,11 +42,12 @@ class Execution:
     is_recorded: bool = False
 
 
-def new_execution(slot: int, *identity: bytes) -> Execution:
+def new_execution(slot_hash: int, slots: int, *identity: bytes) -> Execution:
     """Return a run of the request that these parts identify. The derivation must never change."""
     parts = msgspec.msgpack.encode(identity)
     digest = blake2b(parts, digest_size=_NAME_BYTES + _SECRET_BYTES).digest()
-    return Execution(pin_key(slot, digest[:_NAME_BYTES], StepRow.REPLY), digest[_NAME_BYTES:])
+    name = slot_hash.to_bytes(4) + digest[:_NAME_BYTES]
+    return Execution(reply_key(name, slots), digest[_NAME_BYTES:])
 
 
 @holds(for_requests="_staged")

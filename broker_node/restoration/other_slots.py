@@ -25,6 +25,7 @@ from broker_node.storage.layout import (
     ID_POSITIONS,
     SEQUENCE_BITS,
     ExpiryKind,
+    StepRow,
     expiry_key,
     mailbox_id,
     mailbox_key,
@@ -32,6 +33,7 @@ from broker_node.storage.layout import (
     name_in_pin_key,
     pack_u64,
     pin_key,
+    reply_key,
     sequence_key,
     slot_of,
     unpack_expiry_key,
@@ -75,6 +77,8 @@ def change_slots(
 
 def _of_pin(key: bytes) -> bytes:
     name = name_in_pin_key(key)
+    if key[8] == StepRow.REPLY:
+        return reply_key(name)
     return pin_key(slot_of(name), name, kind=key[8])
 
 

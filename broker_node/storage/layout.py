@@ -256,6 +256,14 @@ def pin_key(slot: int, name: bytes, kind: int = StepRow.PIN) -> bytes:
     return _IDS.pack(slot << SEQUENCE_BITS, kind) + name
 
 
+def reply_key(name: bytes, slots: int = SLOTS) -> bytes:
+    """Return the STEP key of a recorded reply.
+
+    `name` begins with the u32 hash that selects the slot of its request, for any number of slots.
+    """
+    return pin_key(_U32.unpack_from(name)[0] % slots, name, StepRow.REPLY)
+
+
 def name_in_pin_key(key: bytes) -> bytes:
     """Return the name in a key from `pin_key`."""
     return key[_IDS.size :]

@@ -21,6 +21,7 @@ from tests.protocols.amqp.simulated import Port, publication
 from tests.protocols.mqtt.simulated import SimulatedDevice
 from tests.support.later import BOSS_KEY, BrokersWithUsers
 from tests.support.nats_in_process import NatsClient
+from tests.support.stored_keys import data_keys
 from tests.support.tenants import (
     enter,
     key_of,
@@ -155,10 +156,7 @@ def rows(scene: BrokersWithUsers) -> dict[Table, set[bytes]]:
         scene.host.broker.store,
         *(each.memory.store for host in scene.brokers for each in host.broker.cluster.partitions()),
     ]
-    return {
-        table: {key for store in stores for key in store.keys(table, b"", b"\xff" * 9, 1 << 20)}
-        for table in Table
-    }
+    return {table: {key for store in stores for key in data_keys(store, table)} for table in Table}
 
 
 def remove(boss: NatsClient, name: str) -> Counter[str]:

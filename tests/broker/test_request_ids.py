@@ -23,6 +23,7 @@ from mq9.protocol.request_ids import COMMANDS_WITH_ID
 from mq9.testing.broker import InProcessBroker, header_block
 from tests.broker.changes import RECORDED, ROWS, SETTINGS, prepare, succeed, success_at
 from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
+from tests.cluster.server_data import merged
 
 ID: Final = header_block(request_id="0123456789abcdef")
 OTHER_ID: Final = header_block(request_id="fedcba9876543210")
@@ -167,6 +168,12 @@ def test_token_survives_a_split_and_is_not_stored(
     stored = b"".join(key + value for key, value in all_rows(cluster["a"], *Table))
     assert first["mail_address"].partition("~")[2].encode() not in stored
     assert b"0123456789abcdef" not in stored
+
+
+def test_reply_survives_a_restore_as_one_server(cluster: InProcessCluster, tmp_path: Path) -> None:
+    first = succeed(cluster["b"].client(), "MAILBOX.CREATE", PRIVATE, ID)
+    with closing(InProcessBroker(store=merged(cluster.store, tmp_path, SLOTS))) as restored:
+        assert restored.client().command("MAILBOX.CREATE", PRIVATE, ID) == first
 
 
 def test_mailbox_that_was_lost_with_its_leader_is_created_again(cluster: InProcessCluster) -> None:

@@ -44,7 +44,7 @@ LAYERS: Final = {
     "broker_node.registry": "huggingface_hub numpy tantivy",
     "broker_node.access": "aiohttp anyio jwt numpy",
     "broker_node.pubsub": "",
-    "broker_node.mailbox": "sortedcontainers",
+    "broker_node.mailbox": "cryptography sortedcontainers",
     "broker_node.v1": "",
     "broker_node.commands broker_node.partitions broker_node.dispatch": "",
     "broker_node.clients": "websockets",
