@@ -9,6 +9,7 @@ from uuid import uuid4
 import pytest
 
 from sdk.conformance.driver import DriverError
+from tests.support.tenants import SELECTED
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
 
@@ -130,3 +131,27 @@ async def test_subtask_without_an_agent(client: Any, fleet: Fleet, box: str) -> 
     run = await worker.event("run")
     assert (await run.submit(fleet.need(), "x", name="repair")).id.startswith(f"{online}/")
     await run.finish("done")
+
+
+async def test_new_version_replaces_an_agent(client: Any, fleet: Fleet) -> None:
+    """A24: only the owner can replace an agent, whatever its name and its mailbox are."""
+    old, new, thief = (f"Uhrmächer {uuid4().hex}" for _ in range(3))
+    own = {"card": {"tags": fleet.need()["tags"]}, "key": "k" * 32}
+    await client.agent(old, SKILL, mailbox=f"m{uuid4().hex}", replaces=f"no {old}", **own)
+    if not SELECTED:  # The key of a tenant manages all its agents.
+        with pytest.raises(DriverError, match="FORBIDDEN"):
+            await client.agent(thief, SKILL, replaces=old, **own | {"key": "x" * 32})
+    assert [each.agent for each in (await client.agent_route(fleet.need())).candidates] == [old]
+    await client.agent(new, "Sells clocks", replaces=old, **own)
+    assert (await client.agent_route(fleet.need())).agent == new
+
+
+async def test_temporary_agent_is_forgotten(client: Any, fleet: Fleet) -> None:
+    """A25: its card wins no request after its end."""
+    name, patient = f"a{uuid4().hex}", fleet.need(wait_for_offline=True)
+    trial = await client.agent(name, SKILL, card={"tags": patient["tags"]}, temporary=True)
+    assert (await client.agent_route(patient)).agent == name
+    await trial.close()
+    with pytest.raises(DriverError, match="NO_AGENT") as caught:
+        await client.agent_route(patient)
+    assert not caught.value.candidates

@@ -24,6 +24,10 @@ type AgentOptions struct {
 	Key string
 	// Card contains more fields for the registry, for example `tags`.
 	Card map[string]any
+	// Replaces names an earlier version, which is excluded with this agent as its successor.
+	Replaces string
+	// Temporary lets routing forget the agent as soon as it stops. For experiments and previews.
+	Temporary bool
 	// MailboxSettings change the mailbox at each start.
 	MailboxSettings
 }
@@ -53,6 +57,8 @@ type Agent struct {
 	registering sync.Mutex // no REGISTER may follow the UNREGISTER
 	isTracked   bool       // an older broker knows no instances
 	hasWarned   bool
+	replaces    string
+	isTemporary bool
 }
 
 func startAgent(
@@ -91,8 +97,10 @@ func startAgent(
 			chosen: options.Mailbox,
 			key:    key,
 		},
-		lastReport: map[string]any{"program": card["program"]},
-		closing:    newEvent(),
+		lastReport:  map[string]any{"program": card["program"]},
+		closing:     newEvent(),
+		replaces:    options.Replaces,
+		isTemporary: options.Temporary,
 	}
 	if err := agent.register(ctx); err != nil {
 		return nil, err
@@ -123,10 +131,15 @@ func (a *Agent) register(ctx context.Context) error {
 		a.complete, a.Address = address, publicAddress(address)
 	}
 	a.mu.Unlock()
+	headers, err := a.declarations(ctx)
+	if err != nil {
+		return err
+	}
 	reply, err := a.client.heartbeats.attach(
 		ctx,
 		a,
 		"AGENT.REGISTER",
+		headers,
 		a.withIdentity(a.card),
 		modelWaits*a.client.timeout,
 	)
@@ -138,6 +151,7 @@ func (a *Agent) register(ctx context.Context) error {
 		return err
 	}
 	a.isTracked = reply.Instances != nil
+	a.onDeclared(reply)
 	a.warnOf(reply.OtherPrograms)
 	return nil
 }
@@ -210,7 +224,7 @@ func (a *Agent) sendReport(ctx context.Context) error {
 		report["status"] = "unavailable"
 	}
 	a.isUnavailable.Store(isUnavailable)
-	_, err := a.client.heartbeats.attach(ctx, a, "AGENT.REPORT", report, 0)
+	_, err := a.client.heartbeats.attach(ctx, a, "AGENT.REPORT", map[string]string{}, report, 0)
 	a.isReportDue.Store(
 		err != nil || number != a.reportsSent.Load(),
 	) // a newer report may have overtaken this one

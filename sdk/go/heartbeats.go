@@ -31,6 +31,8 @@ type heartbeats struct {
 // agentReply is the reply to a REGISTER or a REPORT.
 type agentReply struct {
 	Leased        bool  `json:"leased"`
+	Replaced      bool  `json:"replaced"`
+	Temporary     bool  `json:"temporary"`
 	Instances     *int  `json:"instances"`
 	OtherPrograms []any `json:"other_programs"`
 }
@@ -101,14 +103,14 @@ func (h *heartbeats) hasLostWorkers(agent *Agent) bool {
 
 // attach sends a REGISTER or a REPORT, which also attaches the agent to the lease, unless it has stopped.
 func (h *heartbeats) attach(
-	ctx context.Context, agent *Agent, command string, body fields, wait time.Duration,
+	ctx context.Context, agent *Agent, command string,
+	headers map[string]string, body fields, wait time.Duration,
 ) (agentReply, error) {
 	h.mu.Lock()
 	leaseID := h.leaseID
 	h.mu.Unlock()
-	headers := map[string]string{"mq9-lease": leaseID}
-	if agent.closing.happened() {
-		headers = nil
+	if !agent.closing.happened() {
+		headers["mq9-lease"] = leaseID
 	}
 	var reply agentReply
 	if err := h.client.callWith(ctx, wait, headers, body, &reply, command); err != nil {

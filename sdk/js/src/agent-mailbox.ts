@@ -100,7 +100,7 @@ export class AgentMailbox {
     }
     try {
       return await (this.#isTaken
-        ? this.#create(this.#withToken(own))
+        ? this.#create(this.withToken(own))
         : this.#createFirst(first, own));
     } catch (failure) {
       if (!(failure instanceof AlreadyExists)) throw failure;
@@ -112,16 +112,16 @@ export class AgentMailbox {
 
   async #createFirst(first: string, own: string): Promise<string> {
     try {
-      return await this.#create(this.#withToken(first));
+      return await this.#create(this.withToken(first));
     } catch (failure) {
       if (!(failure instanceof Forbidden) || first === own) throw failure;
-      return this.#create(this.#withToken(own)); // the permission to manage an agent includes its own address
+      return this.#create(this.withToken(own)); // the permission to manage an agent includes its own address
     }
   }
 
   /** The complete address of the mailbox of the agent, if it exists. */
   async #find(addresses: string[]): Promise<string | undefined> {
-    for (const address of new Set(addresses.flatMap((each) => [this.#withToken(each), each]))) {
+    for (const address of new Set(addresses.flatMap((each) => [this.withToken(each), each]))) {
       const info = await this.#info(address);
       if (info && this.#isOwn(info)) return address;
       this.#isTaken ||= info !== undefined;
@@ -135,7 +135,7 @@ export class AgentMailbox {
     return Boolean(this.chosen) || !agent || agent === this.#name;
   }
 
-  #withToken(address: string): string {
+  withToken(address: string): string {
     return this.key && !address.includes("~")
       ? `${address}~${ownerToken(this.key, address)}`
       : address;

@@ -5,6 +5,7 @@ import { addressOf, cleanName } from "./agent-names.js";
 import type { Client } from "./client.js";
 import type { CommandOptions } from "./commands.js";
 import type { ConsumeOptions, Consumer, WorkOptions } from "./consumer.js";
+import { Declarations } from "./declarations.js";
 import { invalidRequest, NotFound, UnavailableError } from "./errors.js";
 import type { Heartbeats } from "./heartbeats.js";
 import { type MailboxSettings, settingsFields } from "./mailbox-options.js";
@@ -30,6 +31,10 @@ export interface AgentOptions extends Omit<MailboxSettings, "timeoutMs" | "signa
   key?: string;
   /** More fields for the registry, for example `tags`. */
   card?: Record<string, unknown>;
+  /** The name of an earlier version, which is excluded with this agent as its successor. */
+  replaces?: string;
+  /** Routing forgets the agent as soon as it stops. For experiments and previews. */
+  temporary?: boolean;
 }
 
 /**
@@ -49,6 +54,7 @@ export class Agent {
   /** Whether the agent's latest report says that its last worker has failed. @internal */
   isUnavailable = false;
   readonly #mailbox: AgentMailbox;
+  readonly #declarations: Declarations;
   readonly #settings: object;
   #complete = ""; // the address with its owner token
   readonly #card: Record<string, unknown>;
@@ -65,11 +71,12 @@ export class Agent {
     private readonly heartbeats: Heartbeats,
     readonly name: string,
     description: string,
-    { mailbox, card, key, ...settings }: AgentOptions,
+    { mailbox, card, key, replaces, temporary, ...settings }: AgentOptions,
   ) {
     if (!cleanName(name)) throw invalidRequest("an agent needs a name");
     this.address = publicAddress(mailbox || addressOf(name));
     this.#mailbox = new AgentMailbox(client, name, mailbox, key);
+    this.#declarations = new Declarations(client, replaces, temporary);
     this.#settings = settingsFields(settings);
     this.#card = {
       instance: randomHex(8),
@@ -119,11 +126,13 @@ export class Agent {
     if (Object.values(this.#settings).some((value) => value !== undefined)) {
       await this.client.command("MAILBOX.UPDATE", [this.#complete], this.#settings);
     }
+    const headers = await this.#declarations.headers(this.#mailbox);
     try {
       const reply = await this.#attach((options) =>
-        this.client.register({ ...this.#card, mailbox: this.#complete }, options),
+        this.client.register({ ...this.#card, mailbox: this.#complete }, { ...options, headers }),
       );
       this.#isTracked = "instances" in reply;
+      this.#declarations.onRegistered(reply);
       this.#warnOf(reply.other_programs?.[0]);
     } catch (failure) {
       if (failure instanceof UnavailableError) this.heartbeats.replaceLease(); // the broker may have registered the agent

@@ -286,7 +286,7 @@ export class CommandClient {
   ): Promise<Fields> {
     let headers: Record<string, string> | undefined;
     if (options.msgId) headers = { ...options.headers, "mq9-msg-id": options.msgId };
-    if (options.leaseId) headers = { "mq9-lease": options.leaseId };
+    if (options.leaseId) headers = { ...options.headers, "mq9-lease": options.leaseId };
     const attempts = this.#attempts(options, options.waitMs);
     const [address, ...others] = tokens;
     const target = address === undefined ? subject(name) : this.#target(name, address, ...others);

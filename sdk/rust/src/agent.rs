@@ -13,11 +13,12 @@ use crate::agent_mailbox::AgentMailbox;
 use crate::agent_names::clean_name;
 use crate::client::Client;
 use crate::commands::{MODEL_WAITS, Request};
+use crate::declarations::Declarations;
 use crate::errors::Error;
 use crate::heartbeats::{HEARTBEAT, Unconfirmed};
 use crate::logs::report;
 use crate::message::{Json, public_address};
-use crate::options::{AgentOptions, MailboxSettings};
+use crate::options::{AgentOptions, Headers, MailboxSettings};
 use crate::retry::{Event, either};
 use crate::wire::{list, random_hex, subject};
 
@@ -44,6 +45,7 @@ pub(crate) struct AgentState {
     pub must_report: Event,      // a heartbeat sets it
     card: Map<String, Value>, // as in the first REGISTER: reported fields would invalidate its signature
     mailbox: AgentMailbox,
+    declarations: Declarations,
     settings: MailboxSettings,
     address: Mutex<String>, // with its owner token
     instance: String,
@@ -91,6 +93,7 @@ impl Agent {
             must_report: Event::new(),
             card,
             mailbox: AgentMailbox::new(&name, options.mailbox, key),
+            declarations: Declarations::new(options.replaces, options.temporary),
             settings: MailboxSettings {
                 max_deliver: options.max_deliver,
                 dead_letter: options.dead_letter,
@@ -200,10 +203,15 @@ impl AgentState {
         }
         let mut card = self.card.clone();
         card.insert("mailbox".into(), address.into());
+        let headers = self
+            .declarations
+            .headers(&self.client, &self.mailbox)
+            .await?;
         let unconfirmed = Unconfirmed(&self.client.core.heartbeats);
         let result = self
             .attach(
                 "AGENT.REGISTER",
+                headers,
                 card,
                 self.client.timeout.saturating_mul(MODEL_WAITS),
             )
@@ -212,6 +220,7 @@ impl AgentState {
             std::mem::forget(unconfirmed);
         }
         let reply = result?;
+        self.declarations.on_registered(&reply);
         self.is_tracked
             .store(reply.get("instances").is_some(), Ordering::Relaxed);
         if let Some(program) = reply["other_programs"][0].as_str() {
@@ -224,6 +233,7 @@ impl AgentState {
     async fn attach(
         &self,
         command: &str,
+        headers: Headers,
         fields: Map<String, Value>,
         wait: Duration,
     ) -> Result<Value, Error> {
@@ -232,6 +242,7 @@ impl AgentState {
             wait,
             ..Request::new(subject(command, &[])?)
         };
+        request.headers.extend(headers);
         if self.is_running() {
             request.headers.insert("mq9-lease".into(), lease_id.clone());
         }
@@ -266,7 +277,8 @@ impl AgentState {
             report.insert("status".into(), "unavailable".into());
         }
         self.is_unavailable.store(is_unavailable, Ordering::SeqCst);
-        self.attach("AGENT.REPORT", report, Duration::ZERO).await?;
+        self.attach("AGENT.REPORT", Headers::new(), report, Duration::ZERO)
+            .await?;
         let may_be_overtaken = number != self.reports_sent.load(Ordering::SeqCst); // by a newer report
         self.is_report_due.store(may_be_overtaken, Ordering::SeqCst);
         Ok(())

@@ -196,7 +196,7 @@ impl AgentMailbox {
         self.chosen.is_some() || info.agent.is_empty() || info.agent == self.name
     }
 
-    fn with_token(&self, address: &str) -> String {
+    pub fn with_token(&self, address: &str) -> String {
         if self.key.is_empty() || address.contains('~') {
             return address.into();
         }

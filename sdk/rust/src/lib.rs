@@ -40,6 +40,7 @@ mod consumer;
 mod content;
 mod context;
 mod credentials;
+mod declarations;
 mod delays;
 mod dialer;
 mod dispatcher;

@@ -561,6 +561,10 @@ calls! {
         key: String,
         /// More fields for the registry, for example `tags`.
         card: Json,
+        /// The name of an earlier version, which is excluded with this agent as its successor.
+        replaces: String,
+        /// Routing forgets the agent as soon as it stops. For experiments and previews.
+        temporary: bool,
         /// See [`CreateMailbox::max_deliver`].
         max_deliver: usize,
         /// See [`CreateMailbox::dead_letter`].

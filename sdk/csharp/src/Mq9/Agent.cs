@@ -14,6 +14,7 @@ public sealed class Agent : IAsyncDisposable
 
     private readonly Mq9Client _client;
     private readonly AgentMailbox _mailbox;
+    private readonly Declarations _declarations;
     private readonly MailboxSettings _settings;
     private readonly JsonObject _card;
     private readonly JsonObject _report; // also its lock
@@ -38,6 +39,7 @@ public sealed class Agent : IAsyncDisposable
             Wire.Optional(options.Mailbox),
             Wire.Optional(options.Key) ?? AgentKey.Own(client.Log)
         );
+        _declarations = new(client, _mailbox, options);
         _card = client.Values.ToObject(options.Card, "the card");
         (_card["name"], _card["heartbeat"], _card["ttl"]) = (
             name,
@@ -171,10 +173,12 @@ public sealed class Agent : IAsyncDisposable
         }
         var card = Merge(Identity(), _card); // reported fields would invalidate its signature
         card["instance"] = _instance;
+        var headers = await _declarations.HeadersAsync(cancellation).ConfigureAwait(false);
+        var command = _client.RegisterCommand(card) with { Declarations = headers };
         try
         {
-            var reply = await AttachAsync(_client.RegisterCommand(card), cancellation)
-                .ConfigureAwait(false);
+            var reply = await AttachAsync(command, cancellation).ConfigureAwait(false);
+            _declarations.OnRegistered(reply);
             _isTracked = reply["instances"] is not null;
             if (reply["other_programs"] is JsonArray and [var program, ..])
             {

@@ -134,7 +134,7 @@ internal sealed class AgentMailbox(Mq9Client client, string name, string? chosen
     private bool IsOwn(MailboxInfo info) =>
         chosen is not null || info.Agent.Length == 0 || info.Agent == name;
 
-    private string WithToken(string address) =>
+    public string WithToken(string address) =>
         key is null || address.Contains('~')
             ? address
             : $"{address}~{AgentNames.OwnerToken(key, address)}";

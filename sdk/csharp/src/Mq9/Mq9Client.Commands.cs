@@ -27,6 +27,9 @@ internal sealed record Command(string Name, JsonObject Body, params string[] Tok
     /// <summary>The lease to which the command attaches an agent.</summary>
     public string? LeaseId { get; init; }
 
+    /// <summary>The headers with which a REGISTER declares something for routing.</summary>
+    public Dictionary<string, string>? Declarations { get; init; }
+
     public bool Retries { get; init; } = true;
 
     /// <summary>Changes the body before each attempt that follows a lost response.</summary>
@@ -776,6 +779,13 @@ public sealed partial class Mq9Client
         if (command.Files is { } files)
         {
             (headers ??= [])[FileFields.Header] = files;
+        }
+        if (command.Declarations is { } declarations)
+        {
+            foreach (var declared in declarations)
+            {
+                (headers ??= [])[declared.Key] = declared.Value;
+            }
         }
         if (command.LeaseId is { } leaseId)
         {

@@ -564,6 +564,12 @@ public sealed record AgentOptions : MailboxSettings
     /// <summary>An object with more fields for the registry, for example <c>new { tags = new[] { "travel" } }</c>.</summary>
     public object? Card { get; init; }
 
+    /// <summary>The name of an earlier version, which is excluded with this agent as its successor.</summary>
+    public string? Replaces { get; init; }
+
+    /// <summary>Routing forgets the agent as soon as it stops. For experiments and previews.</summary>
+    public bool Temporary { get; init; }
+
     /// <summary>Returns only the name of the type, because the options contain secrets.</summary>
     public override string ToString() => nameof(AgentOptions);
 }

@@ -26,6 +26,7 @@ public final class Agent implements AutoCloseable {
     private final Client client;
     private final String name;
     private final AgentMailbox mailbox;
+    private final Declarations declarations;
     private final MailboxSettings settings;
     private volatile String address; // with its owner token
     private final Map<String, Object> card;
@@ -44,6 +45,7 @@ public final class Agent implements AutoCloseable {
         String key = options.get("key", "");
         this.client = client;
         this.name = name;
+        this.declarations = new Declarations(options);
         this.settings = options.get("settings", new MailboxSettings());
         this.mailbox =
                 new AgentMailbox(
@@ -99,13 +101,15 @@ public final class Agent implements AutoCloseable {
         Map<String, Object> entry =
                 new LinkedHashMap<>(card); // reported fields would invalidate its signature
         entry.put("mailbox", address);
+        Map<String, String> declared = declarations.headers(client, mailbox);
         Fields reply;
         try {
-            reply = attach(headers -> client.register(entry, headers));
+            reply = attach(lease -> client.register(entry, joined(declared, lease)));
         } catch (Mq9Exception.UnavailableError | CancellationException failure) {
             client.heartbeats.replaceLease(); // the broker may have registered the agent
             throw failure;
         }
+        declarations.onRegistered(reply);
         isTracked = reply.has("instances");
         if (reply.map().get("other_programs") instanceof List<?> programs && !programs.isEmpty()) {
             warnOf(String.valueOf(programs.get(0)));
@@ -122,6 +126,12 @@ public final class Agent implements AutoCloseable {
                 sendWithHeaders.apply(closing.isSet() ? Map.of() : Map.of("mq9-lease", lease));
         leaseId = reply.flag("leased") ? lease : "";
         return reply;
+    }
+
+    private static Map<String, String> joined(Map<String, String> some, Map<String, String> more) {
+        Map<String, String> headers = new LinkedHashMap<>(some);
+        headers.putAll(more);
+        return headers;
     }
 
     /** Whether no other instance has registered. An older broker would unregister it too. */

@@ -109,7 +109,7 @@ final class AgentMailbox {
         return !chosen.isEmpty() || info.agent().isEmpty() || info.agent().equals(name);
     }
 
-    private String withToken(String address) {
+    String withToken(String address) {
         boolean isComplete = key.isEmpty() || address.contains("~");
         return isComplete ? address : address + "~" + AgentNames.ownerToken(key, address);
     }

@@ -9,6 +9,16 @@ public final class AgentOptions extends Options<AgentOptions> {
         return set("mailbox", address);
     }
 
+    /** The name of an earlier version, which is excluded with this agent as its successor. */
+    public AgentOptions replaces(String name) {
+        return set("replaces", name);
+    }
+
+    /** Routing forgets the agent as soon as it stops. For experiments and previews. */
+    public AgentOptions temporary(boolean isTemporary) {
+        return set("temporary", isTemporary);
+    }
+
     /** More fields for the registry, for example {@code tags}. */
     public AgentOptions card(Map<String, ?> fields) {
         return set("card", fields);

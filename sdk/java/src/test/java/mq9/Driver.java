@@ -247,6 +247,7 @@ final class Driver {
             case "agent":
                 Map<String, Object> limits = new LinkedHashMap<>(options);
                 limits.keySet().removeAll(List.of("mailbox", "card", "key", "timeout_s"));
+                limits.keySet().removeAll(List.of("replaces", "temporary"));
                 options.keySet().removeAll(limits.keySet());
                 options.put("settings", options(new MailboxSettings(), limits));
                 break;
