@@ -16,7 +16,7 @@ from broker_node.protocols.kafka.batches import NO_TRANSACTIONS
 from broker_node.protocols.kafka.brokers import NO_BROKER, Brokers
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.codec import Input, ProtocolError, decode
-from broker_node.protocols.kafka.groups import Group, Groups, MemberOwner, circle_in
+from broker_node.protocols.kafka.groups import Group, GroupName, Groups, MemberOwner, circle_in
 from broker_node.protocols.kafka.messages import (
     CommittedTopic,
     ErrorCode,
@@ -230,8 +230,7 @@ class GroupRequests:
         """Return a group that this broker coordinates, and its offsets. Raises an Mq9Error.
 
         Groups with the same name are separate: their members for each `KafkaClient.circle`, and
-        their offsets for each user. The id of a `member` names the circle for a connection that
-        has not joined, so the request must then fail unless the group has this member.
+        their offsets for each user.
         """
         if not 0 < len(name.encode()) <= GROUP_NAME_BYTES_MAX:
             raise error(
@@ -243,13 +242,23 @@ class GroupRequests:
         if partition is None or self._brokers.feature_level < KAFKA_OFFSETS:
             raise error("UNAVAILABLE", reason="another broker coordinates the group")
         offsets = StoredOffsets(partition, slot, name, client.user, client.port.account.name)
-        full_name = (client.circle(name) or circle_in(member), name)
-        group = self._groups.find(full_name, partition)
-        if not self._groups.has(full_name, group):
-            take_members(slot, full_name, group)
+        circle = client.circle(name)
+        if not circle and circle_in(member):
+            # A member that was handed over has not shown its owner tokens on this connection. Its
+            # id suffices only while the group has no assignment for it, which would reveal them.
+            group = self._load((circle_in(member), name), partition, slot)
+            if member in group.members and group.members[member].assignment is None:
+                return group, offsets
+        return self._load((circle, name), partition, slot), offsets
+
+    def _load(self, name: GroupName, partition: Partition, slot: int) -> Group:
+        """Return a group, with the members that an earlier coordinator has left for this one."""
+        group = self._groups.find(name, partition)
+        if not self._groups.has(name, group):
+            take_members(slot, name, group)
             if group.members:
-                self._groups.add(full_name, group)
-        return group, offsets
+                self._groups.add(name, group)
+        return group
 
 
 def _no_coordinator(code: ErrorCode, text: str | None) -> FindCoordinatorResponse:

@@ -222,7 +222,7 @@ def test_memory_stream_with_replicas_survives_its_leader(
         )
 
 
-def test_stream_in_memory_does_not_claim_replicas_after_an_update(cluster: Brokers) -> None:
+def test_update_adds_no_replicas_in_memory(cluster: Brokers) -> None:
     client, config = cluster.clients["b"], {"name": "S", "storage": "memory"}
     client.api("STREAM.CREATE.S", config)
     assert client.api("STREAM.UPDATE.S", config | {"num_replicas": 3})["error"]["err_code"] == 10052

@@ -7,6 +7,7 @@ from collections.abc import Coroutine, Iterator, Mapping
 from typing import Any, TypeVar, cast
 
 import pytest
+from anyio.lowlevel import checkpoint
 
 from broker_node.protocols.kafka.brokers import Brokers, ClusterNode
 from broker_node.protocols.kafka.client import KafkaClient
@@ -71,7 +72,7 @@ class KafkaCluster(InProcessCluster):
         task = asyncio.ensure_future(request)
         while not task.done():
             self.run()
-            await asyncio.sleep(0)
+            await checkpoint()
         return task.result()
 
     async def join(
@@ -82,7 +83,7 @@ class KafkaCluster(InProcessCluster):
             self.group, session_ms, session_ms, member, None, "consumer", protocols
         )
         joining = asyncio.create_task(self.groups[node].join(self.connect(node), request))
-        await asyncio.sleep(0)
+        await checkpoint()
         return joining
 
     async def first_member(self, topic: bytes = b"box") -> JoinGroupResponse:
@@ -184,7 +185,7 @@ async def test_list_waits_for_a_leader_or_fails(cluster: KafkaCluster) -> None:
     cluster.remove_leader(slot)
     cluster.announce(slot)
     early = asyncio.create_task(cluster.listed())
-    await asyncio.sleep(0)
+    await checkpoint()
     cluster.advance(6)
     late = asyncio.create_task(cluster.listed())
     with pytest.raises(ProtocolError, match="cannot list all topics"):
