@@ -51,11 +51,12 @@ class KafkaNode:
 
 
 class KafkaCluster(InProcessCluster):
-    """Two brokers. `a` coordinates the group at first. Each request has a new connection."""
+    """Two brokers. `a` coordinates the group at first. A hand-over ends all connections."""
 
     def __init__(self) -> None:
         super().__init__("ab")
         self.group = self.address_at("a")
+        self._connections: dict[str, KafkaClient] = {}
         self.groups: dict[str, GroupRequests] = {}
         self.topics: dict[str, TopicRequests] = {}
         for name, each in self.brokers.items():
@@ -64,9 +65,10 @@ class KafkaCluster(InProcessCluster):
             self.topics[name] = TopicRequests(each.broker, brokers, lambda: 0)
 
     def connect(self, node: str) -> KafkaClient:
-        client = KafkaClient(self[node].broker, 1000, "127.0.0.1")
-        client.begin(ANONYMOUS)
-        return client
+        if node not in self._connections:
+            client = self._connections[node] = KafkaClient(self[node].broker, 1000, "127.0.0.1")
+            client.begin(ANONYMOUS)
+        return self._connections[node]
 
     async def finish(self, request: Coroutine[Any, Any, T] | asyncio.Task[T]) -> T:
         task = asyncio.ensure_future(request)
@@ -111,6 +113,7 @@ class KafkaCluster(InProcessCluster):
         self.run()
         self.move(self.slot(self.group), new)
         self.groups[old].tick()
+        self._connections.clear()
 
     def rows(self) -> list[bytes]:
         return [row for _, row in self.store.scan(Table.KAFKA_OFFSET, b"", b"\xff", 10)]
