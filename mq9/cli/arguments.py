@@ -99,12 +99,19 @@ Type = Annotated[
 ]
 
 
+def parse_json(text: str | bytes) -> Any:
+    """Return the value of JSON that a person has written, with all digits of its numbers."""
+    from mq9 import exact_json  # noqa: PLC0415  # --help does not need it
+
+    return json.loads(text, parse_float=exact_json.parse_float)
+
+
 def typed(payload: bytes, kind: str | None) -> Any:
     """Return the value that the receiver gets for a payload. `kind` is the value of --type."""
     if kind is None:
         return payload
     try:
-        return json.loads(payload) if kind == "json" else payload.decode()
+        return parse_json(payload) if kind == "json" else payload.decode()
     except (ValueError, RecursionError) as failure:
         raise click.UsageError(f"the payload is not {kind}: {failure}") from None
 

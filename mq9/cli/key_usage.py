@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from mq9 import exact_json
 from mq9.client.client import Client
 from mq9.client.data.content import Content, Download
 from mq9.client.data.message import Message
@@ -113,7 +114,7 @@ class KeyScan:
                 return kind, keys
             keys |= self._keys_of([Envelope(label, message_payload(first_input))])
         async for value, is_object in self._values_of(task, details):
-            json = msgspec.json.encode(value)
+            json = exact_json.encode(value)
             keys |= self._keys_of(await self._stored_envelopes(json, is_object=is_object))
         return kind, keys
 

@@ -11,7 +11,6 @@ usually prints to a terminal. Only `--raw` prints payloads unchanged, and only t
 from __future__ import annotations
 
 import base64
-import json
 import os
 import sys
 from collections.abc import Iterable, Sequence
@@ -101,8 +100,10 @@ def clean_logs() -> None:
 
 def json_line(value: object) -> None:
     """Print one JSON object on one line. The flush shows it to the reader of a pipe at once."""
+    from mq9 import exact_json  # noqa: PLC0415  # --help does not need it
+
     is_unicode = (sys.stdout.encoding or "").lower().startswith("utf")
-    text = json.dumps(value, ensure_ascii=not is_unicode, default=str)
+    text = exact_json.dumps(value, ensure_ascii=not is_unicode)
     sys.stdout.write(text.translate(_ESCAPED) + "\n")
     sys.stdout.flush()
 

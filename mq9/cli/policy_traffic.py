@@ -9,8 +9,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator
 from typing import Any, Final, Literal
 
-import msgspec
-
+from mq9 import exact_json
 from mq9.bounds import internal_bound
 from mq9.cli import output
 from mq9.cli.policy_trial import Item
@@ -116,7 +115,7 @@ async def _task_items(client: Client, task: Task) -> AsyncIterator[Item]:
 
 
 def _value(name: str, value: object) -> Item:
-    return Item(name, "value", b"" if value is None else msgspec.json.encode(value))
+    return Item(name, "value", b"" if value is None else exact_json.encode(value))
 
 
 def _text(name: str, form: Literal["text", "reason"], text: str | None) -> Item:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
@@ -10,7 +9,7 @@ import click
 
 from mq9.cli import output
 from mq9.cli.command import Session, command
-from mq9.cli.task_values import TaskId, printable, task_of
+from mq9.cli.task_values import TaskId, as_text, printable, task_of
 from mq9.errors import NotFound
 
 if TYPE_CHECKING:
@@ -75,7 +74,7 @@ class _Printer:
             self._write(part.text)
         elif self._has_new_value(part):
             value = part.value
-            self._line(value if isinstance(value, str) else json.dumps(value, ensure_ascii=False))
+            self._line(as_text(value))
 
     def _has_new_value(self, part: Part) -> bool:
         """Return whether a part has a value to print. A result may only repeat the text."""

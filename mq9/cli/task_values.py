@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -10,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import click
 
 from mq9.cli import output
-from mq9.cli.arguments import typed
+from mq9.cli.arguments import parse_json, typed
 from mq9.cli.parameters import argument, option
 from mq9.protocol.consent import consent_in
 from mq9.protocol.task_names import quote_msg_id
@@ -38,17 +37,27 @@ def as_builtins(value: object) -> Any:
     """Convert a value for `json.dumps`. Bytes become base64, and a file becomes its description."""
     import msgspec  # noqa: PLC0415  # --help does not need it
 
-    return msgspec.to_builtins(value, enc_hook=lambda file: {"file": file.name, "size": file.size})
+    from mq9 import exact_json  # noqa: PLC0415  # --help does not need it
+
+    return msgspec.to_builtins(
+        value,
+        builtin_types=(exact_json.LongFloat,),
+        enc_hook=lambda file: {"file": file.name, "size": file.size},
+    )
 
 
 def as_text(value: object) -> str:
     """Format a value for people."""
+    from mq9 import exact_json  # noqa: PLC0415  # --help does not need it
+
     # A value stays sealed unless the user has given the id that `submit` has printed.
     if isinstance(value, dict) and value.keys() == {"$sealed"}:
         return "(sealed)"
     if isinstance(value, bytes):
         return f"({output.size_text(len(value))} of binary data)"
-    return value if isinstance(value, str) else json.dumps(as_builtins(value), ensure_ascii=False)
+    if isinstance(value, str):
+        return value
+    return exact_json.dumps(as_builtins(value), ensure_ascii=False)
 
 
 def one_line(value: object) -> str:
@@ -96,7 +105,7 @@ def answer_value(payload: bytes, kind: str | None, question: Question | None) ->
         return payload
     if has_form or text.startswith(("{", "[")):
         with suppress(ValueError, RecursionError):
-            return json.loads(text)
+            return parse_json(text)
     return text
 
 

@@ -15,6 +15,7 @@ from msgspec import UNSET, UnsetType
 
 from mq9 import limits
 from mq9.errors import error
+from mq9.exact_json import verbatim
 from mq9.json_depth import shallow
 from mq9.protocol.usage import StepUsage
 
@@ -354,7 +355,7 @@ ack_decoder: Final = msgspec.json.Decoder(AckRequest)
 single_ack_decoder: Final = msgspec.json.Decoder(SingleAckRequest)
 sends_decoder: Final = msgspec.json.Decoder(SendsRequest)
 task_get_decoder: Final = msgspec.json.Decoder(TaskGetRequest)
-task_update_decoder: Final = msgspec.json.Decoder(TaskUpdateRequest)
+task_update_decoder: Final = msgspec.json.Decoder(TaskUpdateRequest, float_hook=verbatim)
 task_cancel_decoder: Final = msgspec.json.Decoder(TaskCancelRequest)
 task_list_decoder: Final = msgspec.json.Decoder(TaskListRequest)
 query_decoder: Final = msgspec.json.Decoder(QueryRequest)

@@ -13,8 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-import msgspec
-
+from mq9 import exact_json
 from mq9.client.data.reference import FILES, OBJECT
 from mq9.client.data.values import decode_payload, encode_json
 from mq9.client.data.wire import encode_message
@@ -71,7 +70,7 @@ class StandIn:
     def _signal_later(self, name: str, signal: After) -> None:
         tasks, value = (
             self.tasks,
-            msgspec.json.decode(encode_json(signal.value, f"the signal {name}")),
+            exact_json.decode(encode_json(signal.value, f"the signal {name}")),
         )
         tasks.call_at(
             tasks.now_ms + signal.delay_ms,
@@ -99,7 +98,7 @@ class StandIn:
         if not is_object:
             return value
         parts = self._objects[value["$object"]["id"]]
-        return msgspec.json.decode(b"".join(parts[number] for number in sorted(parts)))
+        return exact_json.decode(b"".join(parts[number] for number in sorted(parts)))
 
     # --- Changes of a task ------------------------------------------------------------------------
 

@@ -10,8 +10,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
-import msgspec
-
+from mq9 import exact_json
 from mq9.client.agents.functions import Function
 from mq9.client.agents.workers import Workers
 from mq9.client.client import Client
@@ -60,19 +59,19 @@ class _StandInConnection(Connection):
                     ".".join(arguments), Letter(payload, headers or {})
                 )
             case "AGENT", "RESOLVE":
-                reply = self._stand_in.resolve(msgspec.json.decode(payload)["name"])
+                reply = self._stand_in.resolve(exact_json.decode(payload)["name"])
             case "OBJECT", "PUT":
                 reply = self._stand_in.put_part(payload, headers or {})
             case "OBJECT", "GET":
-                reply = self._stand_in.get_part(msgspec.json.decode(payload))
+                reply = self._stand_in.get_part(exact_json.decode(payload))
             case "TASK", _:
                 task = self._stand_in.tasks.by_name[arguments[-1]]
                 reply = await self._about_task(
-                    verb, task, msgspec.json.decode(payload), headers or {}
+                    verb, task, exact_json.decode(payload), headers or {}
                 )
             case _:
                 raise self._simulation.fail(_needs_broker(f"{area}.{verb}"))
-        return decode(msgspec.json.encode(reply))
+        return decode(exact_json.encode(reply))
 
     async def _about_task(
         self, verb: str, task: StoredTask, request: Fields, headers: dict[str, str]

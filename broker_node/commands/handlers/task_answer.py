@@ -23,6 +23,7 @@ from broker_node.mailbox.tasks.task_store import OWN_NODE, Task
 from broker_node.mailbox.tasks.tree import latest_node, node_name, open_questions, own_node
 from broker_node.mailbox.writing.admission import Offer, Origin, admit
 from mq9.errors import Mq9Error, error
+from mq9.exact_json import verbatim
 from mq9.features import SUBTASKS
 from mq9.protocol.address import new_secret
 from mq9.protocol.requests import decode
@@ -49,7 +50,7 @@ class TaskAnswerRequest(msgspec.Struct):
     id: str | None = None
 
 
-_decoder: Final = msgspec.json.Decoder(TaskAnswerRequest)
+_decoder: Final = msgspec.json.Decoder(TaskAnswerRequest, float_hook=verbatim)
 
 
 def handle(request: Request) -> None:

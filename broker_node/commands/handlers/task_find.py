@@ -20,6 +20,7 @@ from broker_node.commands.request import Request
 from broker_node.mailbox.reports.listing import MailboxFilter, Page
 from broker_node.mailbox.reports.task_search import check_warnings, parse_states
 from mq9.errors import Mq9Error, error
+from mq9.exact_json import verbatim
 from mq9.features import TASK_LABELS
 from mq9.limits import TASK_FIND_MAILBOXES
 from mq9.protocol.replies import success
@@ -43,6 +44,7 @@ class _Cursor(msgspec.Struct, array_like=True):
 
 _FINISHED: Final = ""
 _decoder: Final = msgspec.json.Decoder(FindRequest)
+_replies: Final = msgspec.json.Decoder(float_hook=verbatim)
 
 
 def handle(request: Request) -> None:
@@ -110,7 +112,7 @@ class _Finder:
         ).run()
 
     def _on_listed(self, mailbox: dict[str, Any], payload: bytes) -> None:
-        reply = msgspec.json.decode(payload)
+        reply = _replies.decode(payload)
         # A mailbox that the client may not read, or that is gone by now, counts as empty.
         if reply["error"] and reply["code"] not in ("FORBIDDEN", "MAILBOX_NOT_FOUND"):
             self._request.respond(payload)

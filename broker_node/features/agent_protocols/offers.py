@@ -15,6 +15,7 @@ from broker_node.core import Agent, Broker, Port
 from broker_node.features.agent_protocols.proxy import PROTOCOL, Json, Proxy, as_text, once
 from mq9.access.principal import Author, Principal
 from mq9.errors import Mq9Error, error
+from mq9.exact_json import verbatim
 from mq9.json_depth import shallow
 from mq9.limits import FOREIGN_RESULT_BYTES_MAX
 from mq9.protocol.consent import consent_in
@@ -139,8 +140,9 @@ class Caller(Proxy):
             if failure.code != "INVALID_REQUEST" or not isinstance(text, str):
                 raise
             consent = consent_in(text)
+            decoder = msgspec.json.Decoder(float_hook=verbatim)
             try:
-                value = msgspec.json.decode(shallow(text)) if consent is None else consent
+                value = decoder.decode(shallow(text)) if consent is None else consent
             except msgspec.DecodeError:
                 raise failure from None
             await self.call(command, {"id": question_id, "answer": value}, once(once_id))

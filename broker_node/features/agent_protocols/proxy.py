@@ -33,6 +33,7 @@ from broker_node.core import (
     wait,
 )
 from mq9.errors import Mq9Error, error
+from mq9.exact_json import LongFloat, as_raw, parse_float
 from mq9.limits import AGENT_PROTOCOL_BYTES_MAX, AGENT_PROTOCOL_PLACES_MAX
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import with_lines
@@ -210,7 +211,7 @@ class Proxy:
             )
             reply = await replies.get() or b""
             if (failure := failure_in(reply)) is None:
-                return msgspec.json.decode(reply, type=Json)
+                return _replies.decode(reply)
             if failure.code != "UNAVAILABLE" or next(tries) == _TRIES_MAX:
                 raise failure
             await self.sleep(1)  # for the election
@@ -298,6 +299,15 @@ def hand_to(broker: Broker, client: Client, message: Publish) -> bool:
     if sub is not None:
         client.receive(sub, message.subject, message.reply, message.header, message.payload)
     return sub is not None
+
+
+def _number(text: str) -> float | msgspec.Raw:
+    """Keep the digits of a long number in a result, in a form that every encoder accepts."""
+    number = parse_float(text)
+    return as_raw(number) if isinstance(number, LongFloat) else number
+
+
+_replies: Final = msgspec.json.Decoder(Json, float_hook=_number)
 
 
 def as_text(value: object) -> str:

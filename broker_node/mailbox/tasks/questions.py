@@ -8,6 +8,7 @@ import msgspec
 
 from mq9.clock import Clock, shown_ms
 from mq9.errors import error
+from mq9.exact_json import verbatim
 from mq9.json_depth import shallow
 from mq9.limits import (
     QUESTION_CHOICES_MAX,
@@ -25,11 +26,12 @@ _SEALED_BYTES_MAX: Final = TASK_EVENT_BYTES_MAX + 16
 _TYPES: Final[dict[str, tuple[type, ...]]] = {
     "boolean": (bool,),
     "integer": (int,),
-    "number": (int, float),
+    "number": (int, float, msgspec.Raw),  # `verbatim` makes a Raw of each fraction.
     "string": (str,),
     "object": (dict,),
     "array": (list,),
 }
+_verbatim_values: Final = msgspec.json.Decoder(float_hook=verbatim)
 # JSON has one type of numbers, so 2.0 is the choice 2.
 _values: Final = msgspec.json.Decoder(
     float_hook=lambda text: int(number) if (number := float(text)).is_integer() else number
@@ -139,7 +141,7 @@ def as_json(kind: str, payload: bytes) -> bytes:
     """
     if kind == "json" or (kind != "text" and payload[:1] in (b"{", b"[")):
         try:
-            return msgspec.json.encode(msgspec.json.decode(shallow(payload)))
+            return msgspec.json.encode(_verbatim_values.decode(shallow(payload)))
         except (msgspec.MsgspecError, UnicodeDecodeError):
             pass  # The payload is a text.
     try:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeVar
 
 import msgspec
 
+from mq9 import exact_json
 from mq9.client.data.content import Content, Download, ObjectSource, may_block
 from mq9.client.data.files import File, stored_file, with_files
 from mq9.client.data.older_forms import RenamedAttribute
@@ -161,7 +162,7 @@ class Message:
 
     def json(self) -> Any:
         """Return the payload decoded as JSON. Raises ValueError if it is not JSON."""
-        return json.loads(self._content())
+        return json.loads(self._content(), parse_float=exact_json.parse_float)
 
     def _content(self) -> bytes:
         if self.seal_error:

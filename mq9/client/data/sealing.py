@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
+from mq9 import exact_json
 from mq9.client.data.message import Capability, Message
 from mq9.client.data.missing_keys import NO_KEYS
 from mq9.client.data.plain_sends import PlainSends
@@ -334,7 +335,7 @@ class Sealer:
         label, _, text = value[VALUE].rpartition(" ")
         try:
             opened = self.open(label, base64.b64decode(text, validate=True))
-            return msgspec.json.decode(opened.body), opened
+            return exact_json.decode(opened.body), opened
         except (ValueError, RecursionError):
             raise error("NOT_SEALED", reason=f"the {kind} is altered") from None
 

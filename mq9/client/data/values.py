@@ -32,6 +32,7 @@ from uuid import UUID
 
 import msgspec
 
+from mq9 import exact_json
 from mq9.client.data.files import File
 from mq9.client.data.hidden_fields import warn_of_hidden_fields
 from mq9.client.data.older_forms import warn_program
@@ -42,7 +43,7 @@ JSON: Final = "json"
 TEXT: Final = "text"
 
 # msgspec encodes them exactly; a float may be NaN
-_SCALARS: Final = frozenset({str, int, bool, type(None)})
+_SCALARS: Final = frozenset({str, int, bool, type(None), exact_json.LongFloat})
 _COMMON: Final = _SCALARS | {bytes, dict, list}
 _KEYS: Final = frozenset({str})
 _BYTES: Final = (bytes, bytearray, memoryview)
@@ -50,7 +51,7 @@ _BYTES: Final = (bytes, bytearray, memoryview)
 _NAMED: Final = (date, time, timedelta, UUID, Decimal)
 _CLASSES_MAX: Final = 1024  # in the cache; a function can define a new class in each run
 _SPACE: Final = " \t\r\n"
-_encode: Final = msgspec.json.Encoder().encode
+_encode: Final = exact_json.encode
 # not a parameter, because pydantic calls `file_mark` too
 _files: ContextVar[dict[str, Any]] = ContextVar("files")
 
@@ -93,7 +94,7 @@ def decode_payload(payload: bytes, headers: Mapping[str, str]) -> Any:
     kind = _type_in(headers) if headers else ""
     if kind == JSON or (kind != TEXT and payload[:1] in (b"{", b"[")):
         try:
-            return msgspec.json.decode(payload)
+            return exact_json.decode(payload)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             pass
     try:
@@ -242,7 +243,7 @@ def _converted(value: Any, path: str) -> Any:
     if isinstance(value, _NAMED):
         return msgspec.to_builtins(value)
     if isinstance(value, msgspec.Raw):
-        return msgspec.json.decode(value)
+        return exact_json.decode(value)
     if isinstance(value, type):
         raise _invalid(f"JSON cannot represent the class {value.__name__} ({path})")
     if hasattr(value, "model_dump"):  # pydantic
@@ -287,7 +288,12 @@ def _plain_record(value: Any, path: str) -> Any:
     """
     try:
         return _as_plain(
-            msgspec.to_builtins(value, str_keys=True, enc_hook=lambda item: _converted(item, path)),
+            msgspec.to_builtins(
+                value,
+                str_keys=True,
+                builtin_types=(exact_json.LongFloat,),
+                enc_hook=lambda item: _converted(item, path),
+            ),
             path,
         )
     except TypeError as failure:

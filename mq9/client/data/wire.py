@@ -30,6 +30,7 @@ from typing import Any, Final, TypedDict
 
 import msgspec
 
+from mq9 import exact_json
 from mq9.client.data.capabilities import capability_headers, with_candidates
 from mq9.client.data.message import (
     Capability,
@@ -328,6 +329,8 @@ def json_body(fields: Mapping[str, object]) -> bytes:
 
 def _builtin(value: object) -> object:
     """Convert what msgspec cannot encode: a subclass such as `Mailbox`, or another mapping."""
+    if isinstance(value, exact_json.LongFloat):
+        return exact_json.as_raw(value)
     for kind in (str, int, float):
         if isinstance(value, kind):
             return kind(value)
@@ -555,7 +558,7 @@ class Reply(dict[str, Any]):
 def reply_fields(data: bytes) -> Reply:
     """Return the fields of a JSON reply. Raises the error that an error reply contains."""
     try:
-        fields = msgspec.json.decode(data)
+        fields = exact_json.decode(data)
     except msgspec.DecodeError:
         raise error(
             "INVALID_REQUEST", reason="the reply is not JSON; is this an mq9 broker?"

@@ -13,9 +13,7 @@ import secrets
 from copy import deepcopy
 from typing import Any, Final
 
-import msgspec
-
-from mq9 import editions
+from mq9 import editions, exact_json
 from mq9.client.data.sealing import new_id
 from mq9.client.data.values import encode_json
 from mq9.client.durable.questions import AnswerRules, AskOptions
@@ -67,7 +65,7 @@ async def ask(
             f"nobody can answer {question!r}, because the message was not sent with `submit`"
         )
     # Use the question in the form in which the next run finds it.
-    question = msgspec.json.decode(encode_json(question, "question"))
+    question = exact_json.decode(encode_json(question, "question"))
     rules = AnswerRules(options, is_sealed=run.link.is_sealed)
     run.begin_wait("ask")
     if name is not None:

@@ -36,6 +36,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
+from mq9 import exact_json
 from mq9.client.data.hidden_fields import is_excluded, is_secret
 from mq9.client.data.values import encode_json, is_plain
 from mq9.client.durable.exact_copies import is_exact_copy
@@ -56,7 +57,7 @@ Description = dict[str, Any]
 
 _ABSENT: Final = object()  # there is no JSON, no copy, or no such attribute
 _SCALARS: Final = (str, int, float)
-_PLAIN: Final = (*_SCALARS, bool, type(None))
+_PLAIN: Final = (*_SCALARS, exact_json.LongFloat, bool, type(None))
 # The factories of a defaultdict that a row can name. A journal must not select other code.
 _FACTORIES: Final = {
     each.__name__: each for each in (*_SCALARS, bool, bytes, dict, Counter, *declared.SEQUENCES)
@@ -106,7 +107,7 @@ def _json_of(value: Any) -> Any:
     if isinstance(value, bytes | bytearray):
         return msgspec.to_builtins(value)
     try:
-        return msgspec.json.decode(encode_json(value, "result"))
+        return exact_json.decode(encode_json(value, "result"))
     except Exception:  # noqa: BLE001  # the serializers of a program can raise anything
         return _ABSENT
 
@@ -117,7 +118,7 @@ def _json_by_serializer(value: Any, member: Any) -> Any:
     if has_parts or not is_pydantic(member):
         return _ABSENT
     with suppress(Exception):  # the serializers of a program can raise anything
-        return msgspec.json.decode(_cached_serializer(member)(value))
+        return exact_json.decode(_cached_serializer(member)(value))
     return _ABSENT
 
 
@@ -126,7 +127,7 @@ def _converted(json: Any, kind: Any) -> Any:
     if json is None and type(None) in declared.members_of(kind):
         return None
     try:
-        return _cached_converter(kind)(msgspec.json.encode(json))
+        return _cached_converter(kind)(exact_json.encode(json))
     except Exception as problem:  # the validators of a program can raise anything
         raise ValueError(str(problem)) from problem
 
@@ -465,7 +466,7 @@ def restored(description: Description, kind: Any, lost: dict[str, Any]) -> Any:
     if "refusal" in description:
         return false_if_refusal(description["refusal"])
     if "plain" in description:
-        return msgspec.json.decode(msgspec.json.encode(description["plain"]))
+        return exact_json.decode(exact_json.encode(description["plain"]))
     if "float" in description:
         return float(description["float"])
     if "convert" in description:

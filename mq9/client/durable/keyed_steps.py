@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
+from mq9 import exact_json
 from mq9.client.data.sealing import stored_name
 from mq9.client.durable.asking import notify_of_refusal
 from mq9.client.durable.running_task import RunningTask
@@ -145,7 +146,7 @@ class KeyedSteps:
         ]
         for row in sorted(rows, key=lambda row: row.number):
             for part in (await self._run.value(row)).get("parts", ()):
-                self._task._live_output().add(msgspec.json.encode(part))
+                self._task._live_output().add(exact_json.encode(part))
 
     def make_final(self, failure: Exception) -> None:
         """If the function ends with this exception, its task gets no further attempt."""

@@ -14,11 +14,12 @@ from typing import Any, Final, Literal, TypedDict, get_args, get_origin, is_type
 
 import msgspec
 
+from mq9 import exact_json
 from mq9.client.data.times import Duration, seconds
 from mq9.client.data.values import encode_json
 from mq9.client.data.wire import check_options
-from mq9.client.durable.step_types import received_converter
 from mq9.client.inspection.answer_use import AnswerUse, required_consent
+from mq9.client.tasks.inputs import received_converter
 from mq9.errors import error
 from mq9.protocol.duration import milliseconds
 
@@ -146,7 +147,7 @@ def _choices_of(choices: Iterable[Any] | None, kind: Any) -> list[tuple[Any, Any
         choices = get_args(kind)
     if choices is None:
         return []
-    pairs = [(each, msgspec.json.decode(encode_json(each, "choices"))) for each in choices or ()]
+    pairs = [(each, exact_json.decode(encode_json(each, "choices"))) for each in choices or ()]
     if isinstance(choices, str) or not pairs:
         raise error("INVALID_REQUEST", reason="`choices` must be a list with at least one answer")
     return pairs

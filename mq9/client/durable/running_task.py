@@ -31,7 +31,15 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import datetime
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, Unpack, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Final,
+    ParamSpec,
+    TypeVar,
+    Unpack,
+    overload,
+)
 from uuid import UUID
 
 import msgspec
@@ -79,6 +87,7 @@ from mq9.client.runs.waits import SETTLE_S, Wait, Waits, wait_fields
 from mq9.client.runs.waits import Suspended as Suspended  # noqa: PLC0414  # A public re-export.
 from mq9.client.runtime import green
 from mq9.client.runtime.threads import FunctionThreads
+from mq9.client.tasks.inputs import result_converter
 from mq9.client.tasks.refusals import is_refusal
 from mq9.client.tasks.relay import Relay
 from mq9.client.tasks.task import GENERATION_MAX, WAIT_S, RetryLater, Task, TaskFailed
@@ -522,21 +531,44 @@ class RunningTask:
             return await self._subtasks.submit(mail_address, payload, name, options)
 
     @awaited
+    @overload
     async def call(
         self,
         mail_address: str,
         payload: Payload,
         *,
         name: str | None = None,
+        type: type[Result],
+        **options: Unpack[SendOptions],
+    ) -> Result: ...
+    @overload
+    async def call(
+        self,
+        mail_address: str,
+        payload: Payload,
+        *,
+        name: str | None = None,
+        type: Any = None,
+        **options: Unpack[SendOptions],
+    ) -> Any: ...
+    async def call(
+        self,
+        mail_address: str,
+        payload: Payload,
+        *,
+        name: str | None = None,
+        type: Any = None,  # noqa: A002
         **options: Unpack[SendOptions],
     ) -> Any:
         """Open a subtask as `submit` does, and return its result. Raises TaskFailed if it has none.
 
-        With a `name`, or after a step, the task waits without a worker.
+        With a `name`, or after a step, the task waits without a worker. `type` converts the result
+        as in `Task.result`; one that does not fit fails this task at once.
         """
+        result_converter(type)  # An unusable type must fail before the child starts.
         child = await self.submit(mail_address, payload, name=name, **options)
         try:
-            return await child.result()
+            return await child.result(type=type)
         except TaskFailed as failure:
             raise _failure_of_child(mail_address, failure) from None
 

@@ -16,7 +16,6 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import suppress
-from functools import partial
 from pathlib import PurePath
 from types import CodeType, FunctionType
 from typing import Any, Final, NamedTuple, get_args, get_origin
@@ -25,6 +24,7 @@ from weakref import WeakKeyDictionary
 import msgspec
 import msgspec.inspect
 
+from mq9 import exact_json
 from mq9.client.data.hidden_fields import has_own_serializer, is_hidden, is_secret
 from mq9.client.data.values import is_plain
 from mq9.client.durable.descriptions import Describer, Description, restored, shown
@@ -37,12 +37,10 @@ from mq9.client.tasks.inputs import (
     is_pydantic,
     is_unknown_to_pydantic,
     json_converter,
-    record_converters,
-    value_converter,
 )
 from mq9.client.tasks.task_records import result_in
 from mq9.client.tasks.type_hints import IMPORT_ADVICE, MISSING_NAME, annotations_of, resolve
-from mq9.client.tasks.unions import AMBIGUOUS, Records, name_of, only_closest
+from mq9.client.tasks.unions import AMBIGUOUS, name_of
 from mq9.errors import Mq9Error, error
 
 _JSON_CLASSES: Final = (dict, list, str, int, float)
@@ -115,7 +113,7 @@ class ResultType:
         try:
             description = describer.describe(result, self._kind, _PLACE)
             set_fields = [] if self._is_undeclared else set_fields_in(result)
-            msgspec.json.encode([description, set_fields])
+            exact_json.encode([description, set_fields])
         except Exception:  # noqa: BLE001  # the classes of a program can raise anything
             describer, set_fields = Describer(), []
             description = describer.lose(result, _PLACE)
@@ -266,23 +264,6 @@ def _is_opaque(member: Any) -> bool:
     is_of_pydantic = is_pydantic(kind) or hasattr(kind, "model_validate")
     is_base_of_records = any(map(declared.has_fields, subclasses_of(kind)))
     return is_unknown and not (is_of_pydantic or is_base_of_records)
-
-
-# --- Signals and answers --------------------------------------------------------------------------
-
-
-def received_converter(kind: Any) -> Callable[[Any], Any]:
-    """Return the converter for a signal or an answer, whose sender names no class.
-
-    The converter raises ValueError for a value that does not fit.
-    """
-    records = record_converters(kind)
-    return partial(_received, records, json_converter(kind)) if records else value_converter(kind)
-
-
-def _received(records: Records, convert: Callable[[bytes], Any], value: Any) -> Any:
-    record = only_closest(records, value, lambda reason: error("INVALID_REQUEST", reason=reason))
-    return convert(msgspec.json.encode(value)) if record is None else record
 
 
 _cached_type: Final = declared.cached(ResultType)

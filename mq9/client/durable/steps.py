@@ -31,6 +31,7 @@ from typing import Any, Final
 
 import msgspec
 
+from mq9 import exact_json
 from mq9.client.data.spans import trace_step
 from mq9.client.data.times import Duration, seconds, seconds_list
 from mq9.client.durable.call_checks import checked
@@ -328,7 +329,7 @@ class Step:
             result = await self._replayed(opened, value)
         if self._plan.repeats_output and not self._run.is_collecting:
             for part in value.get("parts", ()):
-                self._output().add(msgspec.json.encode(part))
+                self._output().add(exact_json.encode(part))
         return result
 
     async def _replayed(self, opened: OpenCall, value: dict[str, Any]) -> Any:

@@ -21,12 +21,14 @@ import hashlib
 import re
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager, suppress
+from enum import Enum
 from functools import partial
 from itertools import count
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from mq9 import exact_json
 from mq9.backoff import next_pause
 from mq9.client.data.capabilities import (
     NO_AGENT,
@@ -57,7 +59,7 @@ from mq9.client.runs.sends import address_of
 from mq9.client.runs.waits import Wait
 from mq9.client.tasks.task import ENDED, Task, TaskFailed, TaskReader, TaskStatus, submitted_task
 from mq9.client.tasks.task_records import Part, check_name
-from mq9.errors import Mq9Error, NotFound, RequestTimeout, error, from_reply
+from mq9.errors import Mq9Error, NotFound, RequestError, RequestTimeout, error, from_reply
 from mq9.limits import KEY_BYTES_MAX
 from mq9.protocol.address import public_address
 from mq9.protocol.reason import short_reason
@@ -448,7 +450,7 @@ class _SubtaskReader(TaskReader):
 
     async def _result_in(self, outcome: dict[str, Any], timeout_s: float | None) -> Any:
         if "result" in outcome:  # Return a copy, because the row may not have left yet.
-            return msgspec.json.decode(msgspec.json.encode(outcome["result"]))
+            return exact_json.decode(exact_json.encode(outcome["result"]))
         return await self.result_of(*await super().completed(timeout_s))
 
     async def _outcome_of(self, opened: OpenCall, timeout_s: float | None) -> dict[str, Any]:
@@ -519,8 +521,15 @@ class Subtask(Task):
         self._passed_on = Source()
 
     @awaited
-    async def result(self, *, timeout_s: float | None = None) -> Any:
-        return await self.reader.result(timeout_s)
+    async def _result(self, timeout_s: float | None, convert: Callable[[Any], Any]) -> Any:
+        result = await self.reader.result(timeout_s)
+        try:
+            return convert(result)
+        except RequestError as misfit:
+            # Another attempt would get the same result. TaskFailed would select a fallback,
+            # although the child has done its work.
+            self._run.link.final_errors += (misfit,)
+            raise
 
     async def stream(
         self, *, after: str | None = None, questions: bool = False, typed: bool = False
@@ -584,6 +593,8 @@ def _check(run: Run, mail_address: str, name: str | None, options: SendOptions) 
 
 def _digest(payload: Payload, *, has_files: bool) -> str:
     raw, kind = encode_payload(payload)
+    if not isinstance(payload, str | bytes | bytearray | memoryview | Enum):
+        raw = exact_json.rounded(raw)
     return _digest_of_bytes(_OBJECT_ID.sub(b"", raw) if has_files else raw, kind)
 
 

@@ -26,7 +26,16 @@ from contextlib import (
 )
 from datetime import datetime
 from random import Random
-from typing import Any, Generic, NamedTuple, ParamSpec, TypeVar, Unpack, cast, overload
+from typing import (
+    Any,
+    Generic,
+    NamedTuple,
+    ParamSpec,
+    TypeVar,
+    Unpack,
+    cast,
+    overload,
+)
 from uuid import UUID
 
 from mq9.client.data.times import Duration, Moment
@@ -492,16 +501,37 @@ class SyncRunningTask:
         return _SyncSubtask(self._wait, child) if isinstance(child, Subtask) else child
 
     @checked
+    @overload
     def call(
         self,
         mail_address: str,
         payload: Payload,
         *,
         name: str | None = None,
+        type: type[Result],
+        **options: Unpack[SendOptions],
+    ) -> Result: ...
+    @overload
+    def call(
+        self,
+        mail_address: str,
+        payload: Payload,
+        *,
+        name: str | None = None,
+        type: Any = None,
+        **options: Unpack[SendOptions],
+    ) -> Any: ...
+    def call(
+        self,
+        mail_address: str,
+        payload: Payload,
+        *,
+        name: str | None = None,
+        type: Any = None,  # noqa: A002
         **options: Unpack[SendOptions],
     ) -> Any:
         """Open a subtask, and return its result; see `RunningTask.call`."""
-        return self._wait(self._task.call(mail_address, payload, name=name, **options))
+        return self._wait(self._task.call(mail_address, payload, name=name, type=type, **options))
 
     @checked
     def relay(self, child: SyncTask, *, source: str = "", idle_s: float | None = None) -> Any:

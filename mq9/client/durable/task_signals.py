@@ -16,11 +16,11 @@ from typing import Any, Final
 from mq9.client.data.missing_keys import is_missing_key
 from mq9.client.data.sealing import TaskSeal
 from mq9.client.data.times import Duration, seconds
-from mq9.client.durable.step_types import received_converter
 from mq9.client.replay.journal import SIGNAL, WAIT
 from mq9.client.replay.matching import Call
 from mq9.client.runs.run import OpenCall, Run
 from mq9.client.runs.waits import Wait
+from mq9.client.tasks.inputs import received_converter
 from mq9.client.tasks.task import WAIT_S
 from mq9.client.tasks.task_records import check_name
 from mq9.errors import Mq9Error

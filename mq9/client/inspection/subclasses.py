@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from mq9 import exact_json
 from mq9.client.replay.classes import subclasses_of
 from mq9.client.tasks.inputs import json_converter
 
@@ -52,7 +53,7 @@ def _as_subclass(base: type, name: str, value: Any) -> Any:
     kinds = [each for each in (*subclasses_of(base), base) if each.__qualname__ == name]
     if not kinds:
         raise ValueError(f"it has a {name}, and {base.__name__} has no such subclass")
-    return json_converter(kinds[0])(msgspec.json.encode(value))
+    return json_converter(kinds[0])(exact_json.encode(value))
 
 
 def _items_of(value: Any) -> dict[Any, Any]:

@@ -25,6 +25,7 @@ from uuid import UUID
 
 import msgspec
 
+from mq9 import exact_json
 from mq9.client.replay.classes import (
     UnknownClass,
     class_name,
@@ -75,7 +76,7 @@ class StoredObject(SimpleNamespace):
     _omitted: Iterable[str] = ()  # The other attributes of the original.
 
     def json(self) -> Any:
-        return msgspec.json.decode(self.text)
+        return exact_json.decode(self.text)
 
     @property
     def content(self) -> bytes:
@@ -241,7 +242,7 @@ class _Encoder:
             json = (
                 value.model_dump_json()
                 if hasattr(value, "model_dump_json")
-                else msgspec.json.encode(value).decode()
+                else exact_json.encode(value).decode()
             )
             return {"class": _name_of(kind), "json": json}
         if isinstance(value, str):

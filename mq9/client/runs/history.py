@@ -23,11 +23,12 @@ from mq9.client.inspection.subclasses import fields_of
 from mq9.client.replay.journal import ANSWER, Row
 from mq9.client.runs.input_digests import DIGITS, InputDigests
 from mq9.client.tasks.task_records import check_name  # noqa: F401  # earlier releases had it here
+from mq9.exact_json import LongFloat
 from mq9.limits import CALL_ARGUMENTS_MAX
 
 QUESTION: Final = "question"  # The stored name of a question that the program has not named.
 _PLAIN: Final = (str, int, float, list, dict)
-_SCALARS: Final = frozenset((str, int, float, bool, bytes, type(None)))
+_SCALARS: Final = frozenset((str, int, float, LongFloat, bool, bytes, type(None)))
 _ARGUMENT_DIGITS: Final = 12  # A collision among the calls of one task is unlikely.
 _DEPTH_MAX: Final = 4
 _value_of: Final = attrgetter("value")
@@ -135,6 +136,8 @@ def _outline(value: Any) -> Any:
     """
     if hasattr(value, "model_dump") and not isinstance(value, type):  # pydantic
         return value.model_dump()
+    if isinstance(value, LongFloat):
+        return float(value)
     if isinstance(value, File):
         return [value.name, getattr(value.source, "sha256", "")]
     if isinstance(value, os.PathLike):

@@ -19,6 +19,7 @@ from typing import Any, Final
 
 import msgspec
 
+from mq9 import exact_json
 from mq9.bounds import internal_bound
 from mq9.client.replay.journal import CALLS, FORMAT, WARNING, Ended, Event, Row, Wrote
 from mq9.client.replay.unordered_journal import take_marker_rows
@@ -195,7 +196,7 @@ class RowWriter:
         size_bytes = 0
         for write in islice(self.queue, ROWS_MAX):
             item = self._item(write)
-            size_bytes += len(msgspec.json.encode(item))
+            size_bytes += len(exact_json.encode(item))
             needs_own_request = write.is_alone or write.sends or self._store.is_unordered
             if needs_own_request or size_bytes > self._inline_bytes_max:
                 return items or [item]

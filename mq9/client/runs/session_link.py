@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from mq9 import exact_json
 from mq9.bounds import internal_bound
 from mq9.client.data.reference import OBJECT
 from mq9.client.data.sealing import Head, TaskSeal, new_head, new_id
@@ -151,11 +152,11 @@ class SessionLink:
 
     def _sealed(self, content: dict[str, Any], head: Head) -> dict[str, Any]:
         sealer = self._link.client.sealer
-        return sealer.seal_value(sealer.own_name, head, msgspec.json.encode(content))
+        return sealer.seal_value(sealer.own_name, head, exact_json.encode(content))
 
     async def _store(self, entry: dict[str, Any], fields: dict[str, Any]) -> None:
         link, headers = self._link, {"mq9-msg-id": self._link.client.next_id()}
-        json = msgspec.json.encode(entry)
+        json = exact_json.encode(entry)
         if len(json) > min(INLINE_BYTES_MAX, link.client.objects.payload_max // 2):
             reference = await link.upload_json(json)
             json, headers[OBJECT] = reference.encoded(), reference.header

@@ -23,6 +23,7 @@ from typing import Any, Final, TypeGuard
 
 import msgspec
 
+from mq9 import exact_json
 from mq9.client.data.message import Message
 from mq9.client.data.sealing import Head, TaskSeal, header, is_sealed_value
 from mq9.client.data.wire import message_from, message_item, take_context
@@ -231,7 +232,7 @@ async def snapshot_in(link: TaskLink, reply: dict[str, Any], *, is_continued: bo
     record = stored[RECORD] if _is_record(stored) else {"snapshot": stored, "questions": []}
     snapshot = Snapshot(
         value=record["snapshot"],
-        json=msgspec.Raw(msgspec.json.encode(record["snapshot"])),
+        json=msgspec.Raw(exact_json.encode(record["snapshot"])),
         floor=record.get("steps") or 0,
         answered=_questions_in(record, first_id),
         is_record=_is_record(stored),

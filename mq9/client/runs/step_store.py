@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
+from mq9 import exact_json
 from mq9.client.data.sealing import TaskSeal, new_head, new_id
 from mq9.client.data.values import encode_json
 from mq9.client.replay.journal import FORMAT, Event, Row
@@ -132,7 +133,7 @@ class StepStore:
         head, first, value = self._link.head, self._link.first, row.value
         if head is not None:
             sealer = self._link.client.sealer
-            content = msgspec.json.encode(
+            content = exact_json.encode(
                 {**(value or {}), "row": _signed_fields(row), "order": row.order}
             )
             value = sealer.seal_value(
@@ -141,7 +142,7 @@ class StepStore:
                 content,
             )
         if value is not None:
-            item["value"] = msgspec.Raw(msgspec.json.encode(value))
+            item["value"] = msgspec.Raw(exact_json.encode(value))
         return item
 
 
@@ -173,4 +174,4 @@ def result_value(result: Any, name: str) -> dict[str, Any]:
     """
     if isinstance(result, BYTES_TYPES):
         return {"result": base64.b64encode(result).decode(), "bytes": True}
-    return {"result": msgspec.json.decode(encode_json(result, name))}
+    return {"result": exact_json.decode(encode_json(result, name))}

@@ -20,6 +20,7 @@ from typing import Any, Final, TypeGuard, TypeVar
 
 import msgspec
 
+from mq9 import exact_json
 from mq9.client.consumers.leases import Lease
 from mq9.client.data.content import Content, Download
 from mq9.client.data.message import Message
@@ -180,7 +181,7 @@ class TaskLink:
         except RequestError as failure:
             if failure.code != "PAYLOAD_TOO_LARGE":
                 raise
-            snapshot = msgspec.json.encode(fields.get("snapshot"))
+            snapshot = exact_json.encode(fields.get("snapshot"))
             if len(snapshot) <= REFERENCE_BYTES:
                 raise
             reference = await self.upload_json(snapshot)
@@ -211,7 +212,7 @@ class TaskLink:
             log.warning("only the parent can answer a subtask: the list of agents lacks %r", caller)
             return {}
         head = new_head("question", delivered.to, update_id, root_id)
-        copy = self.client.sealer.seal_value(caller, head, msgspec.json.encode(fields.get("event")))
+        copy = self.client.sealer.seal_value(caller, head, exact_json.encode(fields.get("event")))
         return {"ask": {**(fields.get("ask") or {}), "sealed": copy}}
 
     def _sealed_values(
@@ -246,7 +247,7 @@ class TaskLink:
                 files=has_files,
                 root=delivered.root if name == "snapshot" else "",
             )
-            sealed[name] = sealer.seal_value(recipient, head, msgspec.json.encode(fields[name]))
+            sealed[name] = sealer.seal_value(recipient, head, exact_json.encode(fields[name]))
         return sealed
 
     # --- Objects ----------------------------------------------------------------------------------
@@ -268,7 +269,7 @@ class TaskLink:
         content = await self.repeat(
             lambda _: Content(Download(self.client.objects, parsed)).load("save less")
         )
-        return msgspec.json.decode(content)
+        return exact_json.decode(content)
 
     def put_part(self, part: bytes, headers: dict[str, str]) -> Coroutine[Any, Any, None]:
         return self.repeat(

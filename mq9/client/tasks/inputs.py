@@ -20,15 +20,17 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import cached_property, partial
 from types import UnionType
 from typing import Annotated, Any, Final, TypeVar, Union, get_args, get_origin
 
 import msgspec
 
+from mq9 import exact_json
 from mq9.client.data.files import File
 from mq9.client.data.message import Message
-from mq9.client.tasks.task import TaskFailed
+from mq9.client.tasks.received_values import ReceivedType, may_have_long_number
+from mq9.client.tasks.status import TaskFailed
 from mq9.client.tasks.type_hints import IMPORT_ADVICE
 from mq9.client.tasks.unions import Records, competing_records, name_of, only_closest
 from mq9.errors import error
@@ -85,6 +87,42 @@ def as_file(message: Message) -> File:
 def value_converter(kind: Any) -> Callable[[Any], Any]:
     """Return a function that converts a decoded JSON value to `kind`, or raises ValueError."""
     return _TypedConverter(kind, []).from_value
+
+
+def received_converter(kind: Any) -> Callable[[Any], Any]:
+    """Return the converter for a signal, an answer or a result, whose sender names no class.
+
+    The converter raises ValueError for a value that does not fit.
+    """
+    if records := record_converters(kind):
+        return partial(_received_record, records, json_converter(kind))
+    return partial(ReceivedType(kind).convert, convert=value_converter(kind))
+
+
+def _received_record(records: Records, convert: Callable[[bytes], Any], value: Any) -> Any:
+    record = only_closest(records, value, lambda reason: error("INVALID_REQUEST", reason=reason))
+    return convert(exact_json.encode(value)) if record is None else record
+
+
+def result_converter(kind: Any, *, is_sealed: bool = False) -> Callable[[Any], Any]:
+    """Return the converter for the result of a task. Both raise INVALID_REQUEST."""
+    if kind is None:
+        return lambda result: result
+    try:
+        convert = received_converter(kind)
+    except TypeError as failure:
+        reason = f"no result can become a {kind}: {failure}"
+        raise error("INVALID_REQUEST", reason=reason) from None
+
+    def converted(result: Any) -> Any:
+        try:
+            return convert(result)
+        except ValueError as failure:
+            detail = "" if is_sealed else f": {failure}"  # It can quote the value.
+            reason = f"the result does not fit the type {name_of(kind)}{detail}"
+            raise error("INVALID_REQUEST", reason=reason) from None
+
+    return converted
 
 
 def json_converter(kind: Any) -> Callable[[bytes], Any]:
@@ -196,6 +234,7 @@ class _TypedConverter:
     """
 
     def __init__(self, kind: Any, members: list[Any]) -> None:
+        self._kind = kind
         self._accepts_bytes = bytes in members
         self._accepts_text = str in members
         self._is_number = kind is int or kind is float
@@ -209,10 +248,27 @@ class _TypedConverter:
             self.from_json, self.from_value = adapter.validate_json, adapter.validate_python
             return
         with _evaluating(kind):
-            self.from_json = msgspec.json.Decoder(kind, dec_hook=_validate).decode
+            self.from_json = msgspec.json.Decoder(
+                kind, dec_hook=_validate, float_hook=exact_json.parse_float
+            ).decode
         self.from_value = lambda value: msgspec.convert(
             value, kind, str_keys=True, dec_hook=_validate
         )
+
+    @cached_property
+    def _received(self) -> ReceivedType:
+        return ReceivedType(self._kind)
+
+    def _from_payload(self, payload: bytes, value: Any) -> Any:
+        """Convert JSON whose value is known. Only the payload has the zero of 19.90."""
+
+        def convert(prepared: Any) -> Any:
+            return self.from_json(payload if prepared is value else exact_json.encode(prepared))
+
+        return self._received.convert(value, convert, checks_numbers=may_have_long_number(payload))
+
+    def _from_unmarked(self, payload: bytes) -> Any:
+        return self._from_payload(payload, exact_json.decode(payload))
 
     def __call__(self, message: Message) -> Any:
         value = message.value
@@ -226,21 +282,23 @@ class _TypedConverter:
         if is_text and self._is_number:
             # Text is never a number, so this shortcut saves the first try below, and its exception.
             try:
-                return self.from_json(message.payload)
+                return self._from_unmarked(message.payload)
             except ValueError:
                 pass  # The steps below choose the reason.
 
         try:
             if is_text or message.has_files:
-                return self.from_value(value)
-            return self.from_json(message.payload)
+                return self._received.convert(value, self.from_value)
+            return self._from_payload(message.payload, value)
         except ValueError as failure:
             # The traceback refers to this frame. That cycle would keep the whole task in memory
             # until a garbage collection.
             problem = failure.with_traceback(None)
         # The sender may not have marked the type, so read text as JSON, and JSON as text.
         try:
-            return self.from_json(message.payload) if is_text else self.from_value(message.text)
+            return (
+                self._from_unmarked(message.payload) if is_text else self.from_value(message.text)
+            )
         except ValueError as failure:
             reason = failure if is_text and _looks_like_json(message.payload) else problem
             raise TaskFailed(f"invalid input: {reason}") from failure

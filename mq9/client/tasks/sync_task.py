@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar, overload
 
 from msgspec import UNSET, UnsetType
 
@@ -49,9 +49,18 @@ class SyncTask:
         """Return the current state of the task; see `Task.status`."""
         return self._wait(self._task.status())
 
-    def result(self, *, timeout_s: float | None = None) -> Any:
+    @overload
+    def result(self, *, timeout_s: float | None = None, type: type[Result]) -> Result: ...
+    @overload
+    def result(self, *, timeout_s: float | None = None, type: Any = None) -> Any: ...
+    def result(
+        self,
+        *,
+        timeout_s: float | None = None,
+        type: Any = None,  # noqa: A002
+    ) -> Any:
         """Wait until the task has ended, and return its result; see `Task.result`."""
-        return self._wait(self._task.result(timeout_s=timeout_s))
+        return self._wait(self._task.result(timeout_s=timeout_s, type=type))
 
     def open_result(self, *, timeout_s: float | None = None) -> Content:
         """Return the result as a binary file; see `Task.open_result`."""

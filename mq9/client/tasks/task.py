@@ -12,13 +12,14 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar, overload
 
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from mq9 import exact_json
 from mq9.bounds import internal_bound
 from mq9.client.data.content import Content
 from mq9.client.data.sealing import (
@@ -37,6 +38,7 @@ from mq9.client.data.wire import Payload, SendOptions, message_from
 from mq9.client.requests.agent_addresses import open_with_key
 from mq9.client.requests.commands import CommandClient
 from mq9.client.tasks.corrections import send_correction
+from mq9.client.tasks.inputs import result_converter
 from mq9.client.tasks.status import (
     ASKING,
     ENDED,
@@ -98,6 +100,8 @@ __all__ = [
 ]
 
 EVENTS_MAX: Final = internal_bound("client.task.events", 1000)
+
+Result = TypeVar("Result")
 
 
 class Task:
@@ -195,14 +199,30 @@ class Task:
             if not (after := reply.get("next") or 0):
                 return steps
 
-    async def result(self, *, timeout_s: float | None = None) -> Any:
+    @overload
+    async def result(self, *, timeout_s: float | None = None, type: type[Result]) -> Result: ...
+    @overload
+    async def result(self, *, timeout_s: float | None = None, type: Any = None) -> Any: ...
+    async def result(
+        self,
+        *,
+        timeout_s: float | None = None,
+        type: Any = None,  # noqa: A002
+    ) -> Any:
         """Wait until the task has ended, and return its result.
 
         Raises TaskFailed if there is none, and RequestTimeout after `timeout_s`. The task continues
         in this case. A file is returned as bytes. Above 256 MiB, this raises PAYLOAD_TOO_LARGE: use
         `open_result` or `save_result`.
+
+        `type` converts the result, for example to a dataclass. If the result does not fit, this
+        raises INVALID_REQUEST with the field.
         """
-        return await self.reader.result_of(*await self.reader.completed(timeout_s))
+        convert = result_converter(type, is_sealed=self.reader.seal is not None)
+        return await self._result(timeout_s, convert)
+
+    async def _result(self, timeout_s: float | None, convert: Callable[[Any], Any]) -> Any:
+        return convert(await self.reader.result_of(*await self.reader.completed(timeout_s)))
 
     async def open_result(self, *, timeout_s: float | None = None) -> Content:
         """Wait as `result` does, and return the result as a stream.
@@ -214,7 +234,7 @@ class Task:
             return Content(self.reader.download(status))
         if isinstance(status.result, str):
             return Content(status.result.encode())
-        return Content(msgspec.json.encode(status.result))
+        return Content(exact_json.encode(status.result))
 
     async def save_result(
         self, path: str | os.PathLike[str], *, timeout_s: float | None = None
@@ -567,9 +587,7 @@ def signal_fields(
     if seal is None:
         return fields
     head = new_head("signal", seal.address, new_id(), seal.id)
-    return fields | {
-        "value": client.sealer.seal_value(seal.agent, head, msgspec.json.encode(fields))
-    }
+    return fields | {"value": client.sealer.seal_value(seal.agent, head, exact_json.encode(fields))}
 
 
 def submitted_task(

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import msgspec
 
+from mq9 import exact_json
 from mq9.client.data.content import Content, Download
 from mq9.client.data.files import File, cluster_of, name_cluster, with_files
 from mq9.client.data.reference import BYTES, OBJECT, read_reference
@@ -278,7 +279,7 @@ class TaskReader:
         if kind == BYTES:
             return content
         try:
-            return content.decode() if kind == TEXT else msgspec.json.decode(content)
+            return content.decode() if kind == TEXT else exact_json.decode(content)
         except (ValueError, RecursionError):
             raise error(
                 "DATA_DAMAGED", reason="the result does not have the type of its reference"

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
+from mq9 import exact_json
 from mq9.errors import error
 from mq9.limits import KEY_BYTES_MAX
 from mq9.protocol.labels import TEXT
@@ -164,7 +165,7 @@ class Part(msgspec.Struct, frozen=True):
         event, value = self.kind, self.value
         if self.type != TEXT:
             event, value = self.type, {"value": value, "source": self.source, "id": self.id}
-        data = msgspec.json.encode(
+        data = exact_json.encode(
             value, enc_hook=lambda file: {"name": file.name, "size": file.size}
         )
         return f"id: {self.cursor}\nevent: {event}\ndata: {data.decode()}\n\n"

@@ -15,6 +15,7 @@ from typing import Any, Final, get_args, get_origin, is_typeddict
 
 import msgspec
 
+from mq9 import exact_json
 from mq9.client.data.values import encode_json
 
 AMBIGUOUS: Final = (
@@ -37,12 +38,12 @@ def closest(records: Records, value: dict[str, Any]) -> dict[str, Any]:
 
     The closest records have the most of the object's fields, and then the fewest other fields.
     """
-    json = msgspec.json.encode(value)
+    json = exact_json.encode(value)
     by_rank: dict[tuple[int, int], dict[str, Any]] = {}
     for name, convert in records.items():
         with suppress(ValueError):
             converted = convert(json)
-            fields = set(msgspec.json.decode(encode_json(converted, name)))
+            fields = set(exact_json.decode(encode_json(converted, name)))
             rank = (len(fields.intersection(value)), -len(fields))
             by_rank.setdefault(rank, {})[name] = converted
     return by_rank[max(by_rank)] if by_rank else {}

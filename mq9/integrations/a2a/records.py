@@ -18,7 +18,6 @@ import json
 from collections.abc import Sequence
 from typing import Any, Final
 
-import msgspec
 from a2a.helpers import new_data_part, new_raw_part, new_text_part
 from a2a.server.events import Event
 from a2a.server.tasks.task_manager import append_artifact_to_task
@@ -40,6 +39,7 @@ from a2a.utils.errors import ContentTypeNotSupportedError
 from a2a.utils.proto_utils import parse_lenient, to_stream_response
 from google.protobuf.json_format import MessageToDict, ParseError
 
+from mq9 import exact_json
 from mq9.client.data.values import decode_payload
 from mq9.client.data.wire import Payload, message_payload
 from mq9.json_depth import shallow
@@ -90,7 +90,7 @@ def update_fields(result: Task | Message, event: Event | None) -> dict[str, Any]
     if event is not None:
         value = encode(event)
         fields["event"] = (
-            value if len(msgspec.json.encode(value)) <= TASK_EVENT_BYTES_MAX else SHORTENED
+            value if len(exact_json.encode(value)) <= TASK_EVENT_BYTES_MAX else SHORTENED
         )
     return fields
 

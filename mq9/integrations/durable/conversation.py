@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import msgspec
 
-from mq9 import RetryLater, RunningTask, TaskFailed
+from mq9 import RetryLater, RunningTask, TaskFailed, exact_json
 from mq9.adapters import KeyedSteps, SessionLink, StoredConversation, header, is_missing_key
 from mq9.errors import Mq9Error
 from mq9.integrations.durable.checkpointed import Earlier, read_earlier, store_history
@@ -118,7 +118,7 @@ class Conversation:
             earlier = await read_earlier(
                 self._steps, message, self._form, has_summary=bool(stored.summary)
             )
-        return dict(msgspec.to_builtins(earlier))
+        return dict(msgspec.to_builtins(earlier, builtin_types=(exact_json.LongFloat,)))
 
     async def open(self, entered: dict[str, Any], turn_id: str, agent: str) -> None:
         """Wait for the earlier turns, and read them.
@@ -312,7 +312,7 @@ def _without_last_results(turn: Turn) -> list[Any]:
 
 def _copy(items: list[Any]) -> list[Any]:
     """Return a deep copy of the items, because a framework can change the items that it gets."""
-    return list(msgspec.json.decode(msgspec.json.encode(items)))
+    return list(exact_json.decode(exact_json.encode(items)))
 
 
 @contextmanager

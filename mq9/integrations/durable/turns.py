@@ -12,12 +12,14 @@ from typing import Any, Final
 
 import msgspec
 
+from mq9 import exact_json
+
 # for the model
 NO_RESULT: Final = "The turn ended before this call had a result. The tool may or may not have run."
 IMPORTED: Final = "imported"  # the turn with the history of release 0.6
 
 Entry = dict[str, Any]
-canonical: Final = msgspec.json.Encoder(order="sorted").encode
+canonical: Final = msgspec.json.Encoder(order="sorted", enc_hook=exact_json.as_float).encode
 
 
 @dataclass(slots=True)

@@ -276,7 +276,7 @@ class Responder(Caller):
             artifacts = [{"artifactId": "result", "parts": wire.parts_of(result)}]
         if self._is_executor and isinstance(result, dict):
             update = wire.update_in(result)
-            artifacts = msgspec.to_builtins(update.artifacts or [])
+            artifacts = msgspec.to_builtins(update.artifacts or [], builtin_types=(msgspec.Raw,))
             is_subtask_asking = state not in ASKING and task.get("questions")
             if not is_subtask_asking:
                 status = wire.status_of(state, update.status.value or task.get("reason") or "")

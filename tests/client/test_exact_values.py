@@ -1,0 +1,163 @@
+"""A value from another language arrives as it was sent, or an error names its field."""
+
+import copy
+import statistics
+from dataclasses import dataclass, field
+from datetime import datetime
+from decimal import Decimal
+from typing import Any
+
+import pydantic
+import pytest
+
+import mq9
+from mq9 import exact_json
+from mq9.testing import simulate
+
+pytestmark = [pytest.mark.anyio, pytest.mark.timeout(60, func_only=True)]
+
+AMOUNT = "98765432109876543.21"
+ZONED = "2027-01-04T09:30:00+01:00[Europe/Berlin]"
+
+
+@dataclass
+class Line:
+    size: float = 0
+    total: Decimal | None = None
+    tags: list[str] = field(default_factory=list)
+    prices: dict[str, float] = field(default_factory=dict)
+    gifts: list[str] | None = None
+    due: datetime | None = None
+    note: str = ""
+
+
+class LineModel(pydantic.BaseModel):
+    size: float = 0
+    total: Decimal | None = None
+    tags: list[str] = []
+    prices: dict[str, float] = {}
+    gifts: list[str] | None = None
+    due: pydantic.AwareDatetime | None = None
+    note: str = ""
+
+
+@dataclass
+class Parcel:
+    content: Any
+    size: float
+
+
+@pytest.mark.parametrize("kind", [list[Line], list[LineModel]])
+async def test_habits_of_other_languages_fit_on_each_way(kind: Any) -> None:
+    json = (
+        f'[{{"size": 100000000000000000000, "total": {AMOUNT}, "tags": null, "prices": null,'
+        f' "gifts": null, "due": "{ZONED}", "note": "{ZONED}"}}]'
+    )
+    value, received = exact_json.decode(json), []
+
+    async def collect(lines: kind, task: mq9.RunningTask) -> None:
+        called = await task.call("desk", "go", type=kind)
+        signaled = await task.wait_for("lines", type=kind)
+        received.extend([lines, called, signaled, await task.ask("Lines?", type=kind)])
+
+    await simulate(
+        collect,
+        json.encode(),
+        subtasks={"desk": value},
+        signals={"lines": value},
+        answers={"Lines?": value},
+    )
+
+    due = datetime.fromisoformat("2027-01-04T09:30:00+01:00")
+    expected = Line(size=1e20, total=Decimal(AMOUNT), due=due, note=ZONED)
+    assert [vars(line) for [line] in received] == [vars(expected)] * 4
+
+
+@pytest.mark.parametrize("kind", [list[Line], list[LineModel]])
+@pytest.mark.parametrize("number", ["1323460789004140544", "9007199254740993", AMOUNT, "1e-400"])
+async def test_float_refuses_a_number_that_it_would_change(kind: Any, number: str) -> None:
+    async def count(lines: kind) -> int:
+        return len(lines)
+
+    outcome = await simulate(count, f'[{{"prices": {{"tea": {number}}}}}]'.encode())
+
+    assert outcome.state == "failed"
+    assert "$[0].prices.tea" in outcome.reason
+
+
+@pytest.mark.parametrize("text", ["19.90", "1.0E-5", "-0.0", "0.00", "0.10000000000000001"])
+def test_ordinary_fraction_stays_a_float(text: str) -> None:
+    number = exact_json.decode(text)
+    assert (type(number), number) == (float, float(text))
+
+
+def test_long_fraction_works_as_a_float() -> None:
+    number = copy.deepcopy(exact_json.decode(AMOUNT))
+    assert number * 0.5 == float(AMOUNT) / 2
+    assert (f"{number}", str(statistics.mean([number]))) == (AMOUNT, str(float(AMOUNT)))
+
+
+@pytest.mark.slow
+async def test_long_fraction_passes_through_all_calls(client: mq9.Client, box: str) -> None:
+    def wrap(amount: Any) -> Parcel:
+        return Parcel(amount, 0.5)
+
+    async def pass_on(value: Any, task: mq9.RunningTask) -> Any:
+        if isinstance(value, list):
+            return value[0]
+        amount = value["amount"]
+        return [
+            await task.step("keep", lambda: amount),
+            (await task.step("wrap", wrap, amount)).content,
+            await task.call(box, [amount]),
+            await task.wait_for("paid"),
+            await task.ask({"amount": amount}, choices=[amount]),
+        ]
+
+    async with client.work(box, pass_on):
+        task = await client.submit(box, f'{{"amount": {AMOUNT}}}'.encode())
+        await task.signal("paid", exact_json.decode(AMOUNT))
+        async for event in task.events():
+            if event.state == "input-required":
+                await task.answer(event.value["amount"])
+
+        assert await task.result(type=list[Decimal]) == [Decimal(AMOUNT)] * 5
+        with pytest.raises(mq9.RequestError, match=r"result.*\$\[0\]"):
+            await task.result(type=list[float])
+
+
+async def test_result_of_the_wrong_type_selects_no_fallback() -> None:
+    async def order(_: str, task: mq9.RunningTask) -> Any:
+        try:
+            return await task.call("desk", "go", type=Line)
+        except mq9.TaskFailed:
+            return "ordered again"
+
+    outcome = await simulate(order, "go", subtasks={"desk": {"note": 5}})
+
+    assert outcome.state == "failed"
+    assert "$.note" in outcome.reason
+
+
+@pytest.mark.slow
+async def test_long_fraction_has_the_digests_of_its_float(client: mq9.Client, box: str) -> None:
+    """The first run has the rounded number, as a worker of release 0.9 has."""
+    numbers, effects = [float(AMOUNT)], []
+
+    async def pay(value: Any, task: mq9.RunningTask) -> None:
+        if value != "go":
+            effects.append("subtask")
+            return
+        await task.step("pay", lambda _: effects.append("step"), numbers[-1])
+        await task.call(box, [numbers[-1]])
+        await task.ask([numbers[-1]])
+
+    async with client.work(box, pay, strict=True):
+        task = await client.submit(box, "go")
+        async for event in task.events():
+            if event.state == "input-required":
+                numbers.append(exact_json.decode(AMOUNT))
+                await task.answer("yes")
+
+    assert ((await task.status()).state, len(numbers)) == ("completed", 2)
+    assert effects == ["step", "subtask"]
