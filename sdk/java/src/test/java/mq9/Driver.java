@@ -386,9 +386,11 @@ final class Driver {
             case "move", "delayed_move":
                 return move(target, args, options).toEpochMilli();
             case "agent_exclude":
-                if (options.get("successor") != null) {
-                    args.add(options.remove("successor"));
+                if (options.get("successor") == null) { // invoke takes the longest overload
+                    ((Client) target).agentExclude((String) args.get(0));
+                    return null;
                 }
+                args.add(options.remove("successor"));
                 break;
             case "agent_unregister":
                 if (!args.isEmpty()) {
