@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import sys
 from contextlib import suppress
@@ -209,3 +210,42 @@ def test_huge_file_is_read_in_place(tmp_path):
         with mq9.File(tmp_path / "video").open() as content:
             file.write(b"new")
             assert content.read(3) == b"new"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["function", "item", "timeout"])
+async def test_cancellation_between_two_retries_compensates(place):
+    services, is_retrying, is_undone = Services(hotel=1), asyncio.Event(), asyncio.Event()
+
+    async def undo():
+        is_undone.set()
+
+    async def flight():
+        if services.used:
+            is_retrying.set()
+            await asyncio.Future()
+        raise Down
+
+    async def trip(_, task):
+        async def book(_=None):
+            with suppress(Down):
+                await services.step(task, "hotel")
+            with suppress(Down):
+                await task.step("flight", flight)
+            await task.on_abort("undo", undo)
+            raise mq9.RetryLater(0)
+
+        if place == "timeout":
+            async with task.timeout("day", 86_400):
+                await book()
+        await (task.map("trips", book, [1]) if place == "item" else book())
+
+    with MemoryServer() as server:
+        async with mq9.connect(server.url) as client, asyncio.timeout(30):
+            box = await client.mailbox_create()
+            async with client.work(box, trip):
+                task = await client.submit(box, 1)
+                await is_retrying.wait()
+                await task.cancel()
+                await is_undone.wait()
+    assert services.used == ["hotel"]
