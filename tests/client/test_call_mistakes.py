@@ -19,7 +19,7 @@ ACTIONS = {
     "subtask": lambda task, _: task.call("bank", 1),
     "items": lambda task, paid: task.map("all", lambda n: task.step("pay", paid.append, n), [1]),
     "save": lambda task, _: task.save("approved"),
-    "return": lambda *_: asyncio.sleep(0),
+    "return": lambda *_: asyncio.to_thread(int),
 }
 
 
@@ -33,7 +33,6 @@ async def settled(task):
                 "retry",
             ):
                 return status
-            await asyncio.sleep(0.01)
 
 
 @pytest.mark.parametrize("action", ACTIONS)

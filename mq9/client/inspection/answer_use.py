@@ -85,7 +85,7 @@ class AnswerUse(msgspec.Struct, frozen=True, omit_defaults=True):
         flags = {name: required_consent(fields[name]) for name in self.flags if fields.get(name)}
         if editions.has(editions.FALSE_REFUSALS):
             fields = with_false_consent(fields)
-        return fields | flags
+        return {**fields, **flags}
 
 
 def required_consent(answer: Any) -> bool:

@@ -375,7 +375,8 @@ class _OwnCall(msgspec.Struct):
         pass
 
     def __exit__(self, _kind: object, failure: BaseException | None, _traceback: object) -> None:
-        if type(failure) in (TypeError, ValueError):  # An option is unknown or malformed.
+        # An option is unknown or malformed. A subclass can come from a bad response instead.
+        if isinstance(failure, Exception) and type(failure) in (TypeError, ValueError):
             self.link.final_errors += (failure,)
         if not isinstance(failure, Mq9Error):
             return
