@@ -530,7 +530,6 @@ class RunningTask:
         with self.link.own_call():
             return await self._subtasks.submit(mail_address, payload, name, options)
 
-    @awaited
     @overload
     async def call(
         self,
@@ -551,6 +550,7 @@ class RunningTask:
         type: Any = None,
         **options: Unpack[SendOptions],
     ) -> Any: ...
+    @awaited
     async def call(
         self,
         mail_address: str,

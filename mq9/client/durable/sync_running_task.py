@@ -500,7 +500,6 @@ class SyncRunningTask:
         # see `_is_on_loop`
         return _SyncSubtask(self._wait, child) if isinstance(child, Subtask) else child
 
-    @checked
     @overload
     def call(
         self,
@@ -521,6 +520,7 @@ class SyncRunningTask:
         type: Any = None,
         **options: Unpack[SendOptions],
     ) -> Any: ...
+    @checked
     def call(
         self,
         mail_address: str,
