@@ -9,6 +9,7 @@ import pytest
 from sdk.conformance.driver import Driver, DriverError
 from sdk.conformance.sdks import driver_command
 from sdk.conformance.stepping import begin_step, new_box, run_step
+from tests.support.server import ServerProcess
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(120, func_only=True)]
 
@@ -19,7 +20,7 @@ def driver_with(language: str, edition: str) -> closing[Driver]:
     return closing(driver)
 
 
-async def test_edition_is_checked_at_the_connect(sdk, shared_server):
+async def test_edition_is_checked_at_the_connect(sdk: Driver, shared_server: ServerProcess) -> None:
     """C20: the name of a release is an edition too, as people write it."""
     refusal = r"MQ9_EDITION must be 0\.7, 0\.8 or 0\.9, not .?0\.80"
     with driver_with(sdk.language, "0.80") as driver, pytest.raises(DriverError, match=refusal):
@@ -32,7 +33,9 @@ async def test_edition_is_checked_at_the_connect(sdk, shared_server):
 
 
 @pytest.mark.parametrize("edition", ["0.7", "0.8"])
-async def test_only_edition_0_8_repeats_an_unnamed_error(sdk, shared_server, edition):
+async def test_only_edition_0_8_repeats_an_unnamed_error(
+    sdk: Driver, shared_server: ServerProcess, edition: str
+) -> None:
     """S32: the step after the error runs once in any case."""
     with driver_with(sdk.language, edition) as driver:
         client = await driver.connect(shared_server.url)
