@@ -37,6 +37,7 @@ log = logging.getLogger("mq9.referees")
 _KEY_BYTES: Final = 16
 _ERROR_CHARS_MAX: Final = 200
 _STATUS_KEEP_S: Final = 600  # Without further questions, nothing would end an alarm.
+_CONTENT_FAILURE_KEEP_S: Final = 60
 _ERRORS: Final = {
     Outcome.OFFLINE: "the agent is offline",
     Outcome.SLOW: "no progress within the timeout",
@@ -127,6 +128,10 @@ class _OpenQuestion:
     report: ModelStatus | None = None  # the latest one of its task
     timer: Cancellable | None = None
     is_overdue: bool = False  # The referee was down at its last deadline.
+
+    @property
+    def has_working_model(self) -> bool:
+        return self.report is not None and self.report.state is ModelState.UP
 
     def tell(self, answer: Answer) -> None:
         """Let the waiting requests continue."""
@@ -242,6 +247,11 @@ class Referee:
         else:
             done(Answer(Outcome.BUSY))
 
+    def _cache(self, key: bytes, answer: Answer, keep_s: float) -> None:
+        self._verdicts[key] = answer, self._clock.monotonic_s() + keep_s
+        if len(self._verdicts) > JUDGE_VERDICTS_MAX:
+            self._verdicts.popitem(last=False)
+
     def _cached(self, key: bytes) -> Answer | None:
         verdict, expires_s = self._verdicts.get(key, (None, 0.0))
         if verdict is None or self._clock.monotonic_s() >= expires_s:
@@ -294,13 +304,14 @@ class Referee:
         if result.is_verdict:
             self._set_status(ModelState.UP)
             self._progress_ms = self._clock.wall_ms()
-            self._verdicts[asked.key] = result, self._clock.monotonic_s() + JUDGE_VERDICT_KEEP_S
-            if len(self._verdicts) > JUDGE_VERDICTS_MAX:
-                self._verdicts.popitem(last=False)
+            self._cache(asked.key, result, JUDGE_VERDICT_KEEP_S)
         elif self._clock.monotonic_s() >= asked.expires_s:
             return  # The task has expired. The next deadline shows whether the referee is busy.
         elif asked.report is None and result.refusal is None:
             self._set_status(ModelState.DOWN, _ERRORS[result.outcome])
+        elif asked.has_working_model and not self.role.is_guard:
+            # The caller may be between two retries, and would otherwise begin the same wait again.
+            self._cache(asked.key, result, _CONTENT_FAILURE_KEEP_S)
         if self.role.is_guard or not asked.is_overdue:
             self._on_healthy()
         self._end(asked, result)
@@ -337,9 +348,12 @@ class Referee:
             return
         # An error of a broker does not show that the referee is down.
         is_busy = isinstance(progress_ms, Mq9Error) or progress_ms > since_ms
-        if is_busy:
+        if asked.report is not None and asked.report.state is ModelState.DOWN:
+            if not is_busy:
+                self._set_status(ModelState.DOWN, asked.report.last_error)
+        elif is_busy:
             self._set_status(ModelState.BUSY)
-        elif asked.report is None or asked.report.state is not ModelState.DOWN:
+        else:
             self._set_status(ModelState.DOWN, _ERRORS[Outcome.SLOW])
         keeps_waiting = is_busy and self.role.is_guard
         if keeps_waiting:

@@ -76,12 +76,6 @@ class Scene:
     async def is_served(self) -> bool:
         return await self.ask() == "served"
 
-    async def has_recovered(self) -> bool:
-        if await self.is_served():
-            return True
-        await asyncio.sleep(1)  # Each try leaves a message.
-        return False
-
     def metrics(self) -> str:
         pages = []
         for broker in self.brokers:
@@ -114,7 +108,7 @@ class Scene:
             await self.client.agent_discover(query=text)
             return bool(versions()) or self.is_down()
 
-        await until("a vector or an outage", has_ended, 120)
+        await until("a vector or an outage", has_ended, 120, pause_s=0.3)
         if self.is_down():
             return "replaced"
         return "served" if text in versions() else "shortened"
@@ -195,7 +189,8 @@ async def effect_of(scene: Scene, fault: str) -> str:
             return model.failures > 0
 
         await until("the rate limit", is_limited, 60)
-        await asyncio.sleep(1 if scene.role == "embedding" else TIMEOUT_S + 1)
+        limit_s = 1 if scene.role == "embedding" else TIMEOUT_S + 1
+        await asyncio.wait([asking], timeout=limit_s)  # An early end would be a fallback.
         model.fault = ""
     return await asking
 
@@ -216,7 +211,7 @@ async def test_each_fault_has_the_effect_of_its_cause(
 ) -> None:
     for fault in faults:
         scene.model.fault = ""
-        await until("the end of the previous outage", scene.has_recovered, 120)
+        await until("the end of the previous outage", scene.is_served, 120, pause_s=1)
         cause = CAUSES[fault]
         assert await effect_of(scene, fault) == EFFECTS[scene.role][cause], fault
         assert scene.is_down() is (cause == "down"), fault
