@@ -154,6 +154,14 @@ async def test_other_dropped_call_gets_a_notice(method, has_step):
     assert f"`{method}` was never awaited" in notice
 
 
+async def test_dropped_result_of_a_subtask_gets_a_notice():
+    async def order(_, task):
+        (await task.submit("bank", 1, name="pay")).result()
+
+    (notice,) = (await simulate_crashes(order, subtasks={"bank": lambda _: 1})).notices
+    assert "`result` was never awaited" in notice
+
+
 async def test_methods_stay_coroutine_functions():
     async def function(_, task):
         return inspect.iscoroutinefunction(task.ask)

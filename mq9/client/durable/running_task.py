@@ -565,7 +565,8 @@ class RunningTask:
         With a `name`, or after a step, the task waits without a worker. `type` converts the result
         as in `Task.result`; one that does not fit fails this task at once.
         """
-        result_converter(type)  # An unusable type must fail before the child starts.
+        with self.link.own_call():
+            result_converter(type)  # An unusable type must fail before the child starts.
         child = await self.submit(mail_address, payload, name=name, **options)
         try:
             return await child.result(type=type)

@@ -24,7 +24,7 @@ from contextlib import contextmanager, suppress
 from enum import Enum
 from functools import partial
 from itertools import count
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
@@ -520,7 +520,13 @@ class Subtask(Task):
         self._output = output
         self._passed_on = Source()
 
-    @awaited
+    if not TYPE_CHECKING:  # Type checkers use the overloads of `Task.result`.
+
+        @awaited
+        async def result(self, *, timeout_s: float | None = None, type: Any = None) -> Any:  # noqa: A002
+            """See `Task.result`. inspection/timers.py knows this durable wait by its name."""
+            return await super().result(timeout_s=timeout_s, type=type)
+
     async def _result(self, timeout_s: float | None, convert: Callable[[Any], Any]) -> Any:
         result = await self.reader.result(timeout_s)
         try:
