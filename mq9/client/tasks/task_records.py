@@ -165,9 +165,7 @@ class Part(msgspec.Struct, frozen=True):
         event, value = self.kind, self.value
         if self.type != TEXT:
             event, value = self.type, {"value": value, "source": self.source, "id": self.id}
-        data = exact_json.encode(
-            value, enc_hook=lambda file: {"name": file.name, "size": file.size}
-        )
+        data = msgspec.json.encode(value, enc_hook=_for_browser)
         return f"id: {self.cursor}\nevent: {event}\ndata: {data.decode()}\n\n"
 
     @property
@@ -185,3 +183,10 @@ def check_name(name: object, call: str) -> None:
             f"{name!r:.60}"
         )
         raise error("INVALID_REQUEST", reason=reason)
+
+
+def _for_browser(value: Any) -> object:
+    """Return the JSON form of a long number or a file."""
+    if isinstance(value, exact_json.LongFloat):
+        return exact_json.as_raw(value)
+    return {"name": value.name, "size": value.size}
