@@ -15,6 +15,7 @@ import re
 import shutil
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 from typing import NamedTuple
 
@@ -33,6 +34,11 @@ FENCE = r"^ *```.*?^ *```$"
 # Code is matched too, so that nothing in it counts as a link. Such a match has no `path`.
 LINK = re.compile(
     rf"{FENCE}|`[^`]+`|\[(?P<title>(?:[^\[\]`]|`[^`]+`)*)\]\((?P<path>[^):#\s]*)(?P<anchor>#[^)]*)?\)",
+    re.DOTALL | re.MULTILINE,
+)
+# GitHub shows one language of an example as a section that folds. The site shows it as a tab.
+TAB = re.compile(
+    r"^<details(?: open)?><summary>(?P<language>Python|TypeScript|Go)</summary>\n(?P<text>.*?)^</details>$",
     re.DOTALL | re.MULTILINE,
 )
 
@@ -99,11 +105,16 @@ def _collect(file: Path, pages: dict[Path, str]) -> None:
     pages[file] = LINK.sub(relink, _markdown(file))
 
 
+def _tab(section: re.Match[str]) -> str:
+    return f'=== "{section["language"]}"\n' + textwrap.indent(section["text"], "    ")
+
+
 def _for_generator(file: Path, text: str) -> str:
     # Unlike GitHub, the generator needs empty lines around a table, and before a list.
     text = re.sub(r"^<!-- .* -->$", "", text, flags=re.MULTILINE)
     before_list = rf"(?ms){FENCE}|^(?!- |\d+\. )(\S[^\n]*\n)(?=- |1\. )"
     text = re.sub(before_list, lambda match: f"{match[1]}\n" if match[1] else match[0], text)
+    text = TAB.sub(_tab, text)
     if file.name == "python-api.md":
         row = re.compile(r"^\| `(mq9[\w.]+)`", re.MULTILINE)
         return row.sub(r"| [`\1`](#\1)", text) + "".join(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+from collections.abc import Collection
 from functools import cache
 from pathlib import Path
 
@@ -36,15 +37,15 @@ def source(language: str) -> Path:
     return directory(PROGRAMS[language]) / "source"
 
 
-def programs(page: str) -> list[Example]:
-    """The programs of a page. An output belongs to all programs since the previous output."""
+def programs(page: str, kinds: Collection[str] = ()) -> list[Example]:
+    """The programs of a page, or its blocks of these kinds. An output belongs to all programs since the previous output."""
     text = (ROOT / page).read_text()
     found: list[Example] = []
     for match in BLOCK.finditer(text):
         if match["kind"] == "text":
             for example in found:
                 example.output = example.output or match["text"]
-        elif match["kind"] in PAGES.get(page, INTERPRETERS):
+        elif match["kind"] in (kinds or PAGES.get(page, INTERPRETERS)):
             found.append(
                 Example(match["kind"], match["text"], text[: match.start()].count("\n") + 1)
             )

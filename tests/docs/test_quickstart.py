@@ -2,7 +2,7 @@
 
     ```sh        run with bash -e; a ```text block after it contains the expected output (`...` matches any text)
     ```python    run with this Python; the same for its output
-    ```js, go, java, rust, csharp  not run here, but by sdk/conformance/test_documents.py
+    ```js, ts, go, java, rust, csharp  not run here, but by test_documents.py and test_guides.py of sdk/conformance
     ```console   not run: programs of other projects, or commands that start a broker
 
 The only change is the address: the examples use port 4222, but the broker under test has its own port.
