@@ -189,6 +189,11 @@ begins.
       of level 10 would drop these fields.
     REMOTE_STATES: the report for a peer has its time, a proxy records that its input has left, and
       a probe can ask for a report. Brokers of level 10 would drop these fields.
+    DELIVERY_PAUSES: the definition of a mailbox has its pause. Brokers of level 10 would deliver.
+    SCHEDULE_OVERLAP: a schedule has its latest task, and can skip runs while that is open. Brokers
+      of level 10 would drop these fields.
+    DEBOUNCE: a row names the delayed message of a debounce key. Brokers of level 10 would never
+      delete it.
     RECORDED_REPLIES: a slot stores the reply to a change with a request id. Brokers of level 10
       would run a repeated change again, and never delete the row.
    KAFKA_MEMBERS: a hand-over stores the members of Kafka groups, in rows that brokers of level 10
@@ -308,6 +313,9 @@ HISTORY_CENSUS: Final = 10
 FULL_BROKERS: Final = 10
 KEPT_ERRORS: Final = 11
 REMOTE_STATES: Final = 11
+DELIVERY_PAUSES: Final = 11
+SCHEDULE_OVERLAP: Final = 11
+DEBOUNCE: Final = 11
 RECORDED_REPLIES: Final = 11
 KAFKA_MEMBERS: Final = 11
 PATTERN_PAGES: Final = 11

@@ -35,7 +35,7 @@ _RECHECK_MS: Final = 3_600_000  # between two checks, while an agent has the unu
 _KEPT: Final = (
     "max_deliver", "retry_delay_ms", "dead_letter", "author", "is_by_grant", "ack_wait_ms",
     "attempt_timeout_ms", "key_limit", "hold_key", "rate_limit", "overtake_limit", "task_keep_s",
-    "retention", "group_keep_s", "agent",
+    "retention", "group_keep_s", "agent", "pause",
 )  # fmt: skip
 _DEFAULTS: Final = Definition(mailbox=0, created_ms=0)
 

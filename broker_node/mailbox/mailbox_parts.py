@@ -132,4 +132,5 @@ class Waiters:
     # The latest reader without a group. It has no waiting request while it handles a message.
     watcher: Presence = DISCONNECTED
     is_wake_scheduled: bool = False
+    has_pause_timer: bool = False  # see delivery_pause.py
     woken_groups: set[str] | None = None  # those that the wake-up concerns; None: all clients

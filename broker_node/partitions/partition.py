@@ -180,7 +180,9 @@ class Partition:
         self.writer = MessageWriter(self.mailboxes, self.fetcher, self.deleter, self.retention)
         # `MixedSends` serves all partitions, and reaches the writer through a mailbox's backend.
         self.durable.writer = self.memory.writer = self.writer
-        self.delay_queue = DelayQueue(self.mailboxes, self.writer, self.on_task_due)
+        self.delay_queue = DelayQueue(
+            self.mailboxes, self.writer, self.on_task_due, self.on_task_replaced
+        )
         self.transfers = Transfers(
             self.writer, self.delay_queue, self._owner, self.on_task_received, self.on_note
         )
@@ -644,6 +646,10 @@ class Partition:
     def on_task_due(self, mailbox: Mailbox, task: bytes, tier: int, msg_id: int) -> None:
         """The message of a delayed task is due, and staged."""
         self.tasks.on_promoted(mailbox, task, tier, msg_id)
+
+    def on_task_replaced(self, mailbox: Mailbox, task: bytes) -> None:
+        """A delayed task gives way to a later message with its debounce key."""
+        self.tasks.cancel(mailbox, task, "a later one has the same debounce key", ignore_result)
 
     def on_note(self, backend: StorageBackend, address: bytes, note: bytes) -> None:
         """A note for a task of this mailbox has arrived, in an atomic block."""

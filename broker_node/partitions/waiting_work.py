@@ -34,6 +34,8 @@ def find_work(partition: Partition, mailbox: Mailbox) -> WaitingWork:
 
     A worker that waits for messages counts as awake, even if it has no room for the next one now.
     """
+    if pause := mailbox.definition.current_pause(partition.clock):
+        return WaitingWork({}, has_workers=bool(pause.until_ms))  # Its end needs no commit.
     groups, fair = partition.groups, partition.fetcher.taker.fair
     if not mailbox.groups_loaded:
         groups.load(mailbox)

@@ -300,6 +300,8 @@ class PushDispatcher:
         subscribers = self.by_mailbox.get(mailbox.key)
         if mailbox.is_removed or self.is_closed or subscribers is None:
             return
+        if mailbox.definition.pause and self.fetcher.pauses.hold_back(mailbox):
+            return
         for push in subscribers.find_behind(mailbox, self.fetcher.reader):
             if _is_ready(push) and self._deliver_plain(mailbox, push):
                 subscribers.rest(push)

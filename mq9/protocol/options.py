@@ -77,6 +77,7 @@ class SendOptions(msgspec.Struct, frozen=True, gc=False):
     files: bytes = b""  # the value of mq9-files
     signal: bytes = b""  # JSON: the task with this idempotency id gets it, whether it is new or not
     inherits_priority: bool = False  # the subtasks of this task get its priority
+    debounce: bytes = b""  # a delayed message cancels the user's delayed one with this key
 
     def _replace(self, **changes: object) -> SendOptions:
         return msgspec.structs.replace(self, **changes)
@@ -343,6 +344,19 @@ OPTIONS: Final = (
         Trait.HIDDEN,
         _delay_ms,
         uses={"delay": attrgetter("delay_ms")},
+    ),
+    Option(
+        "mq9-debounce",
+        "debounce",
+        "document-7",
+        read=bytes,
+        levels=(
+            Level(
+                features.DEBOUNCE,
+                "mq9-debounce needs",
+                lambda options: options.debounce and options.delay_ms,
+            ),
+        ),
     ),
     Option("mq9-object", "reference", "id 1", Trait.PLAIN, uses={"file": attrgetter("reference")}),
     Option(

@@ -23,8 +23,10 @@ _EXAMPLES: Final[dict[str, tuple[str, dict[str, Any]]]] = {
     "GROUP.REMOVE": (".box", {"group_name": "readers"}),
     "MAILBOX.CREATE": ("", {"name": "box", "private": True}),
     "MAILBOX.DELETE": (".box.1", {}),
+    "MAILBOX.PAUSE": (".box", {"duration": 900}),
     "MAILBOX.PURGE": (".box", {"what": "delayed"}),
     "MAILBOX.REMOVE": (".box", {}),
+    "MAILBOX.RESUME": (".box", {}),
     "MAILBOX.UPDATE": (".box", {"max_deliver": 3}),
     "MSG.CANCEL": (".box.{delay}", {}),
     "MSG.DELETE": (".box.1", {}),
@@ -76,6 +78,8 @@ def prepare(client: InProcessClient, name: str) -> tuple[str, dict[str, Any]]:
         ids["delay"] = client.send("box", b"later", delay=3600)["delay_id"]
         ids["task"] = client.send("box", b"job", task="new", delay=3600)["task"]
         ids["group"] = succeed(client, "TASKGROUP.CREATE.box", {"count": 2})["group"]
+    if name == "MAILBOX.RESUME":
+        succeed(client, "MAILBOX.PAUSE.box", {})
     if name == "TASK.BULK":  # Its first request only counts.
         body = body | {"after": succeed(client, name + rest, body)["next"]}
     return name + rest.format(**ids), body

@@ -29,6 +29,7 @@ from broker_node.commands.request import Request, id_owner
 from broker_node.commands.routing.in_flight import Observation
 from broker_node.commands.routing.leaders import ask_pin, read_loads
 from broker_node.commands.routing.need import AgentNeed
+from broker_node.commands.routing.paused_agents import with_paused_agents
 from broker_node.commands.routing.succession import Succession
 from broker_node.commands.visibility import only_recipients, visibility_of
 from broker_node.mailbox.model import RoutingChoice
@@ -270,7 +271,9 @@ class AgentChooser:
 
     async def _search(self, query: FitQuery) -> Fit:
         fit: Fit = await wait(self._broker.judge.fit, query, self._need.names)
-        return fit
+        return await with_paused_agents(
+            self._broker, fit, has_conversation=bool(self._need.options.session)
+        )
 
     async def _agent_of_conversation(self, fit: Fit, ranked: list[Candidate]) -> Candidate | None:
         """Ask the conversation's pin for its agent, which stays while it is usable and fits."""
@@ -330,6 +333,7 @@ class AgentChooser:
             return obstacles  # The sort is stable, so the given order decides otherwise.
         return (
             *obstacles,
+            load.is_paused,
             not load.has_workers,  # The agent may have died, and still look online.
             # Of several offline agents, the others may be former names that nobody starts again.
             not self._can_be_woken(candidate),

@@ -76,7 +76,9 @@ class ScheduleExtension(Extension):
         self._places = broker.parts.add(SchedulePlaces())
 
     def open(self, partition: Partition) -> Schedules:
-        schedules = Schedules(partition.writer, partition.sends, self._places)
+        schedules = Schedules(
+            partition.writer, partition.sends, self._places, partition.tasks.store.find
+        )
         partition.reclaimer.before_deletion[Table.SCHEDULE] = schedules.store.stage_removal
         return schedules
 

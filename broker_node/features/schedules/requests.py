@@ -67,7 +67,7 @@ def describe(name: bytes, schedule: Schedule, clock: Clock) -> dict[str, object]
     """A schedule as clients get it."""
     times = schedule.times
     problem = schedule.problem or clock_problem(schedule, clock.real_ms())
-    return {
+    fields: dict[str, object] = {
         "name": name.decode(),
         "cron": schedule.text,
         "every": _seconds(times.every_ms),
@@ -80,6 +80,11 @@ def describe(name: bytes, schedule: Schedule, clock: Clock) -> dict[str, object]
         "runs": schedule.runs,
         "problem": problem,
     }
+    if schedule.skips_overlap:
+        fields["overlap"] = "skip"
+    if schedule.skips_overlap or schedule.skipped:
+        fields["skipped"] = schedule.skipped
+    return fields
 
 
 def _seconds(time_ms: int) -> float:

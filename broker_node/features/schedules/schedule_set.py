@@ -8,6 +8,7 @@ from typing import Final, get_args
 from zoneinfo import ZoneInfo
 
 import msgspec
+from msgspec.structs import replace
 
 from broker_node.core import (
     Mailbox,
@@ -27,7 +28,7 @@ from broker_node.features.schedules.schedules import Schedules
 from broker_node.features.schedules.store import Missed, Schedule, ScheduledMessage, Times
 from mq9.clock import Clock
 from mq9.errors import error
-from mq9.features import COUNTED_USERS, QUARTZ_DAYS
+from mq9.features import COUNTED_USERS, QUARTZ_DAYS, SCHEDULE_OVERLAP
 from mq9.limits import (
     HEADERS_BYTES_MAX,
     SCHEDULE_AHEAD_S_MAX,
@@ -36,7 +37,7 @@ from mq9.limits import (
 )
 from mq9.protocol.broker_headers import SCHEDULE_LINES
 from mq9.protocol.duration import milliseconds
-from mq9.protocol.headers import without_lines
+from mq9.protocol.headers import value, without_lines
 from mq9.protocol.replies import success
 from mq9.protocol.requests import SendItem, decode, milliseconds_since
 
@@ -88,6 +89,7 @@ class SetRequest(msgspec.Struct):
     at: float | None = None
     timezone: str | None = None
     missed: str | None = None
+    overlap: str | None = None
     message: MessageItem | None = None
 
 
@@ -109,12 +111,27 @@ def handle(request: Request) -> None:
     if body.cron and is_extended(wanted.times.cron):
         request.partition.check_level(QUARTZ_DAYS, "years, and days such as 15W and L-2,")
     message = _scheduled_message(request, mailbox, body.message or MessageItem())
+    wanted = replace(wanted, skips_overlap=_skips_overlap(request, body, message))
     schedule, is_new = request.partition.parts[Schedules].set(mailbox, name, wanted, message)
     reply = success(
         schedule=describe(name, schedule, clock), is_new=is_new, upcoming=_upcoming(schedule, clock)
     )
     request.record(reply)
     mailbox.backend.commit.then(partial(request.finish, reply=reply))
+
+
+def _skips_overlap(request: Request, body: SetRequest, message: ScheduledMessage) -> bool:
+    """Return whether `overlap` is `skip`. Raises INVALID_REQUEST."""
+    overlap = (body.overlap or "allow").lower()
+    if overlap == "allow":
+        return False
+    if overlap != "skip":
+        raise error("INVALID_REQUEST", reason="overlap must be allow or skip")
+    if not value(message.header, "mq9-task"):
+        reason = "overlap can be skip only if each run opens a task; for messages, use a key"
+        raise error("INVALID_REQUEST", reason=reason)
+    request.partition.check_level(SCHEDULE_OVERLAP, "schedules that skip overlapping runs")
+    return True
 
 
 def _parse_times(body: SetRequest, clock: Clock) -> Times:

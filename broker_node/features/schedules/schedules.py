@@ -14,6 +14,7 @@ own (places.py) can *overtake* the rounds when they are late.
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -36,6 +37,7 @@ from broker_node.core import (
     Scan,
     StorageBackend,
     Table,
+    Task,
     Timer,
     admit,
     audited_name,
@@ -58,6 +60,7 @@ from mq9.access.principal import NO_ACTOR, Actor, Author
 from mq9.bounds import internal_bound
 from mq9.clock import shown_ms
 from mq9.errors import Mq9Error, NotLoaded, StorageError, error
+from mq9.features import SCHEDULE_OVERLAP
 from mq9.limits import (
     SCAN_ROW_BYTES,
     SCHEDULE_CATCH_UP_MAX,
@@ -108,7 +111,14 @@ class Schedules(PartitionPart):
     is under way. The timer is off meanwhile, and the end of the round starts it again.
     """
 
-    def __init__(self, writer: MessageWriter, sends: AtomicSends, places: SchedulePlaces) -> None:
+    def __init__(
+        self,
+        writer: MessageWriter,
+        sends: AtomicSends,
+        places: SchedulePlaces,
+        find_task: Callable[[Mailbox, bytes], Task | None],
+    ) -> None:
+        self._find_task = find_task
         self._writer = writer
         self._sends = sends
         self._mailboxes: Mailboxes = writer.mailboxes
@@ -162,12 +172,32 @@ class Schedules(PartitionPart):
         """The fields of a reply to SCHEDULE.LIST."""
         found = self.store.page(mailbox, after, limit + 1)
         schedules = [
-            describe(name, each, self._clock) for name, each in found[:limit] if each is not None
+            describe(name, each, self._clock) | self._last_outcome(mailbox, each)
+            for name, each in found[:limit]
+            if each is not None
         ]
         next_name = b""
         if len(found) > limit:
             next_name, _ = found[limit - 1]
         return {"schedules": schedules, "next": next_name.decode()}
+
+    def _last_outcome(self, mailbox: Mailbox, schedule: Schedule) -> dict[str, object]:
+        task = self._last_task(mailbox, schedule)
+        if task is None:
+            return {}
+        return {"last_task": schedule.last_task, "last_state": task.head.state}
+
+    def _last_task(self, mailbox: Mailbox, schedule: Schedule) -> Task | None:
+        """Return the task of the latest run, if the mailbox still has it."""
+        if not schedule.last_task:
+            return None
+        try:
+            return self._find_task(mailbox, schedule.last_task.encode())
+        except StorageError as failure:
+            self._report(failure)
+            if self._mailboxes.events.has_intact_replica():
+                raise
+            return None  # A corrupt task never ends, and must not stop its schedule.
 
     def listed(self, having: str, mailbox: Mailbox) -> object:
         return self.page(mailbox, b"", _LISTED) if having == "schedules" else None
@@ -183,7 +213,13 @@ class Schedules(PartitionPart):
         times = wanted.times
         if old is None or old.account != wanted.account:
             self._check_places(mailbox, wanted.account, is_new=old is None)
-        new = replace(old or wanted, text=wanted.text, missed=wanted.missed, account=wanted.account)
+        new = replace(
+            old or wanted,
+            text=wanted.text,
+            missed=wanted.missed,
+            account=wanted.account,
+            skips_overlap=wanted.skips_overlap,
+        )
         was_stopped = self._mailboxes.stops.reason(RUNS, mailbox.address, name.decode())
         if was_stopped:  # The new author has the rights.
             new = replace(new, retry_ms=0, problem="")
@@ -507,6 +543,9 @@ class Schedules(PartitionPart):
         if now_ms - due_ms > _LATE_MS and not catches_up:
             due_ms = times.latest(due_ms, now_ms)
         is_skipped = schedule.missed == "skip" and now_ms - due_ms > _LATE_MS
+        if not is_skipped and self._would_overlap(mailbox, schedule):
+            is_skipped = True
+            schedule = replace(schedule, skipped=schedule.skipped + 1, problem="")
         has_left_out_times = is_skipped or due_ms != schedule.next_ms
         self._mailboxes.counters.of_extensions["schedule_skips"] += has_left_out_times
 
@@ -526,6 +565,11 @@ class Schedules(PartitionPart):
         advanced = replace(schedule, next_ms=next_ms, retry_ms=0, late_runs=late_runs)
         return _Outcome(advanced, size_bytes)
 
+    def _would_overlap(self, mailbox: Mailbox, schedule: Schedule) -> bool:
+        """Return whether the schedule skips overlapping runs, and its latest task is open."""
+        task = self._last_task(mailbox, schedule) if schedule.skips_overlap else None
+        return task is not None and not task.head.has_ended
+
     def _attempt(
         self, mailbox: Mailbox, name: bytes, schedule: Schedule, ticket: GuardTicket
     ) -> _Outcome:
@@ -540,7 +584,7 @@ class Schedules(PartitionPart):
             event.size = len(message.payload)
             if message.author is not None:
                 event.actor = Actor(message.author.name, "schedule", message.author.address)
-            self._store(mailbox, name, message, due_ms, ticket)
+            task = self._store(mailbox, name, message, due_ms, ticket)
         except NotLoaded as verdict:
             resume = partial(self._on_verdict, mailbox.address, name, schedule.next_ms, ticket)
             ask = partial(verdict.load, resume, "")
@@ -558,6 +602,8 @@ class Schedules(PartitionPart):
         event.set_ids((mailbox.last_id,))
         self._add_event(mailbox, event)
         sent = replace(schedule, last_ms=due_ms, runs=schedule.runs + 1, problem="")
+        if self._mailboxes.owner.feature_level >= SCHEDULE_OVERLAP:
+            sent = replace(sent, last_task=task)
         return _Outcome(sent, event.size + len(message.header))
 
     def _on_verdict(
@@ -591,8 +637,8 @@ class Schedules(PartitionPart):
         message: ScheduledMessage,
         due_ms: int,
         ticket: GuardTicket,
-    ) -> None:
-        """Stage the message as if its author had sent it now.
+    ) -> str:
+        """Stage the message as if its author had sent it now, and return its task's id, if any.
 
         Raises an Mq9Error before any change.
         """
@@ -606,9 +652,13 @@ class Schedules(PartitionPart):
                 raise error("FORBIDDEN", reason=stops.reason(RUNS, mailbox.address, name.decode()))
         results: list[Mq9Error | None] = []  # A rejection arrives at once.
         admitted = self._admit(mailbox, name, message, due_ms, ticket)
-        self._sends.send(mailbox, admitted, lambda failure, _: results.append(failure))
+        staged: dict[str, object] = {}
+        self._sends.send(
+            mailbox, admitted, lambda failure, _: results.append(failure), on_staged=staged.update
+        )
         if results and results[0] is not None:
             raise results[0]
+        return str(staged.get("task", ""))
 
     def _admit(
         self,

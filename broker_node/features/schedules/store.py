@@ -115,6 +115,9 @@ class Schedule(msgspec.Struct, array_like=True, frozen=True):
     account: str = ""
     # the times up to this one had run when the clock was set back far: see corrections.py
     left_ms: int = 0
+    skips_overlap: bool = False  # no run while `last_task` is open
+    skipped: int = 0  # the runs that were left out for this reason
+    last_task: str = ""  # the task of the latest run; empty: it has opened none
 
     @property
     def wake_ms(self) -> int:

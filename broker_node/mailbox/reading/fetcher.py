@@ -32,6 +32,7 @@ from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import ConnectionId, Mailbox
 from broker_node.mailbox.reading.attempts import is_crowded
 from broker_node.mailbox.reading.delivery import NO_CONNECTION, Lease
+from broker_node.mailbox.reading.delivery_pause import DeliveryPauses
 from broker_node.mailbox.reading.fetch_batch import Credit, FetchBatch, FetchDone, LongPoll, Window
 from broker_node.mailbox.reading.fixed_tags import check_tags
 from broker_node.mailbox.reading.group import Group
@@ -81,6 +82,7 @@ class Fetcher:
         self._of_feed: dict[tuple[ConnectionId, int], list[LongPoll]] = {}
         self.leases = Leases(groups, self.wake, self._probe, events)
         self.taker = Taker(groups, self.leases, self.wake, events)
+        self.pauses = DeliveryPauses(mailboxes, self.wake)
         self.repeated_polls: RepeatedFetches[LongPoll] = RepeatedFetches()
         self.postponed = PostponedWindows(mailboxes, call_soon)
         # The requests that continue after a commit.
@@ -359,7 +361,8 @@ class Fetcher:
         if self._room(group, poll) <= 0 or group.unacked_count >= UNACKED_PER_GROUP_MAX:
             _park_if_full(poll, group)
             return False
-        if mailbox.definition.rate_limit or group.tags:
+        is_paused = mailbox.definition.pause and self.pauses.hold_back(mailbox)
+        if mailbox.definition.rate_limit or group.tags or is_paused:
             return False
 
         now_ms = self.mailboxes.clock.wall_ms()
@@ -459,6 +462,10 @@ class Fetcher:
             visible_id = mailbox.visible_id
             yield from self.reader.stateless(mailbox, poll.after_id, params, messages)
             self._check_served(mailbox)
+            # A pause can begin during the scan, so this check follows it.
+            if messages and mailbox.definition.pause and self.pauses.hold_back(mailbox):
+                self._reply_or_wait(poll, [])
+                return
             if not messages:
                 poll.after_id = visible_id
         self._reply_or_wait(poll, messages)
@@ -496,6 +503,9 @@ class Fetcher:
     def _lease_next(self, group: Group, poll: LongPoll) -> FetchBatch:
         """Lease as many of the group's next messages as the request can take."""
         mailbox, params = poll.mailbox, poll.params
+        if mailbox.definition.pause and self.pauses.hold_back(mailbox):
+            self.groups.on_used(mailbox, group, self.mailboxes.clock.wall_ms())  # for `group_keep`
+            return FetchBatch(params._replace(limit=0), Lease(params.owner), 0)
         if poll.window is not None:
             room = self._room(group, poll)
             if room <= 0:

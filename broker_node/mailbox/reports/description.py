@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import msgspec
 
-from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.model import DeliveryPause, Mailbox
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.storage.layout import TIERS
 from mq9.clock import Clock, shown_ms
@@ -46,6 +46,7 @@ def describe(
         **({"hold_key": True} if definition.hold_key else {}),
         "rate_limit": definition.rate_limit,
         "overtake_limit": definition.overtake_limit,
+        **pause_fields(definition.current_pause(clock), clock),
         "retention": mailbox.shown_retention,
         "task_keep": definition.task_keep_s,
         "group_keep": definition.group_keep_s,
@@ -56,6 +57,19 @@ def describe(
         "last_msg_id": mailbox.visible_id,
         "removed_msg_id": definition.removed_id,
         "groups": msgspec.to_builtins(groups.summaries(mailbox)),
+    }
+
+
+def pause_fields(pause: DeliveryPause | None, clock: Clock) -> dict[str, Any]:
+    """Return the field `delivery_pause`, if there is a pause."""
+    if pause is None:
+        return {}
+    return {
+        "delivery_pause": {
+            "since_ms": shown_ms(clock, pause.since_ms),
+            "until_ms": shown_ms(clock, pause.until_ms),
+            "reason": pause.reason,
+        }
     }
 
 

@@ -4,6 +4,7 @@ Nothing of this is stored: the reason follows from the task, its consumer group 
 requests. `WaitExplainer.of` returns the first reason that applies, in this order:
 
 - The task itself needs no worker now: it asks, is paused, waits, or is delayed.
+- The mailbox delivers nothing, because an operator has paused it.
 - Even a free worker would not get its message: it waits for a retry, or its key is in use.
 - No suitable worker is free, or the rate limit holds the task back.
 """
@@ -15,12 +16,13 @@ from itertools import islice
 from typing import Any, Final, NamedTuple, Protocol
 
 from broker_node.mailbox.mailboxes import Mailboxes
-from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.model import DeliveryPause, Mailbox
 from broker_node.mailbox.reading.delivery import DELAYED, NO_CONNECTION, READY
 from broker_node.mailbox.reading.fair_index import digest_of
 from broker_node.mailbox.reading.fetch_batch import responding_polls
 from broker_node.mailbox.reading.fetcher import Fetcher
 from broker_node.mailbox.reading.group import Group
+from broker_node.mailbox.reports.description import pause_fields
 from broker_node.mailbox.reports.kept_errors import KEPT_ERROR, kept_error_advice
 from broker_node.mailbox.reports.repeated_questions import is_repeated
 from broker_node.mailbox.reports.unread import REDRIVE_GROUP
@@ -37,6 +39,7 @@ from mq9.clock import shown_ms
 from mq9.protocol.task_states import ASKING, ENDED, TaskState
 
 AGENT_GONE: Final = "agent_gone"
+DELIVERY_PAUSED: Final = "delivery_paused"
 CODES: Final = (
     "answer",
     CHILDREN,
@@ -46,6 +49,7 @@ CODES: Final = (
     "delayed",
     "quarantined",
     "guard",
+    DELIVERY_PAUSED,
     "retry",
     "moving",
     "key_in_use",
@@ -156,6 +160,8 @@ class WaitExplainer:
             "waiting": self.of(task),
             "key": fair_key_of(self._partition, self._mailbox, task),
         }
+        if not task.head.has_ended:
+            fields |= pause_fields(self._mailbox.definition.current_pause(self._clock), self._clock)
         return {name: value for name, value in fields.items() if value}
 
     def of(self, task: Task) -> Reason | None:
@@ -184,10 +190,24 @@ class WaitExplainer:
             return _reason("moving", "the agent has rejected it, and the next agent gets it")
         if not head.messages:  # A program uses this task only to keep its state.
             return None
+        return self._for_delivery(task)
+
+    def _for_delivery(self, task: Task) -> Reason | None:
+        """Return the reason for a task that has a message for a worker."""
+        head = task.head
+        pause = self._mailbox.definition.current_pause(self._clock)
+        if pause is not None and head.state is not TaskState.WORKING:
+            return self._for_delivery_pause(pause)
         group = self.group_of(head)
         if group is None:
             return self._no_worker(head)
         return self._held_back(task, group) or self._in_line(head, group)
+
+    def _for_delivery_pause(self, pause: DeliveryPause) -> Reason:
+        text = f"delivery is paused ({pause.reason})" if pause.reason else "delivery is paused"
+        if pause.until_ms:
+            return self._until(DELIVERY_PAUSED, f"{text} until", pause.until_ms)
+        return _reason(DELIVERY_PAUSED, f"{text} until `mq9 mailbox resume`")
 
     def _for_question(self, task: Task) -> Reason:
         if is_repeated(self._mailbox, task):

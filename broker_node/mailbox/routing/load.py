@@ -102,6 +102,7 @@ def _load(writer: MessageWriter, mailbox: Mailbox, query: LoadQuery) -> Load:
         has_groups=bool(summaries),
         awaits_webhook=not backlogs and _has_webhook(mailbox),
         is_watched="" in served or mailbox.waiters.watcher.is_connected,
+        is_paused=mailbox.definition.current_pause(writer.mailboxes.clock) is not None,
     )
 
 

@@ -63,7 +63,11 @@ def next_mailboxes(
         return mailboxes
     if reason is Reason.NOT_STARTED:
         mailboxes = [each for each in mailboxes if _is_better(choice, loads[here], loads[each])]
-    return sorted(mailboxes, key=lambda each: (not loads[each].has_workers, loads[each].backlog))
+    return sorted(mailboxes, key=lambda each: _rank(loads[each]))
+
+
+def _rank(load: Load) -> tuple[bool, bool, int]:
+    return load.is_paused, not load.has_workers, load.backlog
 
 
 def _successors(choice: RoutingChoice, request: RouteRequest, survey: Survey) -> list[Candidate]:
@@ -133,6 +137,10 @@ def _is_better(choice: RoutingChoice, here: Load, other: Load) -> bool:
 
     It cannot return, so the gain must be clear.
     """
+    if other.is_paused:
+        return False
+    if here.is_paused:  # It counts as busier than any other mailbox.
+        return other.has_workers and not choice.conversation
     if here.has_workers:
         has_half_the_backlog = 2 * other.backlog + 1 < here.backlog
         return other.has_workers and not choice.conversation and has_half_the_backlog

@@ -25,6 +25,7 @@ class Load(msgspec.Struct, array_like=True, frozen=True):
     has_groups: bool = False  # A worker has read the mailbox, and may be offline now.
     awaits_webhook: bool = False  # No worker reads the mailbox now, but its webhook starts one.
     is_watched: bool = False  # A client reads the mailbox without a group.
+    is_paused: bool = False  # The mailbox accepts work, but delivers none.
 
 
 class RerouteQuery(NamedTuple):

@@ -8,6 +8,7 @@ registry; and because the time is stored with the task, no failover can lose a c
     the agent is gone                            moves to its successor, or waits for one
     the same, but the task has recorded work     stays, and its status says why
     the agent has just left                      stays, and is checked when the agent would be gone
+    the mailbox is paused                        is treated as if its agent were present
     it has rejected the task, or is too slow     can move early, to an equally fit agent
 
 Checks come in no particular order, but the turns of a conversation and the tasks of a fair key must
@@ -252,6 +253,9 @@ class Rerouting:
         head = task.head
         if head.is_rejected:
             return Reason.REJECTED
+        is_excluded = presence.absent_ms == NEVER_MS
+        if seen.mailbox.definition.current_pause(self._clock) and not is_excluded:
+            presence = AgentPresence()  # Its workers may have stopped for a migration.
         self._record_presence(seen.mailbox, task, presence)
         if not _can_move(seen.mailbox, task, self._clock.wall_ms()):
             return None

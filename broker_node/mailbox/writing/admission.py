@@ -613,7 +613,14 @@ def from_transfer(transfer: Transfer) -> NewMessage:
             options = replace(
                 options, **{each.fields: getattr(parsed, each.fields) for each in _ONLY_IN_HEADER}
             )
-    return NewMessage(transfer.address, transfer.header, transfer.reply, transfer.payload, options)
+    return NewMessage(
+        transfer.address,
+        transfer.header,
+        transfer.reply,
+        transfer.payload,
+        options,
+        transfer.author,
+    )
 
 
 def from_delayed(mailbox: Mailbox, delayed: StoredMessage) -> NewMessage:

@@ -12,6 +12,7 @@ message can get an id.
     table     key                          value
     DELAYED   mailbox, due time, sequence  the message; `expires_ms` holds its delay id, or 0
     DELAY_ID  mailbox, delay id            `DelayRow`
+    DELAY_ID  mailbox, debounce id         `DelayRow` with `latest`, while that message is delayed
     EXPIRY    the due time                 none; makes the reclaimer load the mailbox
     EXPIRY    `DelayRow.ends_ms`              none; ends the DELAY_ID row of a canceled message
 
@@ -21,9 +22,11 @@ what the others have staged (staged_rows.py), so the first one wins.
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 import secrets
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -46,6 +49,7 @@ from broker_node.storage.layout import (
 from broker_node.storage.records import pack_message, seal, unpack_message, unseal
 from mq9.bounds import internal_bound
 from mq9.errors import Mq9Error, StorageError, error
+from mq9.features import DEBOUNCE
 from mq9.protocol.headers import task_in
 from mq9.protocol.message import StoredMessage
 from mq9.protocol.options import is_task_id
@@ -68,6 +72,8 @@ class DelayRow(msgspec.Struct, array_like=True, frozen=True):
     sequence: int = 0
     task: bytes = b""  # the task that the message opens
     ends_ms: int = 0  # of a canceled message: until then, a repeated cancellation succeeds
+    debounce_id: int = 0  # of a delayed message with mq9-debounce
+    latest: int = 0  # only in the row of a debounce id: the delay id of its message
 
 
 _delays: Final = msgspec.msgpack.Decoder(DelayRow)
@@ -89,11 +95,16 @@ class DelayQueue:
         mailboxes: Mailboxes,
         writer: MessageWriter,
         on_task_due: Callable[[Mailbox, bytes, int, int], None],
+        on_task_replaced: Callable[[Mailbox, bytes], None],
     ) -> None:
-        """`on_task_due` gets the mailbox, task, tier and msg_id, in the block of a promotion."""
+        """`on_task_due` gets the mailbox, task, tier and msg_id, in the block of a promotion.
+
+        `on_task_replaced` must cancel a delayed task.
+        """
         self.mailboxes = mailboxes
         self.writer = writer
         self._on_task_due = on_task_due
+        self._on_task_replaced = on_task_replaced
         # Start above the numbers of earlier processes. `_row_key` handles a clock that went back.
         self.sequence = itertools.count(mailboxes.clock.wall_ms() << 20)
 
@@ -148,8 +159,12 @@ class DelayQueue:
             reply=new.reply,
             payload=new.payload,
         )
+        is_debounced = options.debounce and self.mailboxes.owner.feature_level >= DEBOUNCE
+        debounce_id = _debounce_id(new) if is_debounced else 0
         with mailbox.backend.commit.atomic():
-            self._put(mailbox, message, due_ms)
+            if debounce_id:
+                self._cancel_latest(mailbox, debounce_id)
+            self._put(mailbox, message, due_ms, debounce_id)
             if options.idempotency_id:
                 is_task = bool(_task_of(message))
                 window_ms = writer.task_dedup_window_ms if is_task else writer.dedup_window_ms
@@ -157,15 +172,31 @@ class DelayQueue:
             mailbox.after_commit(self._on_stored, mailbox, due_ms, msg_id, done)
         return msg_id
 
-    def _put(self, mailbox: Mailbox, message: StoredMessage, due_ms: int) -> None:
+    def _cancel_latest(self, mailbox: Mailbox, debounce_id: int) -> None:
+        """Cancel the message or task with this debounce id, if one is still delayed."""
+        row = self.lookup(mailbox, debounce_id)
+        if row is None:
+            return
+        delay = self.lookup(mailbox, row.latest)
+        if delay is None or not delay.due_ms:
+            return
+        if delay.task:
+            self._on_task_replaced(mailbox, delay.task)
+        else:
+            self.cancel(mailbox, row.latest, ignore_result)
+
+    def _put(self, mailbox: Mailbox, message: StoredMessage, due_ms: int, debounce_id: int) -> None:
         """Stage the rows of a delayed message."""
         row_key, delay_id = self._row_key(mailbox, due_ms), message.expires_ms
         record = pack_message(row_key, message)
         rows: Rows = {(Table.DELAYED, row_key): record}
         if delay_id:
             _, _, sequence = unpack_delayed_key(row_key)
-            rows |= _id_row(mailbox, delay_id, DelayRow(due_ms, sequence, _task_of(message)))
+            delay = DelayRow(due_ms, sequence, _task_of(message), debounce_id=debounce_id)
+            rows |= _id_row(mailbox, delay_id, delay)
             _put_expiry(mailbox, delay_id, due_ms)
+        if debounce_id:
+            rows |= _id_row(mailbox, debounce_id, DelayRow(latest=delay_id))
         _count(mailbox, messages=1, size=len(record))
         stage_rows(mailbox, rows)
 
@@ -197,7 +228,7 @@ class DelayQueue:
     def find(self, mailbox: Mailbox, delay_id: int) -> DelayRow:
         """Like `lookup`, but raise MESSAGE_NOT_FOUND in place of returning None."""
         delay = self.lookup(mailbox, delay_id)
-        if delay is None:
+        if delay is None or delay_id not in _DELAY_IDS:
             raise error("MESSAGE_NOT_FOUND")
         return delay
 
@@ -225,11 +256,12 @@ class DelayQueue:
 
     def move(self, mailbox: Mailbox, delay_id: int, due_ms: int, done: Done) -> None:
         """Change the due time of a message. Raises MESSAGE_NOT_FOUND before any change."""
-        row_key, record = self._read(mailbox, self.find(mailbox, delay_id))
+        delay = self.find(mailbox, delay_id)
+        row_key, record = self._read(mailbox, delay)
         message = unpack_message(row_key, record)
         with mailbox.backend.commit.atomic():
             self._remove(mailbox, row_key, record, delay_id, None)
-            self._put(mailbox, message, due_ms)
+            self._put(mailbox, message, due_ms, delay.debounce_id)
             mailbox.after_ack_commit(self._on_changed, mailbox, due_ms, done)
 
     @staticmethod
@@ -241,13 +273,21 @@ class DelayQueue:
             raise error("MESSAGE_NOT_FOUND")
         return row_key, record
 
-    @staticmethod
     def _remove(
-        mailbox: Mailbox, row_key: bytes, record: bytes, delay_id: int, remainder: DelayRow | None
+        self,
+        mailbox: Mailbox,
+        row_key: bytes,
+        record: bytes,
+        delay_id: int,
+        remainder: DelayRow | None,
     ) -> None:
         """Delete the rows of a delayed message. A `remainder` stays as its DELAY_ID row."""
         rows: Rows = {(Table.DELAYED, row_key): None}
         if delay_id:
+            with suppress(StorageError):  # A corrupt row must not keep its message from leaving.
+                delay = self.lookup(mailbox, delay_id)
+                if delay is not None and delay.debounce_id:
+                    rows |= _id_row(mailbox, delay.debounce_id, None)
             rows |= _id_row(mailbox, delay_id, remainder)
             _, due_ms, _ = unpack_delayed_key(row_key)
             _delete_expiry(mailbox, delay_id, due_ms)
@@ -385,6 +425,13 @@ class DelayQueue:
         elif not mailbox.is_removed:
             # The row is still in the store, so try again.
             self._schedule(mailbox, self.mailboxes.clock.wall_ms() + _RETRY_MS)
+
+
+def _debounce_id(new: NewMessage) -> int:
+    """Return a hash of the user and the debounce key, which is greater than all delay ids."""
+    user = "" if new.author is None else new.author.name
+    digest = hashlib.blake2b(msgspec.msgpack.encode((user, new.options.debounce)), digest_size=8)
+    return int.from_bytes(digest.digest()) | _DELAY_IDS.stop
 
 
 def _task_of(message: StoredMessage) -> bytes:

@@ -297,6 +297,9 @@ class TopicRequests:
             end = topic.next_offset
             if not 0 <= offset <= end:
                 return FetchedPartition(number, ErrorCode.OFFSET_OUT_OF_RANGE, end, end)
+            if topic.is_paused:  # The request waits for the record at its own offset.
+                reads.append(_Read(topic, [], offset, has_more=False))
+                return FetchedPartition(number, ErrorCode.NONE, end, end, records=b"")
             records: list[Record] = []
             content = b""
             read_offset = offset  # after the last record that was examined

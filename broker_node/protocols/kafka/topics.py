@@ -50,6 +50,10 @@ class Topic(Protocol):
     def next_offset(self) -> int:
         """The offset of the next new record."""
 
+    @property
+    def is_paused(self) -> bool:
+        """Whether consumers get no records now."""
+
     def is_removed(self, offset: int) -> bool:
         """Whether a limit has removed the records from `offset` on, so the topic begins later.
 
@@ -91,6 +95,10 @@ class MailboxTopic:
     @property
     def next_offset(self) -> int:
         return self._mailbox.visible_id + 1
+
+    @property
+    def is_paused(self) -> bool:
+        return self._mailbox.definition.current_pause(self._partition.clock) is not None
 
     def is_removed(self, offset: int) -> bool:
         definition = self._mailbox.definition
@@ -161,6 +169,8 @@ def _is_compacted(stream: str) -> bool:
 
 class AuditTopic:
     """A partition of the audit log as a topic."""
+
+    is_paused = False
 
     def __init__(self, client: KafkaClient, audit: SlotAudit) -> None:
         self._client = client

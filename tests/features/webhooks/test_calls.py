@@ -447,3 +447,15 @@ def test_sleeping_task_causes_a_call_only_when_it_continues(site: WebhookMailbox
     site.restart()
     assert not site.calls_in(59)
     assert len(site.calls_in(3)) == 1
+
+
+@pytest.mark.parametrize("duration", [0, 20])
+def test_paused_mailbox_calls_only_afterwards(site: WebhookMailbox, duration: int) -> None:
+    site.client.command("MAILBOX.PAUSE.box", {"duration": duration})
+    site.client.send("box", b"work")
+    assert not site.calls_in(10)
+    site.restart()
+    assert not site.calls_in(9.5)
+    if not duration:
+        site.client.command("MAILBOX.RESUME.box")
+    assert len(site.calls_in(2)) == 1
