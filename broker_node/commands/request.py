@@ -312,9 +312,7 @@ class Request:
         self.event: AuditEvent | None = None  # It is None again once the audit log has it.
         self.guard_ticket: GuardTicket | None = None  # Only a guarded request has one.
         self.is_read = False  # The next reply must wait until the state that it shows is committed.
-        self.was_undone = (
-            False  # A failed commit has undone the state that an earlier run has read.
-        )
+        self.was_undone = False  # A failed commit has undone what an earlier run has read.
         self.is_identified = False  # Each leader recognises a repetition by its request id.
         self.execution: Execution | None = None  # It exists while a change with an id runs here.
         self.is_v1 = False  # True if the reply must be in the v1 dialect.

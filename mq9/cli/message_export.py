@@ -34,6 +34,7 @@ class Export:
         self._gaps = GapWarnings(client, address)
         self._last_id = 0  # of the stored messages that were read
         self._unsaved_files = 0
+        self._follows_gap = False  # Messages before the next line were lost during the export.
 
     async def run(self) -> None:
         """Print all messages of the mailbox.
@@ -57,7 +58,7 @@ class Export:
         """Print the messages that are stored now, except those of an earlier call."""
         async for message in self._client.query_all(self._address, from_id=self._last_id + 1):
             if self._last_id:
-                await self._gaps.check(self._last_id + 1, message.msg_id)
+                self._follows_gap |= await self._gaps.check(self._last_id + 1, message.msg_id)
             self._last_id = message.msg_id
             await self._print(message)
 
@@ -88,4 +89,5 @@ class Export:
                 self._unsaved_files += 1
             else:
                 await save_file(self._client, message, self._address, self._directory)
-        output.message(message, as_json=True, raw=False)
+        output.message(message, as_json=True, raw=False, **output.partial(self._follows_gap))
+        self._follows_gap = False

@@ -116,9 +116,8 @@ def _idempotency_id(fields: _Line, line: bytes, number: int, file_id: bytes) -> 
     """
     is_exported = isinstance(fields.msg_id, int) and fields.msg_id >= 0
     if is_exported:
-        line = line.replace(
-            b', "partial": true}', b"}"
-        )  # This describes the list, not the message.
+        # This mark describes the list, not the message.
+        line = line.replace(b', "partial": true}', b"}")
         return f"{fields.msg_id:010x}{hashlib.sha256(line).hexdigest()[:32]}"
     return f"{number:010x}{hashlib.sha256(file_id + line).hexdigest()[:32]}"
 

@@ -71,13 +71,13 @@ class GapWarnings:
         self._address = mail_address
         self._next_check_s = 0.0
 
-    async def check(self, wanted_id: int, found_id: int) -> None:
+    async def check(self, wanted_id: int, found_id: int) -> bool:
         """Warn if a gap in the ids exists because the broker needed the room of those messages.
 
-        Messages that were deleted or have expired cause no warning.
+        Messages that were deleted or have expired cause no warning. Returns whether it has warned.
         """
         if found_id <= wanted_id or time.monotonic() < self._next_check_s:
-            return
+            return False
         self._next_check_s = time.monotonic() + _CHECK_S
         with suppress(RequestError, UnavailableError):
             if (await self._client.mailbox_info(self._address)).removed_msg_id >= wanted_id:
@@ -88,6 +88,8 @@ class GapWarnings:
                     wanted_id,
                     found_id - 1,
                 )
+                return True
+        return False
 
 
 class Tail:

@@ -232,6 +232,7 @@ class Exchanges:
         if ask.options is not None:
             table.declared.check_same(ask.options, f"exchange '{ask.name}'")
         if mailbox.staged_ops:
+            request.record(model.success_with(None))
             await self._commit(mailbox)
 
     async def delete(self, request: Request, ask: Ask) -> None:
@@ -245,6 +246,7 @@ class Exchanges:
         must_be_unused = bool(ask.options)  # `if_unused` is the only condition for an exchange.
         if must_be_unused and mailbox.messages:
             raise refused(f"exchange '{ask.name}' in use")
+        request.record(model.success_with(None))
         await wait(self._partition.mailboxes.remove, mailbox)
 
     async def bind(self, request: Request, ask: Ask) -> None:

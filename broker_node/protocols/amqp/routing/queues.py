@@ -360,6 +360,7 @@ class Queues(PartitionPart):
             # The group exists from the start, so that other groups cannot empty the queue.
             self._queue(mailbox).create_group()
             self._save(mailbox, declared)
+            request.record(model.success_with((0, 0)))
 
     async def open(self, request: Request, ask: Ask) -> Opened | int:
         """Open a queue for a new consumer, a consumer that waits for its turn, or one basic.get.

@@ -11,15 +11,15 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from broker_node.core import Request, Scan
+from broker_node.core import Request, Scan, Session
 from broker_node.protocols.jetstream.api.calls import ParsedSubject, respond
 from broker_node.protocols.jetstream.api.grants import may_see
 from broker_node.protocols.jetstream.streams.api_levels import API_LEVEL
 from broker_node.protocols.jetstream.streams.config import fields_in, typed
 from broker_node.protocols.jetstream.streams.directory import Directory
-from broker_node.protocols.jetstream.streams.errors import bad_request
+from broker_node.protocols.jetstream.streams.errors import bad_request, converted
 from broker_node.protocols.jetstream.streams.subjects import is_valid
-from mq9.errors import Mq9Error
+from mq9.errors import Mq9Error, error
 from mq9.limits import (
     STREAM_LIST_PAGE_MAX,
     STREAM_NAMES_PAGE_MAX,
@@ -105,12 +105,26 @@ def _list(request: Request, _: ParsedSubject) -> None:
                 "limit": STREAM_LIST_PAGE_MAX,
                 "streams": [infos[name] for name in sorted(infos)],
             }
-            respond(request, {**body, "missing": missing} if missing else body)
+            respond(request, body | _marks_for(request, missing))
 
         page = names[offset : offset + STREAM_LIST_PAGE_MAX]
         request.broker.parts[Directory].describe(page, request.account.name, reply, is_brief=False)
 
     _with_names(request, query.subject, describe)
+
+
+def _marks_for(request: Request, missing: list[str]) -> dict[str, object]:
+    """Return the fields of a list that lacks these streams.
+
+    Tools show the rest of such a list, so it is no error. But nats-py hides `missing` from its
+    caller, who would take the streams for deleted.
+    """
+    if not missing:
+        return {}
+    if isinstance(request.client, Session) and request.client.is_nats_py:
+        failure = error("UNAVAILABLE", reason=f"the leader of {missing[0]} has not replied, retry")
+        return {"missing": missing, "error": converted(failure).body}
+    return {"missing": missing}
 
 
 def _info(request: Request, _: ParsedSubject) -> None:

@@ -7,7 +7,8 @@ routes.py makes a command of each row.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 import msgspec
@@ -16,6 +17,7 @@ from broker_node.core import JS_ACK_PREFIX, Permission, Repeat, Request
 from broker_node.core.streams import JS_API_PREFIX, JS_FLOW_PREFIX
 from broker_node.protocols.jetstream.streams.streams import Streams
 from broker_node.protocols.jetstream.streams.subjects import JS_PUBLISH_PREFIX
+from mq9.errors import StorageError
 
 _TYPE_PREFIX: Final = "io.nats.jetstream.api.v1."
 
@@ -151,6 +153,13 @@ def encode(request: Request, body: Mapping[str, object]) -> bytes:
     name = name_of(request)
     reply_type = KINDS[name].reply_type if name else "system_response"
     return msgspec.json.encode({"type": _TYPE_PREFIX + reply_type, **body} if reply_type else body)
+
+
+def record(request: Request, body: Callable[[], Mapping[str, object]]) -> None:
+    """Store the reply for a repetition, in the atomic block that has staged the change."""
+    if request.execution is not None:
+        with suppress(StorageError):  # The reply after the commit reports the corruption.
+            request.record(encode(request, body()))
 
 
 def respond(request: Request, body: Mapping[str, object]) -> None:

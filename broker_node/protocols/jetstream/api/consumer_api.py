@@ -16,7 +16,7 @@ import msgspec
 
 from broker_node.core import Request
 from broker_node.protocols.jetstream.api.acks import on_ack, pull_from
-from broker_node.protocols.jetstream.api.calls import ParsedSubject, respond
+from broker_node.protocols.jetstream.api.calls import ParsedSubject, record, respond
 from broker_node.protocols.jetstream.api.stream_gets import run_scan
 from broker_node.protocols.jetstream.consumers.consumer import Consumer
 from broker_node.protocols.jetstream.consumers.consumer_config import (
@@ -140,7 +140,7 @@ def _info(consumer: Consumer) -> dict[str, Any]:
 
 
 def _respond_with_info(
-    request: Request, consumer: Consumer, failure: Mq9Error | None = None, **more: int
+    request: Request, consumer: Consumer, failure: Mq9Error | None = None, **more: object
 ) -> None:
     """Reply when the number of pending messages is known."""
 
@@ -183,8 +183,28 @@ def on_create(request: Request, call: ParsedSubject) -> None:
         request,
         consumers,
         consumers.check(config),
-        partial(_create_or_update, request, consumers, config, body),
+        partial(_stage_and_record, request, consumers, config, body),
     )
+
+
+def _stage_and_record(
+    request: Request, consumers: Consumers, config: ConsumerConfig, body: _Create
+) -> None:
+    with consumers.store.commit.atomic():
+        _create_or_update(request, consumers, config, body)
+        record(request, lambda: _info(consumers.find(config.name)))
+
+
+def reply_to_repeated_create(request: Request, recorded: bytes) -> None:
+    """Reply with the first configuration and the present counts, which were not yet known then."""
+    first = msgspec.json.decode(recorded)
+    stream = request.partition.parts[Streams].get(first["stream_name"])
+    consumer = None if stream is None else stream.consumers.get(first["name"])
+    if consumer is None:
+        request.respond(recorded)
+        return
+    reply = partial(_respond_with_info, request, consumer, config=first["config"])
+    consumer.owner.store.commit.then(reply)
 
 
 def _create_or_update(
@@ -262,16 +282,20 @@ def on_pause(request: Request, call: ParsedSubject) -> None:
     consumer = consumers.find(call.consumer)
     consumers.check_control(consumer, request.author)
 
+    def body() -> dict[str, Any]:
+        return consumer.pause_state() | consumer.pause_info()
+
     def done(failure: Mq9Error | None) -> None:
         if failure is not None:
             request.fail(failure)
         else:
-            respond(request, consumer.pause_state() | consumer.pause_info())
+            respond(request, body())
 
     config = msgspec.structs.replace(
         consumer.config, pause_until=until if parse_time_ms(until) else ""
     )
     consumers.update(consumer, config, consumer.head.author, done)
+    record(request, body)
 
 
 def on_reset(request: Request, call: ParsedSubject) -> None:
@@ -337,15 +361,38 @@ def on_list(request: Request, call: ParsedSubject) -> None:
     offset = read_body(request.payload, _Page).offset or 0
     consumers = _consumers(request, call)
     body: dict[str, Any] = {}
+    uncounted: list[tuple[Consumer, dict[str, Any]]] = []
 
     def list_and_reply() -> None:
-        _run(request, consumers, _list(consumers, offset, body), partial(respond, request, body))
+        _run(request, consumers, _list(consumers, offset, body, uncounted), reply_when_counted)
+
+    def reply_when_counted(failure: Mq9Error | None = None) -> None:
+        if failure is not None or consumers.stream.is_closed:
+            request.fail(failure or consumers.stream.closed_error())
+            return
+        while uncounted:
+            consumer, info = uncounted[-1]
+            if not (consumer.is_filled or consumer.is_closed):
+                consumer.when_filled(reply_when_counted)
+                return
+            uncounted.pop()
+            if not consumer.is_closed:
+                info.update(_info(consumer))
+        respond(request, body)
 
     _when_current(request, consumers, list_and_reply)
 
 
-def _list(consumers: Consumers, offset: int, body: dict[str, Any]) -> Work:
-    """Fill `body` with a page of consumers, in steps."""
+def _list(
+    consumers: Consumers,
+    offset: int,
+    body: dict[str, Any],
+    uncounted: list[tuple[Consumer, dict[str, Any]]],
+) -> Work:
+    """Fill `body` with a page of consumers, in steps.
+
+    `uncounted` gets those that are still searching their pending messages, as after a failover.
+    """
     page: list[dict[str, Any]] = []
     body.update(
         total=len(consumers), offset=min(offset, len(consumers)), limit=_LIST_PAGE, consumers=page
@@ -360,6 +407,8 @@ def _list(consumers: Consumers, offset: int, body: dict[str, Any]) -> Work:
             body["limit"] = len(page)
             return
         page.append(_info(consumer))
+        if not consumer.is_filled:
+            uncounted.append((consumer, page[-1]))
         yield _INFO_ROWS + consumer.sender.waiting
 
 

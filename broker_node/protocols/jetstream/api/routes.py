@@ -63,6 +63,9 @@ _EFFECTS: Final = {
         Effect.RECORDED,
     ),
 }
+_REPLIES_AGAIN: Final[dict[str, Callable[[Request, bytes], None]]] = dict.fromkeys(
+    ("CONSUMER.CREATE", "CONSUMER.DURABLE.CREATE"), consumer_api.reply_to_repeated_create
+)
 _NOT_FOUND: Final = (10059, 10014)  # the stream, the consumer
 _UNAVAILABLE: Final = 10008
 _MESSAGE_ID: Final = b"\r\nNats-Msg-Id:"
@@ -159,7 +162,7 @@ _COMMANDS: Final = {
         name=COMMAND_NAME_PREFIX + name,
         reject=_reject,
         effect=_EFFECTS.get(name, Effect.CHANGE),
-        reply_again=respond_encoded,
+        reply_again=_REPLIES_AGAIN.get(name, respond_encoded),
     )
     for name, kind in KINDS.items()
 }

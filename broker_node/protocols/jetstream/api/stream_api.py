@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from broker_node.core import Request, Scan
-from broker_node.protocols.jetstream.api.calls import ParsedSubject, respond
+from broker_node.protocols.jetstream.api.calls import ParsedSubject, record, respond
 from broker_node.protocols.jetstream.api.fast_batches import REPLY_END
 from broker_node.protocols.jetstream.api.publish import publish
 from broker_node.protocols.jetstream.api.stream_gets import (
@@ -119,20 +119,27 @@ def _create(request: Request, call: ParsedSubject) -> None:
             del info["cluster"]
         return info | {"did_create": True}
 
-    done = partial(finish, request, body)
+    done, on_staged = partial(finish, request, body), partial(record, request, body)
     with_config(
         request,
         call,
         request.payload,
-        lambda config: streams.create(config, request.account, request.author, done),
+        lambda config: streams.create(config, request.account, request.author, done, on_staged),
     )
 
 
 def _update(request: Request, call: ParsedSubject) -> None:
     streams = request.partition.parts[Streams]
-    done = partial(finish, request, lambda: streams.info(streams.find(call.stream)))
+
+    def body() -> dict[str, Any]:
+        return streams.info(streams.find(call.stream))
+
+    done, on_staged = partial(finish, request, body), partial(record, request, body)
     with_config(
-        request, call, request.payload, lambda config: streams.update(config, request.author, done)
+        request,
+        call,
+        request.payload,
+        lambda config: streams.update(config, request.author, done, on_staged),
     )
 
 

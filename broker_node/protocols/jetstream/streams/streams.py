@@ -259,19 +259,28 @@ class Streams(PartitionPart):
     # --- Creating ---------------------------------------------------------------------------------
 
     def create(
-        self, config: StreamConfig, account: Principal, author: Author | None, done: Done
+        self,
+        config: StreamConfig,
+        account: Principal,
+        author: Author | None,
+        done: Done,
+        on_staged: Callable[[], None] = ignore_result,
     ) -> None:
         """Create a stream, unless it exists with the same configuration.
 
-        Calls `done` when it is durable.
+        Calls `done` when it is durable. `on_staged` can add rows to the same commit.
         """
+
+        def stage() -> None:
+            with self.partition.durable.commit.atomic():
+                self._create(config, account, author, done)
+                on_staged()
+
         check_new(config)
         if self.get(config.name) is not None:
-            self._create(config, account, author, done)
+            stage()
         else:
-            self._reserve(
-                config, account.name, partial(self._create, config, account, author, done), done
-            )
+            self._reserve(config, account.name, stage, done)
 
     def create_hidden(
         self, config: StreamConfig, account: Principal, author: Author | None, done: Done
@@ -339,8 +348,10 @@ class Streams(PartitionPart):
 
     # --- Changing ---------------------------------------------------------------------------------
 
-    def update(self, config: StreamConfig, author: Author | None, done: Done) -> None:
-        """Change the configuration.
+    def update(
+        self, config: StreamConfig, author: Author | None, done: Done, on_staged: Callable[[], None]
+    ) -> None:
+        """Change the configuration. `on_staged` can add rows to the same commit.
 
         Calls `done` when it is durable, and the stream is within its new limits.
         """
@@ -352,21 +363,27 @@ class Streams(PartitionPart):
                 "create it with num_replicas above 1"
             )
             raise JetStreamError(500, 10052, reason)
-        self.change(stream, config, author, done)
+        self.change(stream, config, author, done, on_staged)
 
     def change(
-        self, stream: Stream, config: StreamConfig, author: Author | None, done: Done
+        self,
+        stream: Stream,
+        config: StreamConfig,
+        author: Author | None,
+        done: Done,
+        on_staged: Callable[[], None] = ignore_result,
     ) -> None:
         """Change the configuration as `update` does, also for a hidden stream.
 
         `done` gets all errors.
         """
-        self._reserve(
-            config,
-            stream.mailbox.definition.account,
-            partial(self._update, stream, config, author, done),
-            done,
-        )
+
+        def stage() -> None:
+            with self.partition.durable.commit.atomic():
+                self._update(stream, config, author, done)
+                on_staged()
+
+        self._reserve(config, stream.account, stage, done)
 
     def _update(
         self, stream: Stream, config: StreamConfig, author: Author | None, done: Done
