@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+from collections.abc import AsyncIterator
+from typing import Any, cast
 
 import pytest
 
 import mq9
+from mq9.cli.message_export import Export
 from mq9.limits import ERROR_GROUPS_MAX, FETCH_BYTES_MAX
 from mq9.testing.server import MemoryServer
 from tests.cli.conftest import Cli
@@ -90,3 +94,39 @@ def test_marked_line_is_imported_once(cli: Cli, box: str) -> None:
             stdin=cli.ok("query", box, "--json", "-n", limit).out.encode(),
         )
     assert cli.ok("query", copy, "--raw").out == "a\nb\n"
+
+
+class OvertakenReader:
+    """A client whose mailbox removes acknowledged messages after the first of a query."""
+
+    def __init__(self, client: mq9.Client) -> None:
+        self._client = client
+        self.mailbox_info = client.mailbox_info
+        self.sealer = client.sealer
+
+    async def query_all(self, address: str, **_: Any) -> AsyncIterator[mq9.Message]:
+        client = self._client
+        first, _second = await client.fetch(address, group_name="g", deliver="earliest")
+        yield first
+        await client.ack(address, "g", [1, 2])
+        async with asyncio.timeout(60):
+            while (await client.mailbox_info(address)).removed_msg_id < 2:
+                pass  # Each request takes a moment.
+        for text in "cd":
+            await client.send(address, text)
+        for message in await client.query(address):
+            yield message
+
+
+@pytest.mark.slow
+@pytest.mark.anyio
+async def test_export_marks_the_line_after_a_gap(
+    server: ServerProcess, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with mq9.connect(server.url) as client:
+        box = await client.mailbox_create(retention="until_acked")
+        for text in "ab":
+            await client.send(box, text)
+        await Export(cast("mq9.Client", OvertakenReader(client)), box, None).run()
+    lines = map(json.loads, capsys.readouterr().out.splitlines())
+    assert {each["msg_id"]: "partial" in each for each in lines} == {1: False, 3: True, 4: False}

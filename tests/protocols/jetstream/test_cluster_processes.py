@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 import pytest
-from nats.js.errors import KeyWrongLastSequenceError, NoStreamResponseError
+from nats.js.errors import KeyWrongLastSequenceError, NoStreamResponseError, ServiceUnavailableError
 from nats.js.kv import KeyValue
 
 from tests.chaos.result import report
@@ -124,3 +124,16 @@ async def test_no_update_is_lost_or_applied_twice(tmp_path: Path, kills: int) ->
     )
     assert counter.rejected
     assert not counter.stale_reads
+
+
+async def test_nats_py_gets_no_short_list(tmp_path: Path) -> None:
+    one_copy = {"replication_factor": 1, "min_in_sync": 1}
+    async with Cluster(tmp_path, metas=1, brokers=2, meta_settings=one_copy) as cluster:
+        async with await connect(cluster, 0) as client:
+            await repeated(partial(client.jetstream().add_stream, name="S"))
+        leader = await cluster.owner("$js.S")
+        await asyncio.to_thread(cluster.kill, leader)
+        async with await connect(cluster, 0) as client:
+            with pytest.raises(ServiceUnavailableError):
+                await client.jetstream(timeout=60).streams_info()
+        cluster.start(leader)
