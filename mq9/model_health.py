@@ -75,6 +75,7 @@ class ServiceHealth:
         self.failed_s = -inf  # the time of this error
         self.answered_s = -inf  # the latest success
         self.served_s = -inf  # the start of the newest request that has succeeded
+        self.reply_s: float | None = None  # how long this request took
         self._send_probe = probe
         self._throttled_s_max = throttled_s_max
         self._clock = clock
@@ -102,7 +103,7 @@ class ServiceHealth:
 
     @property
     def outage_s(self) -> float:
-        """For how long all requests have failed."""
+        """The time since the failure that has shown the current outage."""
         return max(0.0, self._clock.monotonic_s() - self._failing_since_s)
 
     @property
@@ -123,7 +124,8 @@ class ServiceHealth:
         with self._changed:
             self.state = ModelState.UP
             self.answered_s = self._reacted_s = self._clock.monotonic_s()
-            self.served_s = max(self.served_s, started_s)
+            if started_s >= self.served_s:
+                self.served_s, self.reply_s = started_s, self.answered_s - started_s
             self._failing_since_s = inf
             self._throttled_since_s = self._throttled_until_s = -inf
             if was_delayed:
@@ -135,7 +137,8 @@ class ServiceHealth:
         with self._changed:
             now_s = self._clock.monotonic_s()
             self.last_error, self.failed_s = str(failure), now_s
-            self._failing_since_s = min(self._failing_since_s, now_s)
+            if self.state is not ModelState.DOWN:  # An earlier failure can be due to its content.
+                self._failing_since_s = now_s
             if failure.is_rate_limit:
                 self._on_rate_limit(now_s, failure.retry_after_s)
                 return
@@ -152,10 +155,13 @@ class ServiceHealth:
         if self._is_throttled:
             self.state = ModelState.BUSY
 
-    def cause_of(self, failure: ServiceError, started_s: float) -> Cause:
-        """Return why the request that began at `started_s` has failed. This waits for a probe."""
+    def cause_of(self, failure: ServiceError, started_s: float, *, may_pause: bool = True) -> Cause:
+        """Return why the request that began at `started_s` has failed. This waits for a probe.
+
+        Without `may_pause`, the caller has obeyed `Retry-After` for so long that it proves nothing.
+        """
         with self._changed:
-            if failure.retry_after_s and self._is_throttled:
+            if may_pause and failure.retry_after_s and self._is_throttled:
                 return Cause.BUSY  # A probe would ignore the pause that the service asks for.
             # Requests that fail together share a probe, and any newer request can replace it.
             served_s = self.served_s

@@ -7,6 +7,7 @@ from typing import Final
 
 from mq9.client.durable.sync_running_task import SyncRunningTask
 from mq9.integrations.chat_model import ChatModel, Patience, Prompt
+from mq9.integrations.chat_replies import word_of
 from mq9.integrations.chat_task import ChatTask, stated_timeout_s
 from mq9.limits import GUARD_PIECE_CHARS, JUDGE_TASK_TTL_S
 from mq9.model_health import ServiceError
@@ -70,13 +71,11 @@ def _patience(timeout_s: float, piece_chars: int) -> Patience:
         return Patience(JUDGE_TASK_TTL_S)
     # A service with one slot answers no probe while it reads a long piece.
     reading_s = min(timeout_s * (piece_chars // _CHARS_PER_TIMEOUT), JUDGE_TASK_TTL_S)
-    return Patience(timeout_s, outage_s=timeout_s, reading_s=reading_s)
+    return Patience(timeout_s, outage_s=timeout_s, reading_s=reading_s, awaits_slow_model=True)
 
 
 def _read(value: object) -> str:
-    if isinstance(value, bool):
-        return _YES if value else _NO
-    word = str(value).strip().lower()
+    word = word_of(value)
     if word not in (_YES, _NO):
         raise ServiceError("the model has answered neither yes nor no")
     return word

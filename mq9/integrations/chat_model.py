@@ -27,6 +27,9 @@ from mq9.limits import (
 from mq9.model_health import Cause, ServiceError, ServiceHealth
 from mq9.model_service import ModelService
 
+QUICK_SHARE: Final = 1 / 3  # of the timeout: a quicker task costs no probe and no report
+
+_FIRST_REPLY_S: Final = 9  # for a model of unknown speed, but at most three timeouts
 _TRIES_MAX: Final = 3  # for content on which the model fails
 _TRANSIENT_TRIES_MAX: Final = 2  # Each has several attempts, or lasts until its timeout.
 _TIMEOUT_GROWTH: Final = 3
@@ -59,7 +62,20 @@ class Patience:
     timeout_s: float  # The broker expects progress within this time.
     outage_s: float = 0  # A shorter outage is no failure.
     reading_s: float = 0  # A long text can keep the service silent for this much longer.
+    awaits_slow_model: bool = False
     ended: threading.Event = field(default_factory=threading.Event)  # Nobody needs the results.
+
+    def grace_s(self, reply_s: float | None) -> float:
+        """Return the silence that counts as progress. The model's latest reply took `reply_s`."""
+        return min(self.reading_s + self._thinking_s(reply_s), JUDGE_TASK_TTL_S)
+
+    def _thinking_s(self, reply_s: float | None) -> float:
+        if not self.awaits_slow_model:
+            return 0
+        if reply_s is None:
+            return max(0, min(2 * self.timeout_s, _FIRST_REPLY_S - self.timeout_s))
+        is_slow = reply_s > self.timeout_s * QUICK_SHARE
+        return 2 * reply_s if is_slow else 0
 
 
 class ChatModel:
@@ -88,13 +104,15 @@ class ChatModel:
             return self._choose(prompt, patience)
 
     def _choose(self, prompt: Prompt, patience: Patience) -> str:
-        timeout_s = min(_TIMEOUT_GROWTH * patience.timeout_s + patience.reading_s, JUDGE_TASK_TTL_S)
+        grace_s = patience.grace_s(self.health.reply_s)
+        timeout_s = min(_TIMEOUT_GROWTH * patience.timeout_s + grace_s, JUDGE_TASK_TTL_S)
         began_s = self.clock.monotonic_s()
         failures = content_failures = 0
+        is_plain = False
         while not patience.ended.is_set():
             started_s = self.clock.monotonic_s()
             try:
-                return self._ask(prompt, self._options, timeout_s)
+                return self._ask(prompt, () if is_plain else self._options, timeout_s)
             except ServiceError as raised:
                 failure = raised
             if failure.code == FILTERED:  # The service names the cause itself.
@@ -109,6 +127,8 @@ class ChatModel:
             is_outage = cause is Cause.DOWN and self.health.outage_s >= patience.outage_s
             if is_outage or content_failures >= tries_max:
                 return self._give_up(prompt, failure, cause)
+            # A service can also reject its model's output for one text, because of the schema.
+            is_plain = failure.is_rejection and content_failures == tries_max - 1
             if failure.is_timeout:
                 timeout_s = min(_TIMEOUT_GROWTH * timeout_s, REFEREE_WORK_S_MAX)
             pause_s = pause_after(failures, _PAUSE_FIRST_S, _PAUSE_S_MAX)
@@ -124,7 +144,7 @@ class ChatModel:
         # A limit on the tokens of a minute lets the short probe pass before a long text.
         is_recent = self.clock.monotonic_s() - began_s < REFEREE_RATE_LIMIT_S_MAX
         may_pass_later = was_queued or (failure.is_rate_limit and is_recent)
-        cause = self.health.cause_of(failure, started_s)
+        cause = self.health.cause_of(failure, started_s, may_pause=is_recent)
         return Cause.BUSY if cause is Cause.CONTENT and may_pass_later else cause
 
     def _give_up(self, prompt: Prompt, failure: ServiceError, cause: Cause) -> str:

@@ -67,17 +67,28 @@ def verdict_in(text: str, field: str, data: str, objection: str = "") -> object:
     """Return `field` of the last JSON object that has it. Raises ServiceError without one.
 
     `data` is what the model has read. A verdict that also occurs there can be a quotation, so it
-    counts only if it is the whole answer. The value `objection` always counts: otherwise, a sender
-    could cancel it by writing it.
+    counts only if it is the whole answer, and no echo of a larger object. The value `objection`
+    always counts: otherwise, a sender could cancel it by writing it.
     """
     if "think>" not in data:  # A quoted tag must not hide the model's own words.
         text = _THOUGHTS.sub("", text).rpartition("</think>")[2]
     quotable, answer = _without_layout(data), _without_fence(text)
     for value, source in reversed(list(_candidates(text, field))):
-        may_be_quoted = _without_layout(json.dumps({field: value}, ensure_ascii=False)) in quotable
-        if not may_be_quoted or source == answer or value == objection:
+        if objection and word_of(value) == objection:
+            return value
+        bare = _without_layout(json.dumps({field: value}, ensure_ascii=False))
+        written = _without_layout(json.dumps(source, ensure_ascii=False))  # escaped like `data`
+        is_echo = written != bare and written in quotable
+        if not is_echo and (bare not in quotable or source == answer):
             return value
     raise ServiceError(f"the reply has no JSON object with the field `{field}`")
+
+
+def word_of(value: object) -> str:
+    """Return the usual spelling of an answer such as "Yes" or `true`."""
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    return str(value).strip().lower()
 
 
 def _candidates(text: str, field: str) -> Iterator[_Candidate]:

@@ -15,12 +15,12 @@ from typing import Final
 
 from mq9.client.durable.sync_running_task import SyncRunningTask
 from mq9.errors import Forbidden
-from mq9.integrations.chat_model import ChatModel, Patience, Prompt
+from mq9.integrations.chat_model import QUICK_SHARE, ChatModel, Patience, Prompt
 from mq9.limits import GUARD_PIECES_AT_ONCE, JUDGE_TASK_TTL_S
 from mq9.protocol.model_status import TIMEOUT_HEADER, ModelReport, ModelState, ModelStatus
 
 _CHECKS_PER_TIMEOUT: Final = 20
-_QUIET_SHARE: Final = 1 / 3  # of the timeout: a quicker task costs no probe and no report
+_REPLIES_PER_PROBE: Final = 4
 
 
 class ChatTask:
@@ -73,13 +73,15 @@ class ChatTask:
 
     def _check_progress(self) -> None:
         health, timeout_s = self._model.health, self._patience.timeout_s
-        if self._model.clock.monotonic_s() - self._reported_s < timeout_s * _QUIET_SHARE:
+        if self._model.clock.monotonic_s() - self._reported_s < timeout_s * QUICK_SHARE:
             return
-        health.probe_silence(timeout_s)
+        # Probes that come faster than a slow service answers them would fill its queue.
+        usual_s = min(_REPLIES_PER_PROBE * (health.reply_s or 0), JUDGE_TASK_TTL_S)
+        health.probe_silence(max(timeout_s, usual_s))
         if health.state is ModelState.DOWN:
             has_news = health.failed_s > self._reported_s
         else:
-            may_be_reading = health.silence_s < self._patience.reading_s
+            may_be_reading = health.silence_s < self._patience.grace_s(health.reply_s)
             has_news = may_be_reading or health.alive_s > self._reported_s
         if has_news:
             self._report()

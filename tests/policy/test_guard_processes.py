@@ -96,7 +96,15 @@ def test_unclear_reply_allows_nothing(reply: object) -> None:
 def test_undecidable_text_breaks_the_rule_and_changes_no_option(reply: object) -> None:
     with endpoint(*[reply, NO] * 3) as (url, bodies):
         assert decide(url, "x") == "reject"
-    assert [{"temperature", "response_format"} <= set(each) for each in bodies] == [True] * 6
+    assert len(bodies) == 6
+    assert {"temperature", "response_format"} <= set(bodies[-1])
+
+
+def test_text_that_fails_only_with_a_schema_gets_its_verdict() -> None:
+    with endpoint(400, NO, 400, NO) as (url, bodies):
+        guard = ChatGuard(ChatModel(url, "small", "", log), RULE, "reject")
+        assert [guard.decide(GuardedMessage("inbox", "eve", text)) for text in "xy"] == ["allow"] * 2
+    assert ["response_format" in each for each in bodies] == [True] * 4 + [False, True]
 
 
 def test_single_useless_reply_rejects_nothing() -> None:

@@ -36,7 +36,7 @@ __all__ = ["site"]  # a fixture
 
 pytestmark = pytest.mark.slow
 
-TIMEOUT_S = 6  # long enough for a loaded machine
+TIMEOUT_S = 6
 CAUSES = {
     "500 for one": "content",
     "refusal for one": "content",
@@ -54,9 +54,8 @@ EFFECTS = {
     "judge": {"content": "by score", "busy": "served", "down": "by score"},
     "embedding": {"content": "shortened", "busy": "served", "down": "replaced"},
 }
-# These take minutes, because a failed embedding service is tried again only after 30 seconds.
-LONG_FAULTS = ("hang for one", "reset", "500", "prose")
-QUICK_FAULTS = tuple(each for each in CAUSES if each not in LONG_FAULTS)
+ITEM_FAULTS = ("500 for one", "refusal for one", "prose for one")
+TIMED_FAULTS = ("429", "slow but steady", "hang for one", "reset", "500", "prose")
 NUMBERS = count()
 
 
@@ -140,7 +139,7 @@ async def set_access(cluster: Cluster, lines: list[str]) -> None:
 
 @pytest.fixture
 async def scene(
-    role: str, where: str, tmp_path: Path, start_server: MakeServer
+    role: str, where: str, timeout_s: float, tmp_path: Path, start_server: MakeServer
 ) -> AsyncIterator[Scene]:
     tenant, prefix, token = (
         ("shop", "shop.", key_of("shop")) if where == "tenant" else ("", "", "op")
@@ -154,8 +153,8 @@ async def scene(
             "embedding": "http" if role == "embedding" else "none",
             "embedding_url": endpoint,
             "routing_judge": f"{prefix}judge",
-            "routing_judge_timeout_s": TIMEOUT_S,
-            "guard_timeout_s": TIMEOUT_S,
+            "routing_judge_timeout_s": timeout_s,
+            "guard_timeout_s": timeout_s,
             # The local model is not needed, and must not be downloaded.
             "environment": {"HF_HUB_OFFLINE": "1", "HF_HUB_CACHE": str(tmp_path / "no-models")},
         }
@@ -198,10 +197,13 @@ async def effect_of(scene: Scene, fault: str) -> str:
 @pytest.mark.anyio
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
-    "faults",
+    ("faults", "timeout_s"),
     [
-        pytest.param(QUICK_FAULTS, id="quick"),
-        pytest.param(LONG_FAULTS, id="long", marks=pytest.mark.long),
+        # The first never waits for its timeout, and the second expects it. So load changes neither.
+        pytest.param(ITEM_FAULTS, 30, id="item"),
+        pytest.param(("hang",), 3, id="hang"),
+        # These outlast real timeouts, and a failed embedding service rests for 30 seconds.
+        pytest.param(TIMED_FAULTS, TIMEOUT_S, id="long", marks=pytest.mark.long),
     ],
 )
 @pytest.mark.parametrize("where", ["server", "cluster", "tenant"])
@@ -221,8 +223,10 @@ async def test_each_fault_has_the_effect_of_its_cause(
     assert "mq9_model_service_last_error{" in scene.metrics()
     monitors = ",".join(each.monitor_url for each in scene.brokers)
     shown = (await asyncio.to_thread(Cli(None), "check", "server", "--monitor", monitors)).out
-    assert shown.startswith("server WARNING")
-    assert "is down (last error: " in shown
+    assert "(last error: " in shown
+    if CAUSES[faults[-1]] == "down":
+        assert shown.startswith("server WARNING")
+        assert "is down (last error: " in shown
 
 
 @pytest.mark.parametrize("name", WAYS)
