@@ -463,7 +463,10 @@ class Settings:
         "Routing refuses a request below this confidence (0 to 1), unless its caller sets another.",
     )
     guard_timeout_s: float = setting(
-        3.0, "A guard of the content policy counts as down if it gives no verdict for this long."
+        3.0, "A guard of the content policy counts as down if it makes no progress for this long."
+    )
+    guard_probe: bool = setting(
+        False, "Reject a message on which a guard fails three times, while a harmless text works."
     )
     routing_judge: str = setting(
         "", "Name of the agent that decides the close calls of routing. Empty: the score decides."

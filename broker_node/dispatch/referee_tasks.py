@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from broker_node.access.guards import ASKER
-from broker_node.access.referees import Answer, Assignment, Incumbent, Question, Role
+from broker_node.access.referees import Answer, Assignment, Incumbent, Question, Role, log
 from broker_node.base.coroutines import wait
 from broker_node.base.subjects import COMMAND_PREFIX
 from broker_node.commands.request import Request
@@ -24,6 +24,7 @@ from mq9.errors import Mq9Error
 from mq9.limits import JUDGE_QUESTIONS_MAX, JUDGE_TASK_TTL_S, REFEREE_WORK_S_MAX
 from mq9.nats.replies import header_block
 from mq9.policy.checks import GUARD, Action, Finding, violation
+from mq9.protocol.guard import PROBE_TEXT, GuardedMessage
 from mq9.protocol.judge import Outcome
 from mq9.protocol.model_status import TIMEOUT_HEADER, ModelReport, ModelState, ModelStatus
 from mq9.protocol.task_states import TaskState
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from broker_node.dispatch.broker import Broker
 
 _PROTOCOL: Final = "referee"
+_GUARD_TRIES_MAX: Final = 3
 # The task outlasts its question, so that its expiry never looks like a failure of the referee.
 _NEW_TASK: Final = {"mq9-task": "new", "mq9-ttl": str(REFEREE_WORK_S_MAX + 1)}
 _STARTED_GENERATION: Final = 2  # The first events of a task say `submitted` and `working`.
@@ -100,6 +102,25 @@ class RefereeTasks:
         return None
 
     async def ask(self, role: Role, question: Question, assignment: Assignment) -> Answer:
+        if role.is_guard and self._broker.settings.guard_probe:
+            return await self._ask_with_probes(role, question, assignment)
+        return await self._ask_once(role, question, assignment)
+
+    async def _ask_with_probes(
+        self, role: Role, question: Question, assignment: Assignment
+    ) -> Answer:
+        """Ask a guard. If it keeps failing only on this message, the verdict is `reject`."""
+        for _ in range(_GUARD_TRIES_MAX):
+            answer = await self._ask_once(role, question, assignment)
+            if answer.is_verdict:
+                return answer
+            probed = await self._ask_once(role, _probe_for(question), assignment)
+            if not probed.is_verdict:
+                return answer
+        log.warning("%s fails only on one message, which is rejected", role)
+        return question.read("reject")
+
+    async def _ask_once(self, role: Role, question: Question, assignment: Assignment) -> Answer:
         mailbox = assignment.mailbox
         with closing(self._new_port()) as port:
             reply: bytes = await wait(self._submit, port, role, mailbox, question.body)
@@ -190,3 +211,10 @@ class RefereeTasks:
         if role.is_guard:
             request.author = ASKER
         self._broker.process(request)
+
+
+def _probe_for(question: Question) -> Question:
+    """Return a guard's question with harmless content."""
+    message = msgspec.json.decode(question.body, type=GuardedMessage)
+    probe = GuardedMessage(message.mailbox, message.sender, PROBE_TEXT)
+    return question._replace(body=msgspec.json.encode(probe))

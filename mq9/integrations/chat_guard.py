@@ -12,7 +12,7 @@ from mq9.integrations.chat_task import ChatTask, stated_timeout_s
 from mq9.limits import GUARD_PIECE_CHARS, JUDGE_TASK_TTL_S
 from mq9.model_health import ServiceError
 from mq9.policy.texts import readings_of
-from mq9.protocol.guard import ALLOW, GuardedMessage
+from mq9.protocol.guard import ALLOW, PROBE_TEXT, GuardedMessage
 
 log = logging.getLogger("mq9.guard")
 
@@ -23,7 +23,6 @@ _INSTRUCTIONS: Final = (
     'Reply only with {{"breaks_rule": "yes"}} or {{"breaks_rule": "no"}}.'
 )
 _YES, _NO = "yes", "no"
-_PROBE_TEXT: Final = "Thank you, and have a nice day."
 _CHARS_PER_TIMEOUT: Final = 1000
 _OVERLAP_SHARE: Final = 0.1  # of consecutive pieces, so that each sentence is complete in one
 
@@ -39,7 +38,7 @@ class ChatGuard:
         self._instructions = _INSTRUCTIONS.format(rule=rule.strip())
         self._action = action
         self._piece_chars = piece_chars
-        model.probe = self._prompt(_PROBE_TEXT)
+        model.probe = self._prompt(PROBE_TEXT)
 
     def decide(self, message: GuardedMessage) -> str:
         """Return the verdict outside a task."""

@@ -8,6 +8,7 @@ import msgspec
 
 ALLOW: Final = "allow"
 VERDICTS: Final = (ALLOW, "tag", "quarantine", "reject")
+PROBE_TEXT: Final = "Thank you, and have a nice day."  # A guard that fails on this is down.
 
 
 class GuardedMessage(msgspec.Struct, frozen=True):

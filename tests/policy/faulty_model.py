@@ -23,6 +23,7 @@ class FaultyModel:
     def __init__(self) -> None:
         self.fault = ""
         self.failures = 0
+        self.step_s = STEP_S
         self.embedded: list[str] = []
         self._slot = asyncio.Lock()
 
@@ -33,7 +34,7 @@ class FaultyModel:
             return self._answer(body)
         if fault == "slow but steady":
             async with self._slot:
-                await pause(request, STEP_S)
+                await pause(request, self.step_s)
             return self._answer(body)
 
         self.failures += 1

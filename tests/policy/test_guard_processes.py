@@ -103,7 +103,9 @@ def test_undecidable_text_breaks_the_rule_and_changes_no_option(reply: object) -
 def test_text_that_fails_only_with_a_schema_gets_its_verdict() -> None:
     with endpoint(400, NO, 400, NO) as (url, bodies):
         guard = ChatGuard(ChatModel(url, "small", "", log), RULE, "reject")
-        assert [guard.decide(GuardedMessage("inbox", "eve", text)) for text in "xy"] == ["allow"] * 2
+        assert [guard.decide(GuardedMessage("inbox", "eve", text)) for text in "xy"] == [
+            "allow"
+        ] * 2
     assert ["response_format" in each for each in bodies] == [True] * 4 + [False, True]
 
 

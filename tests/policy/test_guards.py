@@ -17,6 +17,7 @@ from mq9.errors import Mq9Error
 from mq9.features import GUARDS
 from mq9.limits import GUARD_CHARS_MAX, JUDGE_MISSES_MAX, JUDGE_QUESTIONS_MAX, JUDGE_TASK_TTL_S
 from mq9.policy.checks import Checks
+from mq9.protocol.guard import PROBE_TEXT
 from mq9.testing.broker import header_block
 from tests.access.ways import TargetMailbox
 from tests.mailbox.writing.large_files import File
@@ -177,6 +178,30 @@ def test_operator_decides_about_an_outage(
     assert site.eve.send("target", text.encode(), task="new", delay=5)["code"] == "UNAVAILABLE"
     assert stored(site) == stored(site, "review") == [(text, "policy:unguarded")]
     site.brokers[0].advance(JUDGE_TASK_TTL_S)
+
+
+@pytest.mark.parametrize(
+    ("results", "code", "tags"),
+    [
+        (["?", "allow"] * 3, "POLICY_VIOLATION", []),
+        (["?", "allow", "tag"], None, [["policy:guard"]]),
+        (["?", "allow", "?", "?"], None, [["policy:unguarded"]]),
+    ],
+    ids=["one message", "once", "outage"],
+)
+def test_probe_finds_why_a_guard_fails(
+    results: list[str], code: str | None, tags: list[list[str]]
+) -> None:
+    class FailingGuard(ScriptedGuard):
+        def verdict_for(self, _: str) -> str:
+            return results[len(self.seen) - 1]
+
+    with PolicyMailboxes(guard_probe=True) as desk, closing(FailingGuard(desk.host)) as guard:
+        desk.use("guard=shield guard-down=tag")
+        assert desk.offer("hello").get("code") == code
+        messages = desk.request("boss", "MSG.QUERY.box", {})["messages"]
+        assert [each["tags"] for each in messages] == tags
+    assert [each["text"] for each in guard.seen] == (["hello", PROBE_TEXT] * 3)[: len(results)]
 
 
 def test_full_quarantine_refuses_a_task() -> None:

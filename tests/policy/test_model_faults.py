@@ -229,6 +229,14 @@ async def test_each_fault_has_the_effect_of_its_cause(
         assert "is down (last error: " in shown
 
 
+@pytest.mark.anyio
+@pytest.mark.long
+@pytest.mark.parametrize(("role", "where", "timeout_s"), [("guard", "server", 3)])
+async def test_model_slower_than_the_timeout_is_not_bypassed(scene: Scene) -> None:
+    scene.model.fault, scene.model.step_s = "slow but steady", 5
+    assert [await scene.ask() for _ in range(4)] == ["served"] * 4
+
+
 @pytest.mark.parametrize("name", WAYS)
 def test_message_behind_an_undecidable_one_arrives_once(site: TargetMailbox, name: str) -> None:
     class ModelGuard(ScriptedGuard):
