@@ -155,6 +155,7 @@ async def scene(
             "routing_judge": f"{prefix}judge",
             "routing_judge_timeout_s": timeout_s,
             "guard_timeout_s": timeout_s,
+            "embedding_timeout_s": timeout_s,
             # The local model is not needed, and must not be downloaded.
             "environment": {"HF_HUB_OFFLINE": "1", "HF_HUB_CACHE": str(tmp_path / "no-models")},
         }
