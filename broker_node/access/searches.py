@@ -254,6 +254,10 @@ class Searches:
             self._contents.add(user, job.content_bytes)
             self._submit(job)
 
+    def waiting_numbers(self) -> set[int]:
+        """Return the numbers of the tickets that wait."""
+        return {job.ticket.number for jobs in self.lanes.values() for job in jobs}
+
     def _submit(self, job: _Job) -> None:
         if self.process is None:
             self._hooks.call_soon(partial(self._step, [job]))

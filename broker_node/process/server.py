@@ -620,6 +620,8 @@ class Server:
 
         Clients that can move to another broker first get time for that.
         """
+        settings = self.settings
+        end_s = anyio.current_time() + settings.lame_duck_grace_s + settings.lame_duck_close_s
         self._lame_duck.stop()
         self._stop_listening()
         clients = self.clients
@@ -632,7 +634,7 @@ class Server:
             clients.broadcast_lame_duck()
             await self._let_clients_move()
         self._cluster_pages.close()
-        await self._close_clients()
+        await self._close_clients(end_s)
         for monitor in self._monitors:
             await monitor.close()
         log.info("stopped")
@@ -669,7 +671,7 @@ class Server:
                     return
                 await self._wait_until_empty(OTHERS_POLL_S)
 
-    async def _close_clients(self) -> None:
+    async def _close_clients(self, drain_end_s: float) -> None:
         """Close the clients, each after its last replies, and then the broker.
 
         These replies then get time to be sent.
@@ -695,6 +697,7 @@ class Server:
             session.stop_reading()
             session.observe(None)
         self._on_leaving(remaining)
+        await self._finish_searches(drain_end_s)
         if self.node is not None:
             await self.node.settle()
         self.broker.close()
@@ -705,6 +708,19 @@ class Server:
         await self._wait_until_empty(FLUSH_S_MAX)
         for connection in list(self.clients.closing):
             connection.abort()
+
+    async def _finish_searches(self, end_s: float) -> None:
+        """Process the requests that wait for the content policy.
+
+        A client that has published without a reply subject would not learn of a refusal.
+        """
+        searches = self.broker.access.searches
+        present = searches.waiting_numbers()  # Other brokers can forward new ones for ever.
+        with anyio.CancelScope(deadline=end_s):
+            while not self._is_hurried:
+                if present.isdisjoint(searches.waiting_numbers()):
+                    return
+                await anyio.sleep(OTHERS_POLL_S)
 
     def _on_leaving(self, sessions: Collection[AnySession]) -> None:
         for extension in self.extensions:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Callable
 from contextlib import closing
@@ -11,24 +12,29 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final
 
+import nats
 import pytest
 
 import mq9
 from broker_node.access.search_process import SearchProcess
 from broker_node.access.searches import WORK_ON_LOOP
+from mq9.cli.cluster_session import change_cluster
 from mq9.errors import Forbidden
 from mq9.policy.checks import Checks, summary
 from mq9.policy.readers import Budget
 from mq9.policy.texts import is_json
 from mq9.testing.broker import header_block
 from tests.access.ways import TargetMailbox, marks_of
+from tests.cluster.processes import Cluster
 from tests.conftest import MakeServer
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.writing.large_files import File
+from tests.meta.cluster import until
 from tests.policy.contents import LINES, content
 from tests.policy.policy_mailboxes import PolicyMailboxes, desk
 from tests.policy.samples import CARD, IBAN
 from tests.policy.ways import WAYS, site, take
+from tests.support.tenants import key_of, tenant_lines
 
 __all__ = ["desk", "site"]  # fixtures
 
@@ -263,3 +269,45 @@ async def test_server_searches_photos(start_server: MakeServer, tmp_path: Path) 
         with pytest.raises(Forbidden, match="card"):
             await client.submit("box", [mq9.File(photo + f" {CARD} ".encode(), name="a.jpg")])
     assert "content policy has failed" not in server.log
+
+
+@pytest.mark.slow
+@pytest.mark.anyio
+async def test_stop_keeps_published_messages(start_server: MakeServer, tmp_path: Path) -> None:
+    (tmp_path / "access").write_text("anyone may send, receive, manage >\ncheck box card=reject\n")
+    access_file = str(tmp_path / "access")
+    server = start_server(access_file=access_file, embedding="none", lame_duck_close_s=60)
+    publisher = await nats.connect(server.url)
+    await publisher.request("$mq9.AI.MAILBOX.CREATE", b'{"name":"box"}', timeout=60)
+    for seed in range(5):
+        await publisher.publish("$mq9.AI.MSG.SEND.box", Random(seed).randbytes(300_000))
+    await publisher.request("$mq9.AI.MAILBOX.CREATE", b"{}", timeout=60)  # All have arrived.
+    await publisher.close()
+    async with await mq9.connect(server.restart().url, timeout_s=60) as client:
+        assert (await client.mailbox_info("box")).messages == 5
+
+
+@pytest.mark.slow
+@pytest.mark.anyio
+async def test_cluster_searches_photos_of_a_tenant(tmp_path: Path) -> None:
+    async def has_tenant() -> bool:
+        return all("the access document has changed" in each.log for each in cluster.running)
+
+    document = "\n".join([*tenant_lines("shop"), "check shop.box card=reject"])
+    photos = [Random(seed).randbytes(100_000) for seed in range(32)]
+    async with Cluster(tmp_path, metas=1, embedding="none") as cluster:
+        async with cluster.client() as meta:
+            access = {"document": document, "previous": sha256(b"").digest()}
+            await change_cluster(meta, configure={"access": access})
+        await until("the tenant", has_tenant, 60)
+        await cluster.settled()
+        leader = cluster.brokers[await cluster.owner("shop.box")]
+        url = next(each.url for each in cluster.running if each is not leader)
+        async with mq9.connect(url, token=key_of("shop"), tenant="shop", timeout_s=90) as client:
+            await client.mailbox_create("box")
+            await client.submit("box", [mq9.File(each, name="a.jpg") for each in photos])
+            photos[-1] += f" {CARD} ".encode()
+            with pytest.raises(Forbidden, match="card"):
+                await client.submit("box", [mq9.File(each, name="a.jpg") for each in photos])
+            assert await asyncio.gather(client.send("box", LONG), client.send("box", "x")) == [2, 3]
+        assert "content policy has failed" not in leader.log
