@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+NOT_DIALED: Final = "it has not dialed this cluster"  # the `problem` of a peer without an address
 _SUMS: Final = (
     "links",
     "waiting_messages",

@@ -21,6 +21,7 @@ from mq9.cli.command import Session, command
 from mq9.cli.parameters import Verbs, argument, option
 from mq9.cli.top import MonitorSession
 from mq9.errors import Mq9Error, RequestError, UnavailableError
+from mq9.peer_status import NOT_DIALED
 from mq9.protocol.address import HIDDEN
 from mq9.protocol.model_status import ModelState
 
@@ -164,7 +165,7 @@ def server(session: MonitorSession) -> None:
     with _probe(session, "server") as result:
         urls = session.brokers
         almost_full: dict[str, int] = {}  # The brokers of a cluster report the same ones.
-        unlinked: dict[str, str] = {}
+        unlinked: dict[str, int] = {}
         models: dict[str, int] = {}
         for url in urls:
             try:
@@ -184,9 +185,7 @@ def server(session: MonitorSession) -> None:
                 result.worsen(WARNING, f"{url}: the disk is almost full of data that must stay")
         for name, percent in almost_full.items():
             result.worsen(WARNING, f"{name} is {percent} % full")
-        for name, cause in unlinked.items():
-            result.worsen(WARNING, f"there is no link to the cluster {name} ({cause})")
-        for text, level in models.items():
+        for text, level in (unlinked | models).items():
             result.worsen(level, text)
         result.measure("brokers", len(urls), "")
 
@@ -203,10 +202,18 @@ def _model_services(backlog: dict[str, Any]) -> dict[str, int]:
     return levels
 
 
-def _unlinked_peers(backlog: dict[str, Any]) -> dict[str, str]:
-    """Return the problem of each peer that no broker reaches, by its name."""
-    peers = backlog.get("other_clusters", ())
-    return {each["name"]: each["problem"] for each in peers if not each["connected"]}
+def _unlinked_peers(backlog: dict[str, Any]) -> dict[str, int]:
+    """Return a text and its level for each peer that no broker reaches."""
+    levels = {}
+    for each in backlog.get("other_clusters", ()):
+        if each["connected"]:
+            continue
+        # A peer can be configured long before it exists, which is no outage.
+        has_never_dialed = each["problem"] == NOT_DIALED and not each["release"]
+        is_unused = has_never_dialed and not each["waiting_messages"]
+        text = f"there is no link to the cluster {each['name']} ({each['problem']})"
+        levels[text] = OK if is_unused else WARNING
+    return levels
 
 
 def _almost_full(backlog: dict[str, Any]) -> dict[str, int]:

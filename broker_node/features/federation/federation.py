@@ -37,7 +37,7 @@ from mq9.access.principal import Actor
 from mq9.errors import error
 from mq9.features import FEDERATION
 from mq9.limits import PEER_LINKS_MAX
-from mq9.peer_status import BlockedMailbox, PeerStatus, totals
+from mq9.peer_status import NOT_DIALED, BlockedMailbox, PeerStatus, totals
 from mq9.peers import ClusterNames, parse_peers
 
 if TYPE_CHECKING:
@@ -97,7 +97,7 @@ class Federation:
         self.settings = parse_peers(settings.cluster_name, settings.peers, settings.peer_key)
         self.peers: dict[str, Peer] = {}
         for name, setting in self.settings.items():
-            problem = "connecting" if setting.endpoints else "it has not dialed this cluster"
+            problem = "connecting" if setting.endpoints else NOT_DIALED
             self.peers[name] = Peer(name, settings.peer_max_bytes, problem, broker.hooks)
             self.peers[name].on_connected = partial(self._refresh_subtasks, name)
         self.backlogs = Backlogs(broker, self.peers)

@@ -52,12 +52,18 @@ async def test_check_names_a_missing_link(start_server: MakeServer, tmp_path: Pa
     eu = start_server(monitor_port=0, **eu_settings(tmp_path))
     check = partial(asyncio.to_thread, Cli(None), "check", "server", "--monitor", eu.monitor_url)
     alone = await check()
-    assert alone.code == 1
+    assert alone.code == 0
     assert "there is no link to the cluster us (it has not dialed this cluster)" in alone.out
-    start_server(**us_settings(eu.url))
     async with await mq9.connect(eu.url, token=TOKEN) as client:
+        await client.send("replies@us", "waits")
+        await status_when(client, lambda status: status["waiting_messages"])
+        assert (await check()).code == 1
+        us = start_server(**us_settings(eu.url))
         await status_when(client, lambda status: status["connected"])
-    assert (await check()).code == 0
+        assert (await check()).code == 0
+        us.kill()
+        await status_when(client, lambda status: not status["connected"])
+        assert (await check()).code == 1
 
 
 @pytest.mark.slow
