@@ -78,9 +78,9 @@ class S3Client:
         """
         attempts, outage_start_s = 0, 0.0
         while True:
-            client = self._current()
-            started_s = self._clock.monotonic_s()
+            client, started_s = None, self._clock.monotonic_s()
             try:
+                client = self._current()
                 result = job(client)
             except Exception as failure:  # This module must load without the classes of boto3.
                 attempts += 1
@@ -109,7 +109,9 @@ class S3Client:
         if self._attempts_max is not None and attempts >= self._attempts_max:
             return False
         # The program that renews a key can be late, whereas a key that never worked is wrong.
-        awaits_renewal = self._has_accepted_key and is_about_credentials(failure)
+        awaits_renewal = self._has_accepted_key and (
+            is_about_credentials(failure) or _lacks_key(failure)
+        )
         may_have_new_key = is_replaced and status in (400, 401, 403)
         return is_transient(failure) or awaits_renewal or may_have_new_key
 
@@ -131,6 +133,7 @@ class S3Client:
     def _renew(self) -> None:
         from botocore.session import Session  # noqa: PLC0415  # of the extra `s3`
 
+        self._client = None  # If this fails, the next attempt reads the files again.
         setting = Session().get_config_variable
         files = (Path(expanduser(setting(name))) for name in ("credentials_file", "config_file"))  # noqa: PTH111  # needs no home
         self._versions = {path: _version_of(path) for path in files}
@@ -193,6 +196,20 @@ def is_transient(failure: Exception) -> bool:
         exceptions.IncompleteReadError,
     )
     return isinstance(failure, of_network)
+
+
+def _lacks_key(failure: Exception) -> bool:
+    """Return whether a file with credentials is incomplete, or their service has failed."""
+    from botocore import exceptions  # noqa: PLC0415  # of the extra `s3`
+
+    causes = (
+        exceptions.ConfigParseError,
+        exceptions.CredentialRetrievalError,
+        exceptions.NoCredentialsError,
+        exceptions.PartialCredentialsError,
+        exceptions.ProfileNotFound,
+    )
+    return isinstance(failure, causes)
 
 
 def _is_timeout(failure: Exception) -> bool:

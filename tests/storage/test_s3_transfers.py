@@ -6,6 +6,7 @@ import random
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from threading import current_thread, main_thread
 
 import pytest
 
@@ -19,6 +20,7 @@ from broker_node.storage.s3_transfers import Bucket
 from broker_node.storage.verify_child import check_directory
 from mq9.backups import MANIFEST, File
 from mq9.errors import Mq9Error
+from mq9.s3_client import S3Client
 from tests.storage.conftest import OpenLmdb, batch_of
 from tests.support.awkward_s3 import BREAK, CUT, HANG, LIST_PAGE, PASS, AwkwardStore, awkward_store
 from tests.support.s3 import BUCKET
@@ -200,3 +202,32 @@ def test_failed_stream_leaves_no_parts(store: AwkwardStore, open_lmdb: OpenLmdb)
     with pytest.raises(Mq9Error, match="InvalidRequest"):
         _stream(open_lmdb())
     assert (list(store.objects), list(store.parts)) == ([], [])
+
+
+@pytest.mark.parametrize("written", ["[defa", "[default]\n", "[default]\naws_access_key_id = n"])
+def test_upload_outlasts_a_half_written_key(
+    store: AwkwardStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, written: str
+) -> None:
+    def write_key(key: str) -> None:
+        file.write_text(f"[default]\naws_access_key_id = {key}\naws_secret_access_key = x\n")
+
+    file, pauses = tmp_path / "credentials", []
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(file))
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    write_key("old")
+    client, store.access_keys = S3Client(), {"old"}
+    client.call("put_object", Bucket=BUCKET, Key="first", Body=b"1")
+
+    def pause(seconds: float) -> None:
+        if current_thread() is main_thread():
+            pauses.append(seconds)
+            if len(pauses) == 2:  # The client has read the incomplete file.
+                write_key("renewed")
+
+    file.write_text(written)
+    store.access_keys = {"renewed"}
+    monkeypatch.setattr("time.sleep", pause)
+    client.call("put_object", Bucket=BUCKET, Key="second", Body=b"2")
+    assert store.objects[f"{BUCKET}/second"] == b"2"
