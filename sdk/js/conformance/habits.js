@@ -303,4 +303,5 @@ await import("./simulation.js");
 await import("./scripts.js");
 await import("./values.js");
 await import("./schemas.js");
+await import("./wrong-options.js");
 console.log("done");

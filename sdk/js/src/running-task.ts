@@ -332,6 +332,8 @@ export class RunningTask {
   branch<T>(name: string, work: () => T | PromiseLike<T>): Promise<T> {
     return this.#form("branch", (run, scope) => {
       checkName(name, "branch");
+      if (typeof work !== "function")
+        throw invalidRequest("`branch` needs a name, and then a function");
       return branch(run, scope, name, work);
     });
   }
@@ -520,7 +522,11 @@ export class RunningTask {
    * the result must be complete without them. After the function has ended or must stop, this has no effect.
    */
   emit(value: unknown, label?: Label): void {
-    this.#emit(value, label ?? {});
+    try {
+      this.#emit(value, label ?? {});
+    } catch (failure) {
+      throw this.#link.noted(failure);
+    }
   }
 
   #emit(value: unknown, label: Label, source?: Source): void {

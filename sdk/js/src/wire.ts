@@ -139,6 +139,7 @@ export function jsonBody(value: object): Uint8Array {
 /** Tags as an array. A string has one tag, or several with commas between them. */
 export function listedTags(tags?: Iterable<string>): string[] | undefined {
   if (!tags) return undefined;
+  if (!tags[Symbol.iterator]) throw invalidRequest("`tags` must be a text, or an array of texts");
   return typeof tags === "string" ? tags.split(",") : [...tags];
 }
 
