@@ -17,10 +17,10 @@ import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, ContextDecorator, contextmanager
 from contextvars import Context
-from functools import wraps
-from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack
 
 from mq9.client.agents.agent import Agent, AgentOptions
 from mq9.client.agents.functions import ONE_AT_A_TIME
@@ -407,7 +407,6 @@ class SyncClient:
         """Return the task group with this `id`; see `Client.task_group`."""
         return SyncTaskGroup(self, self._client.task_group(id))
 
-    @contextmanager
     def agent(
         self,
         name: str,
@@ -417,11 +416,16 @@ class SyncClient:
         card: Mapping[str, Any] | None = None,
         key: str | None = None,
         **options: Unpack[AgentOptions],
-    ) -> Iterator[SyncAgent]:
+    ) -> _AgentBlock:
         """Run an agent: `with client.agent(name, description) as me: ...`; see `Client.agent`."""
-        agent = self._client.agent(
-            name, description, mailbox=mailbox, card=card, key=key, **options
+        self._client.names.add_unstarted(name)
+        create = partial(
+            self._client.agent, name, description, mailbox=mailbox, card=card, key=key, **options
         )
+        return _AgentBlock(lambda: self._running(create()))
+
+    @contextmanager
+    def _running(self, agent: Agent) -> Iterator[SyncAgent]:
         self.run(lambda _: agent.__aenter__())
         try:
             yield SyncAgent(self, agent)
@@ -432,6 +436,29 @@ class SyncClient:
 
 
 connect_sync: Final = SyncClient
+
+
+class _AgentBlock(ContextDecorator):
+    """Runs an agent in a `with` block, and tells a program that has forgotten the block."""
+
+    def __init__(self, run: Callable[[], AbstractContextManager[SyncAgent]]) -> None:
+        self._run = run
+        self._entered: list[AbstractContextManager[SyncAgent]] = []
+
+    def __enter__(self) -> SyncAgent:
+        block = self._run()
+        agent = block.__enter__()
+        self._entered.append(block)
+        return agent
+
+    def __exit__(self, *failure: object) -> None:
+        self._entered.pop().__exit__(*failure)
+
+    if not TYPE_CHECKING:  # A type checker would accept each attribute.
+
+        def __getattr__(self, name: str) -> object:
+            advice = "write `with client.agent(...) as me:`"
+            raise AttributeError(f"the agent has not started, and so has no {name!r}: {advice}")
 
 
 class SyncAgent:

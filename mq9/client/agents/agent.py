@@ -20,7 +20,6 @@ from mq9.client.agents.functions import ONE_AT_A_TIME
 from mq9.client.consumers.consumer import GROUP_DEFAULT, ConsumeOptions, Consumer
 from mq9.client.data.message import AgentAddress, MailboxInfo, Message
 from mq9.client.data.wire import MailboxSettings, check_options
-from mq9.client.requests.agent_addresses import ADDRESSES_MAX
 from mq9.client.requests.declarations import Declarations
 from mq9.client.requests.heartbeats import HEARTBEAT_S, Heartbeats, Instance
 from mq9.errors import CapacityError, Mq9Error, NotFound, RequestError, error
@@ -90,8 +89,7 @@ class Agent:
         self._has_warned = False
         self._is_tracked = False  # The broker tracks instances, which an older one does not.
         self._heartbeats: Heartbeats | None = None  # This is set while the agent runs.
-        if len(client.names.unstarted) < ADDRESSES_MAX:
-            client.names.unstarted |= {name, self.address}
+        client.names.add_unstarted(name, self.address)
 
     async def __aenter__(self) -> Self:
         self._client.names.unstarted -= {self.name, self.address}

@@ -38,7 +38,10 @@ Command = Callable[Concatenate[Owner, Params], Coroutine[Any, Any, Result]]
 AGENTS_MAX: Final = 100  # results of the search for an address of an earlier release
 ADDRESSES_MAX: Final = 1024  # the client remembers so many texts that are no names
 
-_NOT_STARTED: Final = "; the agent has not started: write `async with client.agent(...) as me:`"
+_NOT_STARTED: Final = (
+    "; the agent has not started: write `async with client.agent(...) as me:`, "
+    "without `async` for a synchronous client"
+)
 
 # A text cannot be a name if it is empty, begins with `$`, or contains `~`.
 _NO_NAME: Final = r"|\$.*|[^~]*+~.*"
@@ -54,6 +57,10 @@ class Names:
         self.addresses: set[str] = set()  # texts that are known to be no names
         self.unstarted: set[str] = set()  # names and addresses of agents before their `with`
         self.lookups: dict[tuple[asyncio.AbstractEventLoop, str], asyncio.Task[str | Mq9Error]] = {}
+
+    def add_unstarted(self, *names: str) -> None:
+        if len(self.unstarted) < ADDRESSES_MAX:
+            self.unstarted.update(names)
 
 
 async def resolve(client: CommandClient, text: str, timeout_s: float | None = None) -> None:
