@@ -93,6 +93,19 @@ async def test_kept_question_stops_nothing(use):
     assert (report.outcome.result, report.notices) == ("paid", [])
 
 
+async def test_optional_question_can_be_tested_before_it_is_awaited():
+    """Until its `await`, this right function does the same as one that has forgotten it."""
+
+    async def refund(amount, task):
+        approval = task.approve("Refund?") if amount > 100 else None
+        if approval:
+            await task.step("notify the reviewer", int)
+            return await approval
+        return True
+
+    assert (await simulate(refund, 500, answers={"Refund?": False})).result is False
+
+
 async def test_question_left_by_an_error_gets_only_a_notice(client, box):
     async def review(task):
         question = task.approve("Refund?")
@@ -127,6 +140,17 @@ async def test_agent_without_async_with_says_so(client):
     for use in (lambda: me.work(lambda _: None), me.receive, lambda: client.submit(me.address, 1)):
         with pytest.raises(mq9.NotFound, match=r"async with client\.agent"):
             await use()
+
+
+def test_synchronous_agent_without_with_says_so(shared_server):
+    name = f"clerk{secrets.token_hex(4)}"
+    with mq9.connect_sync(shared_server.url) as client:
+        block = client.agent(name)
+        with pytest.raises(AttributeError, match=r"`with client\.agent"):
+            block.work(str)
+        with pytest.raises(mq9.NotFound, match=r"with client\.agent"):
+            client.submit(name, 1)
+        assert block(lambda: client.send(name, "inside a decorated function"))() == 1
 
 
 DROPPED = {
@@ -181,6 +205,9 @@ WRONG = {
     "sleep": lambda task: task.sleep("night", seconds=5),
     "wait_for": lambda task: task.wait_for("packed", timeout=5),
     "map": lambda task: task.map("all", str, [1], concurrency=2),
+    "limit": lambda task: task.map("all", str, [1], limit="2"),
+    "items": lambda task: task.map("all", str, 1),
+    "key": lambda task: task.map("all", str, [1], key="id"),
     "as_completed": lambda task: task.as_completed("all", str, [1], concurrency=2),
     "timeout": lambda task: task.timeout("offer", seconds=5),
     "submit": lambda task: task.submit(task.id.split("/")[0], 1, urgency=1),
@@ -217,3 +244,19 @@ async def test_type_error_inside_a_step_is_retried():
         return task.step("count", lambda extra: len(replies.pop()) + extra, extra=1)
 
     assert (await simulate(function, attempts=2)).result == 1
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_error_in_the_items_of_a_fan_out_is_retried(is_async):
+    replies = ["7", "busy"]
+
+    def numbers():
+        yield int(replies.pop())
+
+    def in_thread(_, task):
+        return task.map("all", lambda number: task.step("show", str, number), numbers())
+
+    async def on_loop(_, task):
+        return await in_thread(_, task)
+
+    assert (await simulate(on_loop if is_async else in_thread, attempts=2)).result == ["7"]

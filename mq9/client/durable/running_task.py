@@ -428,7 +428,7 @@ class RunningTask:
         running steps finish, the other items are canceled, and this call raises the exception.
         """
         self.link.check_running("map")
-        with self.link.own_call():
+        with self.link.own_call(runs_program=True):
             plan = plan_fan_out("map", name, function, items, limit, key)
         run = self.open_run()
         return await FanOut(run, plan, on_event_loop(run, function)).all_results()
@@ -449,7 +449,7 @@ class RunningTask:
         The end of the block cancels the remaining items, after their running steps have finished.
         """
         self.link.check_running("as_completed")
-        with self.link.own_call():
+        with self.link.own_call(runs_program=True):
             plan = plan_fan_out("as_completed", name, function, items, limit, key)
         run = self.open_run()
         return Completions(run, plan, on_event_loop(run, function))

@@ -342,7 +342,7 @@ class SyncRunningTask:
         limit: int | None,
         key: Callable[[Item], object] | None,
     ) -> FanOutPlan[Item]:
-        with self._link.own_call():
+        with self._link.own_call(runs_program=True):
             plan = plan_fan_out(call, name, function, items, limit, key)
             check_threads(plan, function)
         return plan

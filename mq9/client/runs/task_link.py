@@ -146,9 +146,12 @@ class TaskLink:
             )
             raise error("INVALID_REQUEST", reason=reason)
 
-    def own_call(self) -> _OwnCall:
-        """Enclose a call of the running task, to remember errors that no attempt can repair."""
-        return _OwnCall(self)
+    def own_call(self, *, runs_program: bool = False) -> _OwnCall:
+        """Enclose a call of the running task, to remember errors that no attempt can repair.
+
+        `runs_program` is for a block that runs code of the program, such as a generator.
+        """
+        return _OwnCall(self, runs_program)
 
     # --- Values -----------------------------------------------------------------------------------
 
@@ -370,13 +373,15 @@ class _OwnCall(msgspec.Struct):
     """
 
     link: TaskLink
+    runs_program: bool
 
     def __enter__(self) -> None:
         pass
 
     def __exit__(self, _kind: object, failure: BaseException | None, _traceback: object) -> None:
         # An option is unknown or malformed. A subclass can come from a bad response instead.
-        if isinstance(failure, Exception) and type(failure) in (TypeError, ValueError):
+        is_wrong_option = type(failure) in (TypeError, ValueError) and not self.runs_program
+        if isinstance(failure, Exception) and is_wrong_option:
             self.link.final_errors += (failure,)
         if not isinstance(failure, Mq9Error):
             return
