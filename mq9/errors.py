@@ -115,16 +115,26 @@ class RequestTimeout(UnavailableError):
 
 
 class NotLoaded(UnavailableError):
-    """An object with archived messages is not in memory, or a text's score is not known yet."""
+    """An object with archived messages is not in memory, or a text's score is not known yet.
 
-    def __init__(self, load: Callable[[Callable[[Mq9Error | None], None], str], None]) -> None:
+    With `is_moving`, a stream is moving to the disk, and its requests count for backpressure.
+    """
+
+    def __init__(
+        self,
+        load: Callable[[Callable[[Mq9Error | None], None], str], None],
+        *,
+        is_moving: bool = False,
+    ) -> None:
+        reason = "the stream is moving" if is_moving else "archived messages are being read"
         row = CODES["UNAVAILABLE"]
         super().__init__(
             row.code,
-            row.template.format(reason="archived messages are being read, retry"),
+            row.template.format(reason=f"{reason}, retry"),
             status=row.status,
         )
         self._load = load
+        self.is_moving = is_moving
 
     def load(self, done: Callable[[Mq9Error | None], None], account: str) -> None:
         """Download the object for this user, and call `done` with an error or None.

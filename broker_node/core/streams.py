@@ -23,6 +23,7 @@ from broker_node.mailbox.model import HIDDEN_STREAM, MessageRef
 from broker_node.mailbox.reading.reader import MessageReader
 from broker_node.mailbox.writing.idempotency import NewIds
 from broker_node.mailbox.writing.writer import ROWS_MAX
+from broker_node.partitions.disk_move import DiskMove
 from broker_node.storage.commit import Commit
 from broker_node.storage.layout import mailbox_key, purged_key
 from broker_node.storage.purged import PURGED, read_purged
@@ -33,5 +34,5 @@ __all__ = [  # noqa: RUF022  # several in a line
     "NewIds", "PLAIN_RECORD_BYTES", "PURGED", "Parts", "HIDDEN_STREAM", "ROWS_MAX",
     "delivery_parts", "mailbox_key", "pack_heads", "pack_message", "pack_stream_rows", "purged_key",
     "read_acks", "read_heads", "read_messages", "read_purged", "settle_messages", "stage_messages",
-    "stream_messages",
+    "stream_messages", "DiskMove",
 ]  # fmt: skip

@@ -108,6 +108,7 @@ from mq9.errors import Mq9Error, NotLoaded, error
 from mq9.features import AGENT_INSTANCES, AGENT_LEASES, HELD_NAMES, SUCCESSORS
 from mq9.limits import (
     HEADERS_BYTES_MAX,
+    INTAKE_MESSAGE_BYTES,
     MAILBOX_MEMORY_SHARE,
     RECLAIM_TICK_S,
     SLOTS,
@@ -716,8 +717,11 @@ class Broker:
         request.is_read = False
         request.end_execution()
         if isinstance(failure, NotLoaded):
+            size = request.size + INTAKE_MESSAGE_BYTES if failure.is_moving else 0
+            self.held_bytes += size
 
             def on_loaded(load_failure: Mq9Error | None) -> None:
+                self.held_bytes -= size
                 if load_failure is not None:
                     self._reject(request, load_failure)
                 elif request.client.presence.is_connected or not request.is_long_poll:

@@ -176,6 +176,12 @@ class ShardAccounts:
             row.groups = tuple(account.groups) or row.groups
             self.add((account.name, slot), 1, 0)
 
+    def adopt(self, source: ShardAccounts, account: AccountInSlot, size_bytes: int) -> None:
+        """Count a mailbox that moves here from the other store, which needs no further quota."""
+        if (known := source._rows.get(account)) is not None:
+            self._row(account).groups = known.groups
+        self.add(account, 1, size_bytes)
+
     def _row(self, account: AccountInSlot) -> AccountRow:
         return self._rows.setdefault(account, AccountRow(account[0]))
 

@@ -423,6 +423,8 @@ class Partition:
         """
         if self.memory.mailboxes and not stays:
             return "it has memory mailboxes"
+        if self.mailboxes.frozen:
+            return "a stream is moving to the disk"
         if obstacle := self._hand_over.ask(is_of_many=stays or self.durable.width > 1):
             return obstacle
         if self.push_dispatcher.is_waiting():
@@ -567,6 +569,11 @@ class Partition:
         self.contexts.on_removed(mailbox)
         for part in self._attached:
             part.on_removed(mailbox)
+
+    def on_moved(self, mailbox: Mailbox) -> None:
+        """See `PartitionPart.on_moved`."""
+        for part in self._attached:
+            part.on_moved(mailbox)
 
     def on_alarm(self, mailbox: Mailbox) -> None:
         """An EXPIRY row of the kind ALARM is due: see `PartitionPart.on_alarm`."""

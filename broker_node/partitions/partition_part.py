@@ -46,6 +46,9 @@ class PartitionPart:
     def on_removed(self, mailbox: Mailbox) -> None:
         """A mailbox is removed with the open batch."""
 
+    def on_moved(self, mailbox: Mailbox) -> None:
+        """A move to the disk has ended, and the mailbox now has this backend and this id."""
+
     def on_alarm(self, mailbox: Mailbox) -> None:
         """An EXPIRY row of the kind ALARM is due, and is deleted with the open batch.
 

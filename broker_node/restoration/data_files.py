@@ -38,15 +38,6 @@ def storage_errors(directory: Path) -> Iterator[None]:
         ) from failure
 
 
-def moved(old: Row, key: bytes) -> bytes:
-    """The value of a row for another key, because its checksum covers the key.
-
-    Raises DATA_DAMAGED.
-    """
-    old_key, value = old
-    return value if key == old_key else value[:1] + seal(key, unseal(old_key, value, value[0]))[1:]
-
-
 class FileReader:
     """The data file of a broker or a meta node.
 

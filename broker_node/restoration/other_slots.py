@@ -18,7 +18,7 @@ from broker_node.dispatch.extension import Extension
 from broker_node.installed import EXTENSIONS
 from broker_node.mailbox.model import COUNTERS, Definition
 from broker_node.mailbox.writing.idempotency import ENTRY
-from broker_node.restoration.data_files import FileReader, FileWriter, moved
+from broker_node.restoration.data_files import FileReader, FileWriter
 from broker_node.restoration.single_form import is_of_slot
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import (
@@ -40,7 +40,7 @@ from broker_node.storage.layout import (
     unpack_u64,
 )
 from broker_node.storage.object_rows import ObjectRow, decode_head
-from broker_node.storage.records import seal, unseal
+from broker_node.storage.records import moved, seal, unseal
 from broker_node.storage.timekeeper import TIME_KEY
 from mq9.errors import error
 from mq9.limits import SLOTS

@@ -29,7 +29,7 @@ from broker_node.mailbox.accounts import AccountRow
 from broker_node.mailbox.audit_log import copy_row, time_of_row
 from broker_node.mailbox.model import COUNTERS, Transfer
 from broker_node.mailbox.writing.idempotency import ENTRIES_MAX, ENTRY, last_end_ms
-from broker_node.restoration.data_files import FileReader, FileWriter, moved
+from broker_node.restoration.data_files import FileReader, FileWriter
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import (
     SEQUENCE_KEY,
@@ -49,7 +49,7 @@ from broker_node.storage.layout import (
     unpack_transfer_key,
     unpack_u64,
 )
-from broker_node.storage.records import unseal
+from broker_node.storage.records import moved, unseal
 from broker_node.storage.timekeeper import TIME_KEY
 from mq9.limits import SLOTS
 

@@ -19,6 +19,7 @@ from zlib import crc32
 
 from broker_node.base.loops import MESSAGE, SEAL, STATE
 from broker_node.base.loops import seal as seal  # noqa: PLC0414  # the inverse of `unseal`, in C
+from broker_node.storage.interface import Row
 from mq9.errors import error
 from mq9.protocol.message import StoredMessage
 
@@ -29,6 +30,15 @@ _MESSAGE_BYTES: Final = MESSAGE.size
 # value there, and its real size follows the fixed fields.
 LONG_HEADER: Final = 0xFFFF
 _LONG_SIZE: Final = struct.Struct("<I")
+
+
+def moved(old: Row, key: bytes) -> bytes:
+    """The value of a row for another key, because its checksum covers the key.
+
+    Raises DATA_DAMAGED.
+    """
+    old_key, value = old
+    return value if key == old_key else value[:1] + seal(key, unseal(old_key, value, value[0]))[1:]
 
 
 def unseal(key: bytes, value: bytes, version: int = VERSION) -> bytes:

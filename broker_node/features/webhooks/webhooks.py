@@ -332,6 +332,9 @@ class Webhooks(PartitionPart):
             self._forget(mailbox.id)
             mailbox.backend.commit.then(self._on_changed, mailbox)
 
+    def on_moved(self, mailbox: Mailbox) -> None:
+        self._load(mailbox.backend, mailbox.id)
+
     def _on_commit(self, backend: StorageBackend) -> None:
         """A commit begins: examine the mailboxes whose messages or groups it changes."""
         for mailbox in chain(backend.dirty_mailboxes, backend.changed_groups.values()):

@@ -753,8 +753,12 @@ class Fetcher:
 
     def on_removed(self, mailbox: Mailbox) -> None:
         """Reject the requests that wait for the messages of a removed mailbox."""
+        if mailbox.waiters.long_polls:
+            self.reject_waiting(mailbox, error("MAILBOX_NOT_FOUND", name=mailbox.name))
+
+    def reject_waiting(self, mailbox: Mailbox, failure: Mq9Error) -> None:
         for poll in list(mailbox.waiters.long_polls):
-            self._finish(poll, error("MAILBOX_NOT_FOUND", name=mailbox.name), [])
+            self._finish(poll, failure, [])
 
     def close(self) -> None:
         """Reject all waiting requests because the partition closes, so that their clients retry."""

@@ -38,7 +38,7 @@ from typing import Final
 from broker_node.mailbox.host import PartitionOwner
 from broker_node.mailbox.model import IdRow, Mailbox, StorageBackend
 from broker_node.mailbox.writing.older_ids import OlderIds
-from broker_node.storage.interface import Table
+from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import (
     OF_SHARD,
     SEQUENCE_BITS,
@@ -249,6 +249,20 @@ class IdempotencyIds:
             backend.changed_id_rows.append(row)
             if len(backend.changed_id_rows) == 1:  # One callback serves all rows of the batch.
                 backend.commit.then(_on_stored, backend, backend.changed_id_rows)
+
+    def copy(self, stored: Row, mailbox: Mailbox) -> None:
+        """Stage the ids in a row of a mailbox in memory for its copy in the durable store."""
+        key, backend = stored[0], mailbox.backend
+        source = IdRow(start_in_ids_key(key), key, {}, is_shared=False)
+        if backend.in_memory is not None:
+            row = self._row_in_scope(backend, source, mailbox.id)
+        else:
+            is_by_slot = backend.are_ids_moving and not backend.ids_kind
+            scope = ids_scope(mailbox.slot) if is_by_slot else backend.ids_scope
+            row = self._row_in_scope(backend, source, scope, backend.ids_kind)
+        backend.latest_id_row = None  # It may be another object for the same key.
+        for end, msg_id, until_ms, _ in ENTRY.iter_unpack(unseal(*stored)):
+            self._stage(mailbox, row, bytes((end,)), msg_id, until_ms)
 
     def move(self, backend: StorageBackend, key: bytes) -> int:
         """Move the ids of a row to where new ids are stored, and return the number of entries.

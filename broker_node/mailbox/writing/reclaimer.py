@@ -127,6 +127,8 @@ class Reclaimer:
         # Extensions add a function that gets the key of each row of a removed mailbox, and deletes
         # what refers to that row.
         self.before_deletion: dict[Table, Callable[[StorageBackend, bytes], None]] = {}
+        # The packed ids of mailboxes whose rows must stay as they are: see disk_move.py.
+        self.spared_ids: set[bytes] = set()
         self.is_closed = False
         self.last_failure = ""
         self.reported_damage: set[str] = set()
@@ -296,6 +298,8 @@ class Reclaimer:
                 # A damaged key may name any message, so verify it before anything is deleted.
                 unseal(row_key, row)
                 _, kind, key = unpack_expiry_key(row_key)
+                if key[:8] in self.spared_ids:
+                    continue
                 deleted[row_key] = None
                 if kind == ExpiryKind.MESSAGE:
                     messages.setdefault(key[:8], []).append(key)
@@ -397,6 +401,8 @@ class Reclaimer:
         used = 0
         trash = backend.store.scan(Table.TRASH, *shard_range(backend.shard), _TRASH_PER_RUN)
         for trash_key, row in trash:
+            if trash_key in self.spared_ids:
+                continue
             try:
                 unseal(trash_key, row)
             except StorageError as failure:

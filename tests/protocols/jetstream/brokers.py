@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from broker_node.storage.interface import Store
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.cluster.shard_layouts import ALL
 from tests.protocols.jetstream.clients import JsClient, Message
@@ -23,8 +24,8 @@ class Brokers(InProcessCluster):
 
     has_interest = True
 
-    def __init__(self) -> None:
-        super().__init__("abc")
+    def __init__(self, store: Store | None = None) -> None:
+        super().__init__("abc", store)
         self.clients = {name: JsClient(self[name]) for name in "abc"}
 
     def name_at(self, node: str, prefix: str = "S") -> str:
@@ -55,8 +56,8 @@ def body(replies: list[Message]) -> dict[str, Any]:
 class Moves(Brokers):
     """The broker `a` leads a stream with the subject `x`."""
 
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, store: Store | None = None) -> None:
+        super().__init__(store)
         self.name, self.stream_slot = self.create("a", "x")
 
     def consumer(self, **config: Any) -> None:

@@ -222,13 +222,6 @@ def test_memory_stream_with_replicas_survives_its_leader(
         )
 
 
-def test_update_adds_no_replicas_in_memory(cluster: Brokers) -> None:
-    client, config = cluster.clients["b"], {"name": "S", "storage": "memory"}
-    client.api("STREAM.CREATE.S", config)
-    assert client.api("STREAM.UPDATE.S", config | {"num_replicas": 3})["error"]["err_code"] == 10052
-    assert client.api("STREAM.INFO.S")["config"]["num_replicas"] == 1
-
-
 def test_repeated_update_does_not_undo_a_later_one(cluster: Brokers) -> None:
     name, _ = cluster.create("a", "x")
     config = {"name": name, "subjects": ["x"]}

@@ -32,7 +32,7 @@ from broker_node.core.streams import Commit
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.overlaps import SubjectOwners
 from broker_node.protocols.jetstream.streams.subjects import PatternSet
-from mq9.errors import Mq9Error, error
+from mq9.errors import Mq9Error, NotLoaded, error
 from mq9.limits import FORWARD_RETRY_S, FORWARD_WAIT_S, STREAM_DIRECTORY_BYTES_MAX
 from mq9.shares import Shares
 
@@ -359,7 +359,12 @@ class SlotDirectory:
                     raise _moved()
                 if name not in self._own.streams:
                     continue
-                if (info := self._info_of(name, is_brief)) is not None:
+                try:
+                    info = self._info_of(name, is_brief)
+                except NotLoaded as moving:
+                    yield moving
+                    info = self._info_of(name, is_brief)
+                if info is not None:
                     found[name] = info
             done(found)
 

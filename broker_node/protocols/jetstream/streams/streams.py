@@ -34,7 +34,7 @@ from broker_node.core import (
     owned_mailboxes,
     unseal,
 )
-from broker_node.core.streams import HIDDEN_STREAM, mailbox_key
+from broker_node.core.streams import HIDDEN_STREAM, DiskMove, mailbox_key
 from broker_node.protocols.jetstream.streams.advisories import advise_stream
 from broker_node.protocols.jetstream.streams.config import (
     RESTORING,
@@ -144,7 +144,7 @@ class Streams(PartitionPart):
             if self._is_closed:
                 return
             if name in self._unloaded:
-                self._load(name)
+                self._reload(name)
 
     def _load(self, name: str) -> None:
         try:
@@ -241,8 +241,13 @@ class Streams(PartitionPart):
         self, config: StreamConfig, account: str, then: Callable[[], None], done: Done
     ) -> None:
         """Call `then` when no other stream can get the subjects. `done` gets an error of both."""
+        on_reserved = self._continuation(then, done)
+        self._directory_of(config.name).reserve(config.name, config.patterns, on_reserved, account)
 
-        def on_reserved(failure: Mq9Error | None) -> None:
+    def _continuation(self, then: Callable[[], None], done: Done) -> Done:
+        """Return a callback that continues a request with `then`, or ends it with an error."""
+
+        def proceed(failure: Mq9Error | None) -> None:
             if failure is not None:
                 done(failure)
                 return
@@ -254,7 +259,7 @@ class Streams(PartitionPart):
         audit = self.partition.audit
         if audit is not None:
             then = audit.bind(then)
-        self._directory_of(config.name).reserve(config.name, config.patterns, on_reserved, account)
+        return proceed
 
     # --- Creating ---------------------------------------------------------------------------------
 
@@ -357,13 +362,25 @@ class Streams(PartitionPart):
         """
         stream = self.find(config.name)
         updated(stream.config, config)  # This rejects a forbidden change before the reservation.
-        if config.num_replicas > 1 and stream.mailbox.backend.is_memory:
-            reason = (
-                "stream configuration update can not add replicas to a stream in memory; "
-                "create it with num_replicas above 1"
-            )
-            raise JetStreamError(500, 10052, reason)
-        self.change(stream, config, author, done, on_staged)
+        needs_disk = config.num_replicas > 1 and stream.mailbox.backend.is_memory
+        if needs_disk and self.partition.feature_level >= MEMORY_SIZES:
+            self._move_to_disk(stream, partial(self.update, config, author, done, on_staged), done)
+        else:
+            self.change(stream, config, author, done, on_staged)
+
+    def _move_to_disk(self, stream: Stream, then: Callable[[], None], done: Done) -> None:
+        """Close a stream as for a hand-over, and load it from its copy in the durable store."""
+        stream.consumers.save()
+        del self.streams[stream.name]
+        self._unloaded.add(stream.name)
+        proceed = self._continuation(then, done)
+
+        def on_moved(failure: Mq9Error | None) -> None:
+            self._reload(stream.name)
+            proceed(failure)
+
+        DiskMove(self.partition, stream.mailbox, on_moved).start()
+        stream.close(is_deleted=False)
 
     def change(
         self,
@@ -450,7 +467,7 @@ class Streams(PartitionPart):
             self._directory_of(stream.name).remove(stream.name)
 
     def _reload(self, name: str) -> None:
-        """Load a stream again whose deletion has failed."""
+        """Load a stream, unless it is moving or the partition has closed."""
         with suppress(Mq9Error):
             self.partition.check_open()
             self._load(name)
