@@ -1,6 +1,8 @@
 // The page of one agent: its card, a form that gives it a task, and its latest tasks.
+import { pauseButton, pauseNotice } from "./pause.js";
 import { answerFields, answerIn, typedPayload } from "./questions.js";
-import { client, fieldView, notify, unless } from "./session.js";
+import { isObject } from "./schema.js";
+import { client, fieldView, formValues, notify, submitForm, unless } from "./session.js";
 import { stateBadge } from "./tasks.js";
 import { ago, badge, button, facts, h, link, linkTo, section, set, table } from "./ui.js";
 
@@ -14,15 +16,23 @@ const listOf = (value) => [value ?? []].flat();
 const isText = (value) => typeof value === "string" && value !== "";
 const cut = (text, length) => (text.length > length ? `${text.slice(0, length)}…` : text);
 
-export async function agent({ parts: [name = ""] }) {
+export async function agent({ parts: [name = ""], refresh }) {
   const { agents } = await client.request("AGENT.DISCOVER", { name, status: ALL_STATUSES });
   const found = agents.find((each) => each.name === name);
   if (!found) throw new Error(`No agent has the name “${name}”. It may have expired.`);
   const card = { ...found, ...found.agent_card };
   const skills = listOf(card.skills ?? card.tools).filter(Boolean);
   const tags = listOf(card.tags).filter(isText);
+  const box = await client
+    .request(`MAILBOX.INFO.${found.mailbox}`)
+    .catch(unless("MAILBOX_NOT_FOUND", "FORBIDDEN"));
   return [
-    h("h1", found.name, " ", badge(found.exclusion ?? found.status)),
+    h(
+      "div.bar.heading",
+      h("h1", found.name, " ", badge(found.exclusion ?? found.status)),
+      box && pauseButton(found.mailbox, box, refresh),
+    ),
+    box && pauseNotice(found.mailbox, box, refresh),
     h("p.description", found.description || "No description."),
     facts([
       ["Mailbox", link(found.mailbox, ["mailbox", found.mailbox])],
@@ -45,7 +55,8 @@ function absenceText({ imported, exclusion, status }) {
 }
 
 function taskForm(found, skills) {
-  const [text, format] = answerFields([{}]);
+  const schema = [found.inputSchema, found.input_schema, found.report?.inputSchema].find(isObject);
+  const [text, format] = answerFields([{ schema }], "Input");
   const options = ["normal", "critical", "urgent", "low"];
   const problem = set(h("p.problem"), { role: "alert" });
   const submit = h("button.primary", "Submit the task");
@@ -55,8 +66,9 @@ function taskForm(found, skills) {
   const form = h(
     "form.try",
     h("p.absence", absenceText(found)),
-    fieldView({ ...text, label: "Input", rows: 4, required: false }),
-    examples.length > 0 &&
+    fieldView({ ...text, rows: 4, required: false }),
+    !schema &&
+      examples.length > 0 &&
       h("div.bar", h("span.hint", "Examples"), examples.slice(0, EXAMPLES_MAX).map(exampleButton)),
     problem,
     h(
@@ -67,17 +79,15 @@ function taskForm(found, skills) {
     ),
   );
   const msgIds = new Map(); // by the values of the form, so that a retry opens no second task
-  form.onsubmit = async (event) => {
-    event.preventDefault();
-    const values = Object.fromEntries(new FormData(form));
+  const send = async () => {
+    const values = formValues(form, [text]);
     const key = JSON.stringify(values);
     if (!msgIds.has(key)) msgIds.set(key, newMsgId());
-    submit.disabled = true;
-    problem.replaceChildren();
-    await submitTask(found.mailbox, values, msgIds.get(key)).catch((failure) =>
-      problem.replaceChildren(h("span", failure.message)),
-    );
-    submit.disabled = false;
+    await submitTask(found.mailbox, values, msgIds.get(key));
+  };
+  form.onsubmit = (event) => {
+    event.preventDefault();
+    submitForm(submit, problem, send);
   };
   form.onkeydown = ({ key, ctrlKey, metaKey }) => {
     if (key === "Enter" && (ctrlKey || metaKey)) submit.click();

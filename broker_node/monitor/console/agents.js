@@ -63,8 +63,7 @@ function agentView(agent, text) {
     words.length > 0 && h("p.match", "Matching words: ", words.join(", ")),
     h(
       "p.hint",
-      "Mailbox ",
-      link(agent.mailbox, ["mailbox", agent.mailbox]),
+      link("Mailbox", ["mailbox", agent.mailbox]),
       ", ",
       link("tasks", ["tasks", agent.mailbox, "all"]),
       agent.last_seen > 0 && [", last seen ", ago(agent.last_seen * 1000)],

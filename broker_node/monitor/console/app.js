@@ -2,6 +2,7 @@
 import { agent } from "./agent.js";
 import { agents } from "./agents.js";
 import { brokers } from "./brokers.js";
+import { conversation } from "./conversation.js";
 import { device } from "./devices.js";
 import { flows } from "./flows.js";
 import { devices, mailbox, mailboxes, schedules, search, streams } from "./mailboxes.js";
@@ -11,10 +12,11 @@ import { askLogin, client, loginByLink, logout, notify, page } from "./session.j
 import { task } from "./task.js";
 import { tasks } from "./tasks.js";
 import { ownState } from "./tenant.js";
-import { button, h, linkTo } from "./ui.js";
+import { button, h, keepFocus, linkTo } from "./ui.js";
+import { workers } from "./workers.js";
 
 const POLL_MS = 5000;
-const OF_MAILBOXES = { mailboxes, mailbox, search, schedules, streams, devices, device, offsets };
+const OF_MAILBOXES = { mailboxes, mailbox, search, conversation, streams, devices, device, offsets };
 const PAGES = {
   __proto__: null,
   "": overview,
@@ -24,6 +26,8 @@ const PAGES = {
   agents,
   agent,
   flows,
+  workers,
+  schedules,
   brokers,
 };
 const SECTIONS = { __proto__: null, task: "tasks", agent: "agents", flows: "agents" };
@@ -55,6 +59,12 @@ function showUser() {
   userButton.textContent = client.user ? `Log out ${client.tenant || client.user}` : "Log in";
 }
 
+function titleOf(name, parts) {
+  if (!name) return "overview";
+  const endsWithPosition = ["conversation", "workers"].includes(name);
+  return (endsWithPosition ? parts[0] : parts.findLast(Boolean)) || name;
+}
+
 async function show() {
   const [name, ...parts] = route();
   const number = ++shown;
@@ -64,7 +74,7 @@ async function show() {
     link.hidden = Boolean(client.tenant) && link.hash === linkTo("brokers");
   }
   showUser();
-  document.title = `${name ? (parts.findLast(Boolean) ?? name) : "overview"} · mq9`;
+  document.title = `${titleOf(name, parts)} · mq9`;
   let content;
   try {
     if (refusal) throw refusal;
@@ -81,10 +91,7 @@ async function show() {
   }
   if (number !== shown) return;
   main.inert = false;
-  const focusable = () => [...main.querySelectorAll("a, button")];
-  const focused = focusable().indexOf(document.activeElement);
-  main.replaceChildren(...h("div", content).childNodes);
-  if (focused >= 0) focusable()[focused]?.focus();
+  keepFocus(main, () => main.replaceChildren(...h("div", content).childNodes));
 }
 
 /** If the broker has tenants, the login decides what the console shows. */

@@ -3,7 +3,6 @@ import { askButton, client, collect, findMailboxes, notify, unless } from "./ses
 import { ago, badge, count, elapsed, facts, h, link, plural, section, table } from "./ui.js";
 
 const SCHEDULES_MAX = 250;
-const MAILBOXES_MAX = 200; // with schedules, and with webhooks
 const TASKS_MAX = 1000; // whose keys are counted
 const KEYS_MAX = 20;
 const seconds = (value) => elapsed(1000 * value);
@@ -56,28 +55,33 @@ export async function deliverySections(address, box, refresh) {
   ];
 }
 
-/** The schedules and webhooks of all mailboxes. */
-export async function allSchedules(refresh) {
+/** The schedules and webhooks of all mailboxes: about `limit` of each. */
+export async function allSchedules(refresh, limit = SCHEDULES_MAX) {
   const having = async (field) =>
-    (await findMailboxes({ having: field }, MAILBOXES_MAX))?.filter((box) => box[field]);
+    (await findMailboxes({ having: field }, limit))?.filter((box) => box[field]);
   const [planned, hooked] = await Promise.all([having("schedules"), having("webhook")]);
   if (!planned)
     return h(
       "p.hint",
       "Only operators can list these for all mailboxes. Open a mailbox to see its own.",
     );
-  const schedules = planned.flatMap((box) =>
-    box.schedules.schedules.map((each) => ({ ...each, mail_address: box.mail_address })),
-  );
+  const schedules = [];
+  for (const { mail_address, agent, schedules: first } of planned) {
+    for (let page = first; page && schedules.length < limit; ) {
+      schedules.push(...page.schedules.map((each) => ({ ...each, mail_address, agent })));
+      const request = { after: page.next, limit: SCHEDULES_MAX };
+      page = page.next && (await client.request(`SCHEDULE.LIST.${mail_address}`, request));
+    }
+  }
+  const nextMs = (each) => (!each.paused && each.next_ms) || Number.MAX_VALUE;
+  schedules.sort((one, other) => nextMs(one) - nextMs(other));
   const hooks = hooked.map((box) => [
-    link(box.mail_address, ["mailbox", box.mail_address], "name"),
+    link(box.agent || box.mail_address, ["mailbox", box.mail_address], "name"),
     ...webhookRow(box.webhook),
   ]);
-  const isCut =
-    Math.max(planned.length, hooked.length) >= MAILBOXES_MAX ||
-    planned.some((box) => box.schedules.next);
+  const isCut = Math.max(schedules.length, hooked.length) >= limit;
   return [
-    isCut && h("p.hint", "This list is truncated. Open a mailbox to see more."),
+    isCut && h("p.hint", "This list is truncated. ", link("Show more", ["schedules", 2 * limit])),
     section("Schedules", scheduleTable(schedules, refresh, true)),
     section("Webhooks", table(["Mailbox", ...WEBHOOK_COLUMNS], hooks, "No webhooks.")),
   ];
@@ -107,6 +111,12 @@ function keyTable(address, open) {
   return [hint, table(["Key", "#Running tasks", "#Waiting tasks"], rows)];
 }
 
+function outcomeView(address, { problem, runs, last_task: task, last_state: state }) {
+  if (problem) return h("span.problem", problem);
+  if (state) return link(badge(state), ["task", address, task]);
+  return runs ? "sent" : "–";
+}
+
 function scheduleTable(schedules, refresh, withMailbox = false) {
   const rows = schedules.map(({ mail_address: address, name, cron, every, paused, ...each }) => {
     const action = (verb, text, command, fields) =>
@@ -116,12 +126,13 @@ function scheduleTable(schedules, refresh, withMailbox = false) {
         refresh();
       });
     return [
-      h("div", name, each.problem && h("p.problem", each.problem)),
-      ...(withMailbox ? [link(address, ["mailbox", address])] : []),
+      h("span.name", name),
+      ...(withMailbox ? [link(each.agent || address, ["mailbox", address], "name")] : []),
       cron ? `${cron} (${each.timezone || "UTC"})` : every ? `every ${seconds(every)}` : "once",
       paused ? badge("paused") : each.next_ms ? new Date(each.next_ms).toLocaleString() : "–",
       each.last_ms ? ago(each.last_ms) : "–",
-      count(each.runs),
+      outcomeView(address, each),
+      h("div", count(each.runs), each.skipped > 0 && h("div.hint", `${count(each.skipped)} skipped`)),
       h(
         "div.actions",
         action(
@@ -137,10 +148,11 @@ function scheduleTable(schedules, refresh, withMailbox = false) {
   });
   const columns = [
     "Name",
-    ...(withMailbox ? ["Mailbox"] : []),
+    ...(withMailbox ? ["Agent or mailbox"] : []),
     "When",
     "Next run",
     "#Last run",
+    "Last outcome",
     "#Runs",
     "",
   ];

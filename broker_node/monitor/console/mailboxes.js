@@ -1,4 +1,5 @@
 // Mailboxes, their consumer groups and messages.
+import { chatView, isOfConversation } from "./conversation.js";
 import { allSchedules, deliverySections } from "./delivery.js";
 import { sessionList } from "./devices.js";
 import {
@@ -12,6 +13,7 @@ import {
   returnAll,
   sourceOf,
 } from "./letters.js";
+import { pauseButton, pauseNotice } from "./pause.js";
 import { Selection } from "./selection.js";
 import {
   ask,
@@ -35,7 +37,6 @@ const ORDERS = [
   ["Most messages", ["mailboxes", "messages"]],
   ["Largest", ["mailboxes", "bytes"]],
   ["All", ["search", ""]],
-  ["Schedules and webhooks", ["schedules"]],
   ["Offsets", ["offsets"]],
   ["Streams", ["streams"]],
   ["MQTT", ["devices"]],
@@ -80,10 +81,9 @@ export const streams = async () => [
   await streamList(),
 ];
 
-export const schedules = async ({ refresh }) => [
+export const schedules = async ({ parts: [shown], refresh }) => [
   h("h1", "Schedules and webhooks"),
-  bar(["schedules"]),
-  await allSchedules(refresh),
+  await allSchedules(refresh, Number(shown) || undefined),
 ];
 
 export async function devices({ parts }) {
@@ -130,7 +130,8 @@ function mailboxTable(list, empty) {
   const rows = list.map((each) => {
     const age = hasAges ? [each.messages ? duration(each.oldest_age_s) : "–"] : [];
     const numbers = each.isPartial ? ["–", "–"] : [count(each.messages), size(each.bytes)];
-    return [mailboxLink(each), ...numbers, ...age, groupsOf(each), each.desc.slice(0, 100) || "–"];
+    const name = h("span", mailboxLink(each), each.delivery_pause && [" ", badge("delivery paused")]);
+    return [name, ...numbers, ...age, groupsOf(each), each.desc.slice(0, 100) || "–"];
   });
   return table(
     [
@@ -202,21 +203,27 @@ export async function mailbox({ parts: [address, from = ""], refresh }) {
       (chosen) => dialogs[verb](plural(chosen.length, "message"), () => [chosen]),
       { suitable, kind },
     );
+  const isChat = !from && messages.some(isOfConversation) && !messages.some(sourceOf);
+  const stored = [
+    section(box.isPartial ? "Messages" : plural(box.messages, "message"), selection.bar(), views),
+    !messages.length && h("p.empty", "No messages here."),
+    h("div.bar", pages),
+  ];
   const hint =
     "The content policy quarantined these messages. Release a message to deliver it, or reject it to delete it.";
   return [
-    h("h1", address.split("~")[0]),
+    h("h1", box.agent || address.split("~")[0]),
+    box.agent && h("p.hint", "The mailbox ", h("code.id", address.split("~")[0])),
+    pauseNotice(address, box, refresh),
     h("p", messages.some(isHeld) ? hint : box.desc),
     actions(address, box, messages, dialogs, refresh),
     await deliverySections(address, box, refresh),
-    (groups.length > 0 || !(box.isPartial || messages.some(sourceOf))) &&
+    (groups.length > 0 || !(isChat || box.isPartial || messages.some(sourceOf))) &&
       section(
         "Consumer groups",
         table(columns, groups, "No consumer group has read this mailbox yet."),
       ),
-    section(box.isPartial ? "Messages" : plural(box.messages, "message"), selection.bar(), views),
-    !messages.length && h("p.empty", "No messages here."),
-    h("div.bar", pages),
+    isChat ? section("Conversation", await chatView(address)) : stored,
   ];
 }
 
@@ -314,6 +321,7 @@ function actions(address, box, messages, dialogs, refresh) {
     askButton("Send a message", "", "Send", send, { fields }),
     returnButton,
     link("Tasks", ["tasks", address, "all"], "button"),
+    pauseButton(address, box, refresh),
     forAll("Delete", "all messages", undefined, kind),
     askButton(
       "Remove the mailbox",

@@ -1,17 +1,17 @@
 // The questions of agents, and answers that keep their type. Within this file, an answer is JSON text.
+import { labelOf, plain, schemaField } from "./form.js";
 import { jsonText } from "./json.js";
 import { askButton, client, notify } from "./session.js";
 import { ASKING } from "./states.js";
-import { button, h } from "./ui.js";
+import { button, h, set } from "./ui.js";
 import { isSealed, SEALED } from "./values.js";
 
 export const isAsking = ({ state }) => ASKING.includes(state);
 const IS_VALUE = /^\s*(true\s*$|false\s*$|[[{])/;
 const AUTOMATIC = "text; but true, false, {…} and […] as JSON";
 
-const plain = (value) => (typeof value === "string" ? value : jsonText(value));
-const labelOf = (value) => (value === true ? "Yes" : value === false ? "No" : plain(value));
-const choicesOf = ({ choices, type }) => choices ?? (type === "boolean" ? [true, false] : null);
+const choicesOf = ({ choices, type, schema }) =>
+  choices ?? ((type ?? schema?.type) === "boolean" ? [true, false] : null);
 export const questionText = ({ question }) =>
   isSealed(question) ? SEALED : plain(question ?? "The agent is waiting.");
 
@@ -43,18 +43,22 @@ export const answerSubtask = (address, { task }, question, answer) =>
   );
 
 /** The fields of a dialog for one answer to all these questions. */
-export function answerFields(questions) {
+export function answerFields(questions, label = "Answer") {
   const isAlike =
-    new Set(questions.map((each) => jsonText([each.choices, each.type]))).size === 1;
+    new Set(questions.map((each) => jsonText([each.choices, each.type, each.schema]))).size === 1;
   const question = isAlike ? questions[0] : {};
   const field = {
-    label: question.type ? `Answer (${question.type})` : "Answer",
+    label: question.type ? `${label} (${question.type})` : label,
     name: "answer",
     required: true,
   };
   const format = (value) => ({ name: "format", type: "hidden", value });
   const options = choicesOf(question)?.map((each) => [labelOf(each), jsonText(each)]);
   if (options) return [{ ...field, kind: "select", options: ["", ...options] }, format("JSON")];
+  if (question.schema) {
+    const preset = questions.length === 1 ? question.default : undefined;
+    return [schemaField(question.schema, label, preset), format("JSON")];
+  }
   const text = {
     ...field,
     kind: "textarea",
@@ -95,7 +99,7 @@ export function answerButtons(question, send, refresh) {
   const options = { fields: answerFields([question]) };
   return h(
     "div.bar.answers",
-    (choices ?? (question.type ? [] : [true, false])).map(choose),
+    (choices ?? (question.type || question.schema ? [] : [true, false])).map(choose),
     !choices &&
       askButton(
         "Answer",
@@ -115,7 +119,7 @@ export function questionView(question, send, refresh) {
   return h(
     "section.verdict.warn",
     h("h2", question.agent || question.mail_address || "The agent", " asks"),
-    h("p.question", questionText(question)),
+    set(h("p.question", questionText(question)), { tabIndex: 0 }),
     answerButtons(question, send, refresh),
     question.deadline_ms > 0 &&
       h("p.hint", `At ${new Date(question.deadline_ms).toLocaleString()}, ${end}.`),

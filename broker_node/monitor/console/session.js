@@ -1,13 +1,19 @@
 // What all pages share: the connection to the broker, the names of mailboxes, and dialogs.
 import { Client } from "./nats.js";
-import { button, h, link, linkTo, set } from "./ui.js";
+import { button, focusPage, h, link, linkTo, set } from "./ui.js";
 
 export const client = new Client();
 const PAGE_TIMEOUT_MS = 20_000;
 const NAMES_MAX = 10_000;
 const names = new Map(); // by mailbox id: a promise of the address; empty if this user may not know it
+const agentNames = new Map(); // by address: a promise of `nameOf`
 const dialog = document.getElementById("dialog");
 const notice = document.getElementById("notice");
+
+// The button that has opened the dialog can be gone, as after an answer.
+dialog.addEventListener("close", () => {
+  if (!dialog.open && !document.activeElement.closest("main, header")) focusPage();
+});
 
 /** A monitoring page of the broker. */
 export const page = (path, headers = {}) =>
@@ -66,6 +72,25 @@ export function addressOf({ id, mail_address: address }) {
   return names.get(id);
 }
 
+/** What people call a mailbox: the name of its agent, if this user may know it, or else its address. */
+export function nameOf(address) {
+  const [own] = address.split("~");
+  if (/[\s$*>]/.test(own)) return Promise.resolve(own); // no agent has such an address
+  if (!agentNames.has(address)) {
+    if (agentNames.size >= NAMES_MAX) agentNames.clear();
+    const onFailure = (failure) => {
+      if (failure.code !== "FORBIDDEN") agentNames.delete(address); // ask again later
+      return own;
+    };
+    const reply = client.request(`MAILBOX.INFO.${address}`);
+    agentNames.set(
+      address,
+      reply.then((box) => box.agent || own, onFailure),
+    );
+  }
+  return agentNames.get(address);
+}
+
 /** A link to a mailbox or, with a `text`, a button for a page about it. */
 export function mailboxLink(mailbox, target = "mailbox", text = "") {
   const view = h("span.unknown", text ? "" : `mailbox ${mailbox.id}`);
@@ -75,10 +100,12 @@ export function mailboxLink(mailbox, target = "mailbox", text = "") {
       ? ["tasks", address, target]
       : [target, address];
   };
-  addressOf(mailbox).then(
-    (address) =>
-      address && view.replaceWith(link(text || address, parts(address), text && "button")),
-  );
+  addressOf(mailbox).then(async (address) => {
+    if (!address) return;
+    const isComplete = "agent" in mailbox && mailbox.mail_address === address;
+    const name = text || (isComplete ? mailbox.agent || address : await nameOf(address));
+    view.replaceWith(link(name, parts(address), text && "button"));
+  });
   return view;
 }
 
@@ -119,12 +146,32 @@ export function notify(text) {
   notify.timer = setTimeout(() => (notice.hidden = true), 6000);
 }
 
-/** A field of a form with its label. An option is a text, or [text, value]. */
-export function fieldView({ label, kind = "input", options = [], ...properties }) {
+/** A field of a form with its label. An option is a text, or [text, value]. A field can bring its own `view`. */
+export function fieldView({ view, label, kind = "input", options = [], ...properties }) {
+  if (view) return view;
   const choices = options.map((option) =>
     Array.isArray(option) ? set(h("option", option[0]), { value: option[1] }) : h("option", option),
   );
   return h("label", label, set(h(kind, choices), properties));
+}
+
+/** The values of a form by name. A field with its own view has `read`, which throws if its value is invalid. */
+export function formValues(form, fields) {
+  const own = fields.filter((each) => each.read).map((each) => [each.name, each.read()]);
+  return Object.fromEntries([...new FormData(form), ...own]);
+}
+
+/** Run the action of a form. If it fails, say why in `problem`, and move the focus to the cause. */
+export async function submitForm(submit, problem, action) {
+  submit.disabled = true;
+  problem.replaceChildren();
+  try {
+    await action().finally(() => (submit.disabled = false));
+  } catch (failure) {
+    problem.replaceChildren(h("span", failure.message));
+    if (failure.input) failure.input.ariaInvalid = "true";
+    (failure.input ?? submit).focus();
+  }
 }
 
 /** Ask for the values of `fields`, and run `action` with them. The dialog stays open if it fails. */
@@ -135,22 +182,18 @@ export function ask(title, text, fields, verb, action) {
   const close = button("Close", () => dialog.close());
   const form = h(
     "form",
-    h("h2", title),
+    set(h("h2", title), { id: "dialog-title" }),
     text && h("p", text),
     inputs,
     problem,
     h("div.actions", close, submit),
   );
-  form.onsubmit = async (event) => {
+  form.onsubmit = (event) => {
     event.preventDefault();
-    submit.disabled = true;
-    try {
-      await action(Object.fromEntries(new FormData(form)));
+    submitForm(submit, problem, async () => {
+      await action(formValues(form, fields));
       dialog.close();
-    } catch (failure) {
-      problem.replaceChildren(h("span", failure.message));
-    }
-    submit.disabled = false;
+    });
   };
   dialog.replaceChildren(form);
   if (!dialog.open) dialog.showModal();
@@ -178,6 +221,7 @@ export function askLogin(onLogin) {
   ask("Log in", warning, fields, "Log in", async ({ user, secret }) => {
     await client.login(user ? { user, pass: secret } : { auth_token: secret });
     names.clear();
+    agentNames.clear();
     onLogin();
   });
 }
@@ -198,4 +242,5 @@ export async function loginByLink(secret) {
 export function logout() {
   client.logout();
   names.clear();
+  agentNames.clear();
 }

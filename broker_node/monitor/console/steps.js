@@ -1,10 +1,12 @@
 // The steps and signals of a task on one time axis. The page knows all, but draws and reads the results of only the latest ones.
+import { folded, mayStartForm, Scopes } from "./folding.js";
 import { jsonText } from "./json.js";
 import { client, unless } from "./session.js";
-import { button, count, elapsed, h, json, section, set, usageText } from "./ui.js";
+import { button, count, elapsed, h, json, link, plural, section, set, usageText } from "./ui.js";
 import { isSealed } from "./values.js";
 
 const PAGE = 100; // steps that the page draws at first, and then in addition
+const FOLDED_ROWS = 10; // with a fan-out, the page reads so many rows for each one that it draws
 const PREVIEW_CHARS = 120;
 // The fields in the value of a row: docs/design/replay.md#journal.
 const CLIENT_FIELDS = [
@@ -22,7 +24,9 @@ const KINDS = {
   arrival: ["signal", "asks"], // no row: the function may take a signal later, or never
   answer: ["answer", "asks"],
   subtask: ["subtask", "works"],
-  result: ["subtask result", "works"],
+  result: ["subtask", "works"],
+  "fan-out": ["fan-out", "works"],
+  timeout: ["timeout", "waits"],
   send: ["message", "works"],
   cleanup: ["registers compensation", "works"],
   patch: ["patch marker", "works"],
@@ -34,6 +38,8 @@ const KINDS = {
 export class Steps {
   rows = [];
   #signals = []; // in the form of rows
+  #journal = []; // also the rows that only a replay needs
+  #scopes = new Scopes();
   #path;
   #round;
   #last; // the number of the last row that the page has read
@@ -58,7 +64,7 @@ export class Steps {
       const reply = await client.request(`TASK.STEPS.${this.#path}`, { after: this.#last });
       const isOutdated = this.#last > 0 && reply.round !== this.#round; // a retry has dropped rows
       this.#round = reply.round;
-      if (isOutdated) [this.rows, this.#failures, this.#last] = [[], new Map(), undefined];
+      if (isOutdated) this.#forget();
       else for (const row of reply.steps ?? []) this.#add(row);
       hasMore = isOutdated || Boolean(reply.next);
     }
@@ -73,17 +79,30 @@ export class Steps {
     }
   }
 
+  #forget() {
+    [this.rows, this.#journal, this.#last] = [[], [], undefined];
+    [this.#failures, this.#scopes] = [new Map(), new Scopes()];
+  }
+
   #add(row) {
+    if (row.kind !== "checkpoint") this.#journal.push(row);
     this.#last = row.number;
     if (["checkpoint", "calls"].includes(row.kind)) return; // only for the replay
     const failures = this.#failures.get(row.name) ?? 0;
     if (row.kind === "failure") this.#failures.set(row.name, failures + 1);
     if (row.kind === "step") this.#failures.delete(row.name);
-    this.rows.push({ ...row, tries: ["step", "failure"].includes(row.kind) ? failures + 1 : 0 });
+    row.tries = ["step", "failure"].includes(row.kind) ? failures + 1 : 0;
+    this.rows.push(row);
   }
 
   async #readValues() {
-    const missing = this.rows.slice(-this.#shown).filter((each) => !each.isRead);
+    const starts = this.rows.filter(mayStartForm).slice(-this.#shown);
+    const hasPairs = this.rows.some((each) => each.kind === "subtask");
+    const latest = starts.length
+      ? this.#journal.slice(-FOLDED_ROWS * this.#shown)
+      : this.rows.slice((hasPairs ? -2 : -1) * this.#shown);
+    const earlierStarts = starts.filter((each) => each.number < latest[0].number);
+    const missing = [...earlierStarts, ...latest].filter((each) => !each.isRead);
     while (missing.length) {
       const request = {
         after: missing[0].number - 1,
@@ -98,11 +117,13 @@ export class Steps {
         Object.assign(row, found.get(row.number), { isRead: true });
       }
     }
+    if (starts.length) await this.#scopes.add(this.#journal);
   }
 
-  /** `redraw` is called when more rows have to be drawn. */
-  view(isSealedTask, redraw) {
-    const latest = [...this.#signals.slice(-this.#shown), ...this.rows.slice(-this.#shown)];
+  /** `tree`: the tasks of TASK.TREE. `redraw` is called when more rows have to be drawn. */
+  view(isSealedTask, tree, redraw) {
+    const steps = folded(this.rows, this.#scopes);
+    const latest = [...this.#signals.slice(-this.#shown), ...steps.slice(-this.#shown)];
     const rows = latest.sort((one, other) => one.time_ms - other.time_ms).slice(-this.#shown);
     if (!rows.length) return null;
     const startMs = rows.reduce((first, each) => Math.min(first, beginOf(each)), Infinity);
@@ -113,7 +134,7 @@ export class Steps {
       await this.#readValues().catch(() => {}); // the rows appear without results
       redraw();
     };
-    const all = this.rows.length + this.#signals.length;
+    const all = steps.length + this.#signals.length;
     const hidden = all - rows.length;
     const rowView = (row) => {
       const [word, kind] = KINDS[row.kind] ?? [row.kind, "works"];
@@ -125,7 +146,7 @@ export class Steps {
       Object.assign(bar.style, { left: `${left}%`, width: `${Math.max(0, right - left)}%` });
       const badge = h(row.kind === "failure" ? "span.badge.failed" : "span.badge", word);
       const hasName = !isSealedTask || row.kind === "repair";
-      const label = h("div", badge, " ", hasName && h("b", row.name));
+      const label = h("div", badge, " ", hasName && h("b", nameView(row, tree)));
       if (row.kind !== "arrival") label.dataset.number = row.number; // a retry can begin there
       const cost = [timesOf(row), row.model, row.usage && usageText(row.usage, { isOfStep: true })]
         .filter(Boolean)
@@ -133,7 +154,7 @@ export class Steps {
       const times = set(h("span.hint", cost), { title: new Date(row.time_ms).toLocaleString() });
       const outcome = !isSealedTask && [
         row.error && h("p.problem", row.error),
-        this.#resultView(row),
+        row.items ? this.#itemsView(row, rowView, showMore) : this.#resultView(row),
       ];
       return h("li", label, h("div.track", bar), times, outcome);
     };
@@ -152,6 +173,21 @@ export class Steps {
     return section("Steps", figure);
   }
 
+  #itemsView(row, rowView, showMore) {
+    if (row.total === undefined) return null;
+    const total = plural(row.total, "item");
+    const summary = row.isPartlyRead ? total : `${count(row.done)} of ${total} done`;
+    if (!row.items.size) return h("p.hint", summary);
+    const itemView = ([position, rows]) => [
+      h("p.hint", `Item ${position + 1}`),
+      h("ul.tree", rows.map(rowView)),
+    ];
+    const items = [...row.items].sort(([one], [other]) => one - other);
+    return this.#details(row, h("summary", summary), () =>
+      h("div.items", row.isPartlyRead && button("Show earlier items", showMore), items.map(itemView)),
+    );
+  }
+
   /** A long result has one line, and is drawn completely only if a person opens it. */
   #resultView(row) {
     const result = resultOf(row);
@@ -159,19 +195,29 @@ export class Steps {
     if (result === undefined || isSealed(result)) return null;
     const text = typeof result === "string" ? result : jsonText(result);
     if (text.length <= PREVIEW_CHARS && !text.includes("\n")) return h("p.result", text);
+    const summary = h("summary.result", `${text.slice(0, PREVIEW_CHARS)}…`);
+    return this.#details(row, summary, () => json(result));
+  }
+
+  /** Details that stay open when the page is drawn again. */
+  #details(row, summary, content) {
     const name = `${row.kind} ${row.number}`;
     const isOpen = this.#opened.has(name);
-    const view = h(
-      "details",
-      h("summary.result", `${text.slice(0, PREVIEW_CHARS)}…`),
-      isOpen && json(result),
-    );
+    const view = h("details", summary, isOpen && content());
     const ontoggle = () => {
       this.#opened[view.open ? "add" : "delete"](name);
-      if (view.open && view.children.length === 1) view.append(json(result));
+      if (view.open && view.children.length === 1) view.append(content());
     };
     return set(view, { open: isOpen, ontoggle });
   }
+}
+
+/** A subtask without a name has the address of its agent. */
+function nameView({ kind, name, value }, tree) {
+  if (kind !== "result") return name;
+  const text = tree.find((each) => each.mail_address === name)?.agent || name;
+  const node = value?.node && tree.find((each) => each.node === value.node);
+  return node?.task ? link(text, ["task", node.mail_address, node.task]) : text;
 }
 
 const beginOf = (row) => row.time_ms - (row.duration_ms ?? 0);
@@ -190,6 +236,7 @@ function timesOf({ kind, tries, duration_ms: durationMs = 0, due_ms: dueMs, time
   const due = dueMs && new Date(dueMs).toLocaleString();
   if (kind === "step")
     return `took ${elapsed(durationMs)}${tries > 1 ? `, ${tries} attempts` : ""}`;
+  if (["fan-out", "result"].includes(kind) && durationMs) return `took ${elapsed(durationMs)}`;
   if (kind === "failure")
     return `took ${elapsed(durationMs)}${due ? `, backoff ${elapsed(dueMs - timeMs)}` : ""}`;
   return due ? `until ${due}` : new Date(timeMs).toLocaleTimeString();

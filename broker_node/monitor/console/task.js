@@ -9,13 +9,14 @@ import {
   questionIn,
   questionView,
 } from "./questions.js";
-import { askButton, client, notify, unless } from "./session.js";
+import { askButton, client, nameOf, notify, unless } from "./session.js";
 import { UNFINISHED } from "./states.js";
 import { Steps } from "./steps.js";
 import { ACTIONS, attemptOf, isOpen, isPlannedWait, stateBadge, waitingView } from "./tasks.js";
 import { tracebackView } from "./traceback.js";
 import { treeView } from "./tree.js";
-import { badge, elapsed, facts, h, link, plural, section, set, table, usageText } from "./ui.js";
+import { badge, elapsed, facts, h, keepFocus, link, plural, section, set } from "./ui.js";
+import { table, usageText } from "./ui.js";
 import { isSealed, isSealedMessage, messageValueView, SEALED, valueView } from "./values.js";
 
 const POLL_MS = 3000; // steps, subtasks and the reason to wait change without an event of the task
@@ -39,6 +40,7 @@ export async function task({ parts: [address, id], refresh, isShown }) {
     headView(address, found, steps, refresh),
     causeView(address, found),
     questionViews(address, found, refresh),
+    found.input && section("Input", messageValueView(found.input)),
     found.result !== undefined &&
       section("Result", valueView(found.result, found.result_object || found.result_files)),
     found.tree.length > 0 && section("Timeline", treeView(withWaits(found), Date.now())),
@@ -47,10 +49,9 @@ export async function task({ parts: [address, id], refresh, isShown }) {
         "p.hint",
         "To free space, the broker has evicted the steps, signals and live output of this task.",
       ),
-    steps.view(isSealedTask(found), redraw),
+    steps.view(isSealedTask(found), found.tree, redraw),
     found.attempts?.length > 0 && section("Attempts", found.attempts.toReversed().map(attemptView)),
     found.routing && section("Why this agent", routingView(found.routing)),
-    found.input && section("Input", messageValueView(found.input)),
     section(
       "Events",
       h(
@@ -83,7 +84,7 @@ export async function task({ parts: [address, id], refresh, isShown }) {
   };
   follow();
   showOutput(address, id, output, isShown);
-  return places.map((each) => each.element).toSpliced(4, 0, output); // below the result
+  return places.map((each) => each.element).toSpliced(5, 0, output); // below the result
 }
 
 /** A part of the page that is replaced only if it changes. So selected text, the focus and opened details stay. */
@@ -99,7 +100,7 @@ class Place {
     const next = h("div", view);
     if (next.isEqualNode(this.#drawn)) return;
     this.#drawn = next.cloneNode(true);
-    this.element.replaceChildren(next);
+    keepFocus(this.element, () => this.element.replaceChildren(next));
   }
 }
 
@@ -107,6 +108,7 @@ class Place {
 async function read(address, id, known) {
   const request = { details: true, after: known.at(-1)?.generation ?? 0, limit: EVENTS_MAX };
   const found = await client.request(`TASK.GET.${address}.${id}`, request);
+  if (found.parent) found.parent.name = await nameOf(found.parent.mail_address);
   const tree = [];
   let reply;
   do {
@@ -175,7 +177,7 @@ function signalButton(address, { task, waiting }, refresh) {
 }
 
 function headView(address, found, steps, refresh) {
-  const { agent, key, parent, cleanup, cleanup_of: cleanupOf, dead_letter: letter } = found;
+  const { agent, key, parent, session, cleanup, cleanup_of: cleanupOf, dead_letter: letter } = found;
   const [name, ...token] = address.split("~");
   const buttons = ACTIONS.filter((each) => each.one && each.suitable(found)).map(
     ({ one, text, participle, run, ...options }) => {
@@ -205,7 +207,11 @@ function headView(address, found, steps, refresh) {
     ),
     facts([
       ["msg_id", found.msg_id],
-      ["Task id", found.task],
+      ["Task id", h("code.id", `${name}/${found.task}`)],
+      [
+        "Conversation",
+        session && link(session, ["conversation", session, "task", found.task, found.created_ms]),
+      ],
       ["Running step", !isSealedTask(found) && found.running?.join(", ")],
       [
         "Tags",
@@ -214,10 +220,10 @@ function headView(address, found, steps, refresh) {
           " ",
         ]),
       ],
-      ["Mailbox", link(name, ["mailbox", address])],
+      ["Mailbox", link(agent || name, ["mailbox", address])],
       [
         "Parent task",
-        parent && link(parent.mail_address, ["task", parent.mail_address, parent.task]),
+        parent && link(parent.name, ["task", parent.mail_address, parent.task]),
       ],
       ["Compensation task", cleanup && link(`${cleanup.slice(0, 8)}…`, ["task", address, cleanup])],
       ["Compensates", cleanupOf && link(`${cleanupOf.slice(0, 8)}…`, ["task", address, cleanupOf])],

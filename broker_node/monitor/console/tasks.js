@@ -9,7 +9,7 @@ import {
   questionText,
 } from "./questions.js";
 import { forEach, Outcome, Selection } from "./selection.js";
-import { addressOf, client, collect, findMailboxes, namesHint, unless } from "./session.js";
+import { addressOf, client, collect, findMailboxes, nameOf, namesHint, unless } from "./session.js";
 import { ASKING, ENDED } from "./states.js";
 import { totalsView } from "./totals.js";
 import { ago, badge, choice, count, h, link, linkTo, plural, set, table } from "./ui.js";
@@ -162,7 +162,7 @@ export async function tasks({
     h(
       "h1",
       "Tasks in ",
-      address ? link(address.split("~")[0], ["mailbox", address]) : "all mailboxes",
+      address ? link(await nameOf(address), ["mailbox", address]) : "all mailboxes",
     ),
     choice("State", ["tasks", address, name, query], options),
     filterForm(address, query),
@@ -265,7 +265,7 @@ async function mailboxesWith(states, { questions, failed, stuck }, agent = "") {
 /** Why a task waits, with a link to the cause. */
 export function waitingView(address, { code, text, task, expected, actual }) {
   if (expected || actual) return `${text}; expected ${expected}, got ${actual}`;
-  const isOption = ["rate_limit", "webhook_failing", "missing_grant"].includes(code);
+  const isOption = ["rate_limit", "webhook_failing", "missing_grant", "delivery_paused"].includes(code);
   const more = task
     ? link("See that task", ["task", address, task])
     : isOption && link("See the mailbox", ["mailbox", address]);
@@ -292,6 +292,8 @@ async function taskTable(list, withMailbox, empty, refresh) {
       await client.request(`TASK.GET.${each.mail_address}.${each.task}`, request),
     );
   });
+  if (withMailbox)
+    await forEach(list, async (each) => (each.agent ||= await nameOf(each.mail_address)));
   const withKey = list.some((each) => each.key);
   const rows = list.map((each) => [
     h(
@@ -351,7 +353,7 @@ async function taskTable(list, withMailbox, empty, refresh) {
   const columns = [
     "Task",
     "Input",
-    withMailbox && "Mailbox",
+    withMailbox && "Agent or mailbox",
     withKey && "Fair key",
     "State",
     "Question or reason",

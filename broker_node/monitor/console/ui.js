@@ -29,6 +29,22 @@ export function set(element, properties) {
   return element;
 }
 
+export const focusPage = () => document.getElementById("main").focus({ preventScroll: true });
+
+/** Redraw a part of the page. The focus stays at its place, or else goes to the page. */
+export function keepFocus(part, redraw) {
+  const focusable = () => [...part.querySelectorAll("a, button, summary, input, [tabindex]")];
+  const before = document.activeElement;
+  const index = focusable().indexOf(before);
+  redraw();
+  if (before.isConnected) return;
+  const after = focusable()[index];
+  // A second key press must not start another action.
+  const isAlike = before.matches("button") ? after?.isEqualNode(before) : after?.tagName === before.tagName;
+  if (isAlike) after.focus({ preventScroll: true });
+  if (document.activeElement !== after) focusPage();
+}
+
 export const section = (title, ...children) => h("section", h("h2", title), children);
 export const button = (text, onclick, kind = "") =>
   set(h("button", text), { type: "button", className: kind, onclick });
@@ -122,7 +138,7 @@ export function table(columns, rows, empty = "Nothing here.") {
   const names = columns.map((column) => column.replace("#", ""));
   const cell = (tag, index, content) =>
     h(columns[index].startsWith("#") ? `${tag}.number` : tag, content);
-  const head = names.map((name, index) => cell("th", index, name));
+  const head = names.map((name, index) => cell(name ? "th" : "td", index, name));
   const body = rows.map((row) =>
     h(
       "tr",
@@ -187,6 +203,7 @@ export function payload(bytes) {
   const more = button(`Show all ${size(bytes.length)}`, () => {
     view.replaceChildren(h("span", text));
     more.remove();
+    view.focus({ preventScroll: true });
   });
   return h("div", view, more);
 }
