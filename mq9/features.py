@@ -203,6 +203,8 @@ begins.
      Brokers of level 10 would subtract more for a message than was added.
     DECLARATIONS: registrations and routed tasks record a temporary agent, and a broker checks the
       rights for an exclusion at another one. Brokers of level 10 know neither.
+    QUESTION_SCHEMAS: a question stores the JSON Schema of its answer, which brokers of level 10
+      would drop.
 """
 
 from __future__ import annotations
@@ -312,6 +314,7 @@ REMOVAL_NOTICES: Final = 10
 HISTORY_CENSUS: Final = 10
 FULL_BROKERS: Final = 10
 KEPT_ERRORS: Final = 11
+QUESTION_SCHEMAS: Final = 11
 REMOTE_STATES: Final = 11
 DELIVERY_PAUSES: Final = 11
 SCHEDULE_OVERLAP: Final = 11

@@ -183,6 +183,15 @@ class TaskScreening:
         self._tagged += findings
         return reason
 
+    def permits_schema(self, schema: bytes) -> bool:
+        """Return whether a question may keep its schema.
+
+        Clients derive it from a class, so an example in a docstring must not fail or tag the task.
+        """
+        if self.check is None or not schema:
+            return True
+        return not self.check.find_in_value(schema, "the schema", self._reading)
+
     def guard_session(self, task_id: bytes, update: TaskUpdate) -> None:
         """Set `session_tags`, if the task has a guarded session. Raises NotLoaded for the wait."""
         self._reading.require()

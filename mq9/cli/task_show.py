@@ -32,6 +32,7 @@ from mq9.cli.task_steps import (
 from mq9.cli.task_values import TaskId, as_builtins, as_text, event_text, one_line, task_of
 from mq9.errors import Mq9Error
 from mq9.protocol.routing import Routing
+from mq9.protocol.schema_fields import SchemaField, fields_in, list_at, resolved
 from mq9.protocol.task_states import ENDED
 
 if TYPE_CHECKING:
@@ -170,12 +171,25 @@ def questions_in(tree: Sequence[TaskNode]) -> list[Question]:
 def question_text(question: Question) -> str:
     """Format a question with its possible answers and its deadline."""
     text = one_line(question.value)
-    answers = " | ".join(map(one_line, question.choices)) or question.type
+    fields = "; ".join(_field_text(each, question.schema) for each in fields_in(question.schema))
+    answers = " | ".join(map(one_line, question.choices)) or fields or question.type
     if answers:
         text += f" [{answers}]"
     if question.deadline_ms:
         text += f" until {output.time_text(question.deadline_ms / 1000)}"
     return text
+
+
+def _field_text(field: SchemaField, root: object) -> str:
+    """Format a field of an answer, such as `verdict: ok | wrong = ok`."""
+    values = []
+    for member in list_at(field.schema, "anyOf") or [field.schema]:
+        schema = resolved(member, root)
+        values += list_at(schema, "enum") or [schema.get("const", schema.get("type", "any"))]
+    text = f"{one_line(field.name)}: {' | '.join(map(one_line, values))}"
+    if "default" in field.schema:
+        return text + " = " + (one_line(field.schema["default"]) or '""')
+    return text if field.is_required else f"{text} (optional)"
 
 
 def _summary(status: TaskStatus, details: dict[str, Any]) -> dict[str, object]:

@@ -16,6 +16,8 @@ def answer_in(text: str, question: Question | None) -> Any:
 
     If it does not fit, the broker says what it expects.
     """
+    if question is not None and question.schema and not question.type:
+        question = msgspec.structs.replace(question, type=_container_type(question.schema))
     if (
         question is None
         or text in question.choices
@@ -30,3 +32,8 @@ def answer_in(text: str, question: Question | None) -> Any:
     with suppress(ValueError, RecursionError):
         return msgspec.json.decode(text)
     return text
+
+
+def _container_type(schema: dict[str, Any]) -> str:
+    """Return `object` or `array` if the schema accepts nothing else, and otherwise no type."""
+    return next((name for name in ("object", "array") if schema.get("type") == name), "")

@@ -40,7 +40,7 @@ from mq9.integrations.tools import (
     ToolFailed,
     shown,
 )
-from mq9.limits import TASK_EVENTS_MAX, TASK_KEEP_S_DEFAULT
+from mq9.limits import QUESTION_FORM_BYTES_MAX, TASK_EVENTS_MAX, TASK_KEEP_S_DEFAULT
 from mq9.protocol.task_states import ASKING, ENDED
 
 EXTENSION: Final = "io.modelcontextprotocol/tasks"
@@ -229,6 +229,9 @@ def _elicitation(question: Question) -> dict[str, Any]:
     field: dict[str, Any] = {"type": question.type or "string"}
     if question.choices:
         field = {"type": "string", "enum": [shown(each) for each in question.choices]}
+    elif question.schema and question.type not in _FORM_TYPES:
+        described = shown(question.schema, QUESTION_FORM_BYTES_MAX)
+        field = {"type": "string", "description": f"A value with the JSON Schema {described}"}
     elif field["type"] not in _FORM_TYPES:
         field = {"type": "string", "description": f"JSON of the type {question.type}"}
     message = f"{question.agent or 'The agent'} asks: {shown(question.value, QUESTION_CHARS_MAX)}"

@@ -36,7 +36,7 @@ from mq9.client.tasks.task_records import Question
 from mq9.errors import Forbidden, Mq9Error, NotFound, RequestError, UnavailableError
 from mq9.integrations.answers import answer_in
 from mq9.integrations.inbox import Inbox, UnreadCount
-from mq9.limits import TASK_EVENT_BYTES_MAX
+from mq9.limits import QUESTION_FORM_BYTES_MAX, TASK_EVENT_BYTES_MAX
 from mq9.protocol.address import public_address
 from mq9.protocol.reason import short_reason
 
@@ -602,6 +602,8 @@ def _asked(question: Question, state: str) -> dict[str, str]:
             if question.choices
             else f"JSON of the type {question.type}"
         )
+    if question.schema:
+        fields["schema"] = shown(question.schema, QUESTION_FORM_BYTES_MAX)
     return fields
 
 

@@ -193,6 +193,7 @@ class AskRequest(msgspec.Struct):
     timeout_ms: int | None = None
     default: Any = UNSET
     sealed: dict[str, str] | None = None
+    schema: Any = None
 
 
 class StepItem(msgspec.Struct, gc=False):

@@ -6,6 +6,7 @@ MAILBOX.INFO.$mailboxes.{id}. This command is not in the published protocol.
 
 from __future__ import annotations
 
+import re
 from typing import Any, Final
 
 import msgspec
@@ -16,6 +17,7 @@ from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.long_lag import count_lag
 from broker_node.mailbox.reports.description import describe, describing_rows
+from broker_node.mailbox.reports.workers import worker_fields
 from broker_node.mailbox.writing.unused import read_unused
 from mq9.protocol.address import HIDDEN
 from mq9.protocol.replies import success
@@ -29,9 +31,11 @@ class InfoRequest(msgspec.Struct):
     """The body of MAILBOX.INFO."""
 
     lag_limit: Count = 0  # A capped lag is counted further, up to this number.
+    workers: bool = False
 
 
 _decoder: Final = msgspec.json.Decoder(InfoRequest)
+_asks_for_workers: Final = re.compile(rb'"workers"\s*:\s*true').search
 
 
 def handle(request: Request) -> None:
@@ -41,17 +45,21 @@ def handle(request: Request) -> None:
     created_at, groups}`.
     """
     # Programs for earlier releases may send any body, which these have ignored.
-    has_limit = b'"lag_limit"' in request.payload
-    body = decode(_decoder, request.payload) if has_limit else InfoRequest()
-    reply(request, find(request), body.lag_limit)
+    has_options = b'"lag_limit"' in request.payload or _asks_for_workers(request.payload)
+    body = decode(_decoder, request.payload) if has_options else InfoRequest()
+    reply(request, find(request), body.lag_limit, with_workers=body.workers)
 
 
-def reply(request: Request, mailbox: Mailbox, lag_limit: int = 0) -> None:
+def reply(
+    request: Request, mailbox: Mailbox, lag_limit: int = 0, *, with_workers: bool = False
+) -> None:
     """Reply with the description of the mailbox."""
     partition = request.partition
 
     def scan() -> Scan:
         fields = description(request, mailbox)
+        if with_workers and request.is_receiver(mailbox):
+            fields |= worker_fields(mailbox, partition.clock)
         if lag_limit:
             fields["lag_limit"] = lag_limit
             for summary in fields["groups"]:

@@ -35,7 +35,15 @@ from broker_node.mailbox.tasks.wait_terms import Pause, check_name, parse_wait
 from broker_node.storage.object_rows import ObjectLink
 from mq9.clock import shown_ms
 from mq9.errors import Mq9Error, error
-from mq9.features import JOURNALS, REPAIRS, SEALED_COPIES, STEPS, SUBTASKS, TASK_LABELS
+from mq9.features import (
+    JOURNALS,
+    QUESTION_SCHEMAS,
+    REPAIRS,
+    SEALED_COPIES,
+    STEPS,
+    SUBTASKS,
+    TASK_LABELS,
+)
 from mq9.limits import (
     PAUSE_CALL_CHARS_MAX,
     PAUSE_TEXT_BYTES_MAX,
@@ -155,6 +163,8 @@ def _add_question(request: Request, body: TaskUpdateRequest, update: TaskUpdate)
     partition.check_level(SUBTASKS, "questions with choices, a type or a deadline")
     if partition.feature_level < SEALED_COPIES:
         body.ask.sealed = None
+    if partition.feature_level < QUESTION_SCHEMAS:
+        body.ask.schema = None
     update.ask = parse_ask(body.ask, partition.clock.wall_ms())
 
 
@@ -231,6 +241,8 @@ def _screen(screening: TaskScreening, update: TaskUpdate) -> None:
     if update.ask is not None and update.ask.sealed:
         screening.add_value("question", update.ask.sealed)
     screening.add_value("question", update.ask.content if update.ask is not None else b"")
+    if update.ask is not None and not screening.permits_schema(update.ask.schema):
+        update.ask = replace(update.ask, schema=b"")
     screening.add_value("event", update.event)
     if link is None:
         screening.add_value("snapshot", update.snapshot)

@@ -46,6 +46,7 @@ class Ask(msgspec.Struct, array_like=True, frozen=True):
     deadline_ms: int = 0  # 0 means that there is no deadline.
     default: bytes = b""  # JSON; if it is empty, the task fails at the deadline.
     sealed: bytes = b""  # JSON: the question of a subtask, sealed for the caller of its tree.
+    schema: bytes = b""  # JSON: the JSON Schema of the answer, perhaps sealed. It only describes.
 
     def fields(self, clock: Clock) -> dict[str, object]:
         """Return the form as clients get it, without empty fields."""
@@ -55,6 +56,7 @@ class Ask(msgspec.Struct, array_like=True, frozen=True):
             "deadline_ms": self.deadline_ms and shown_ms(clock, self.deadline_ms),
             "default": msgspec.Raw(self.default),
             "sealed": msgspec.Raw(self.sealed),
+            "schema": msgspec.Raw(self.schema),
         }
         return {name: value for name, value in fields.items() if value}
 
@@ -106,10 +108,17 @@ def parse_ask(body: AskRequest, now_ms: int) -> Ask:
         deadline_ms=now_ms + body.timeout_ms if body.timeout_ms else 0,
         default=b"" if body.default is msgspec.UNSET else msgspec.json.encode(body.default),
         sealed=msgspec.json.encode(body.sealed) if body.sealed else b"",
+        schema=_stored_schema(body.schema),
     )
     if problem := _problem_of(body, ask):
         raise error("INVALID_REQUEST", reason=f"in ask, {problem}")
     return ask
+
+
+def _stored_schema(schema: object) -> bytes:
+    """Return a schema as JSON. An unusable one is dropped, because the question works without."""
+    json = msgspec.json.encode(schema) if isinstance(schema, dict) else b""
+    return json if len(json) <= QUESTION_FORM_BYTES_MAX else b""
 
 
 def _problem_of(body: AskRequest, ask: Ask) -> str:

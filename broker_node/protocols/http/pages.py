@@ -40,7 +40,7 @@ _SHOWN_FIELDS: Final = frozenset((
     "error", "state", "generation", "attempt", "reason", "created_ms", "updated_ms", "deadline_ms",
     "usage", "result", "result_object", "result_files", "events", "questions", "trimmed", "time_ms",
     "event", "ask", "kind", "value", "cursor", "omitted", "source", "id", "agent", "question",
-    "choices", "type", "default",
+    "choices", "type", "default", "schema",
 ))  # fmt: skip
 _objects: Final = msgspec.json.Decoder(dict[str, Raw])
 _lists: Final = msgspec.json.Decoder(list[Raw])

@@ -397,6 +397,7 @@ class Question(Reply):
     agent: str = ""
     choices: list[Any] = []
     type: str = ""
+    schema: dict[str, Any] = {}
 
 
 class Waiting(Reply):

@@ -259,7 +259,7 @@ def _new_question(
     else:
         last_ref = max((each.row.ref for each in snapshot.answered), default=0)
         ref = last_ref + 1
-    asked = Asked(question, opened.row(ANSWER, ref=ref), fields=dict(rules.fields))
+    asked = Asked(question, opened.row(ANSWER, ref=ref), fields=rules.fields_with_schema())
     asked.call = record_of(opened.call).began.id if run.is_durable else 0
     earlier = snapshot.interrupted
     if earlier is not None and not _belongs_to(earlier, opened.call):

@@ -20,6 +20,7 @@ from mq9.client.data.values import encode_json
 from mq9.client.data.wire import check_options
 from mq9.client.inspection.answer_use import AnswerUse, required_consent
 from mq9.client.tasks.inputs import received_converter
+from mq9.client.tasks.json_schemas import schema_of
 from mq9.errors import error
 from mq9.protocol.duration import milliseconds
 
@@ -56,6 +57,7 @@ class AnswerRules:
         kind = _class_of(options.get("type"))
         self.has_type = kind is not None and not isinstance(kind, AnswerUse)
         self.use = kind if isinstance(kind, AnswerUse) else AnswerUse(is_text=True)
+        self._kind = kind
         self._is_boolean = kind is bool
         self._choices = _choices_of(options.get("choices"), kind)
         self._convert = _converter_for(kind)
@@ -70,6 +72,11 @@ class AnswerRules:
             self.fields["choices"] = [plain for _, plain in self._choices]
         if name := _json_type(kind):
             self.fields["type"] = name
+
+    def fields_with_schema(self) -> dict[str, Any]:
+        """Return `fields` for a new question. A replay needs no schema, and derives none."""
+        schema = schema_of(self._kind) if self.has_type and not self._choices else None
+        return self.fields | ({"schema": schema} if schema else {})
 
     def accepted(self, answer: Any) -> Any:
         """Return the answer as the function expects it. Raises ValueError if it does not fit."""

@@ -84,6 +84,16 @@ class Heartbeats:
         if (report := self._reports.get(instance)) is not None:
             call_on(self._loop, report.cancel)
 
+    def report_soon(self, instance: Instance) -> None:
+        """Send the report of an instance without waiting for the next heartbeat."""
+
+        def start() -> None:
+            if instance in self._instances and instance not in self._reports:
+                Context().run(self._start_report, instance)
+
+        instance.is_report_due = True
+        call_on(self._loop, start)
+
     def replace_lease(self) -> None:
         """Begin a new lease, because the old one may hold an instance that does not run.
 

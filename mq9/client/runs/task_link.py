@@ -251,6 +251,10 @@ class TaskLink:
                 root=delivered.root if name == "snapshot" else "",
             )
             sealed[name] = sealer.seal_value(recipient, head, exact_json.encode(fields[name]))
+        if schema := (fields.get("ask") or {}).get("schema"):
+            head = new_head("schema", delivered.to, update_id, self.first.sealed_id)
+            envelope = sealer.seal_value(self.first.sender, head, exact_json.encode(schema))
+            sealed["ask"] = fields["ask"] | {"schema": envelope}
         return sealed
 
     # --- Objects ----------------------------------------------------------------------------------

@@ -137,9 +137,18 @@ class TaskReader:
             return msgspec.convert({**fields, "value": fields.get("question")}, Question)
         if not match_own_question(fields["id"]):
             return self._question_of_subtask(fields, self.seal)
-        value, _ = self.client.sealer.open_value(fields.get("question"), "event", self.seal)
+        value, head = self.client.sealer.open_value(fields.get("question"), "event", self.seal)
+        schema = None
+        if "schema" in fields:
+            schema, of_schema = self.client.sealer.open_value(fields["schema"], "schema", self.seal)
+            if of_schema.id != head.id:
+                raise error("NOT_SEALED", reason="the schema belongs to another question")
         return Question(
-            fields["id"], value, self.seal.agent, deadline_ms=fields.get("deadline_ms") or 0
+            fields["id"],
+            value,
+            self.seal.agent,
+            deadline_ms=fields.get("deadline_ms") or 0,
+            schema=schema,
         )
 
     def _question_of_subtask(self, fields: dict[str, Any], seal: TaskSeal) -> Question | None:

@@ -30,7 +30,7 @@ class Question(msgspec.Struct, frozen=True):
     `value` is what `agent` asks, and `id` is for `Task.answer`.
 
     The answer must be one of `choices`, if there are any, and have the JSON type `type`, if it is
-    not empty.
+    not empty. `schema` is its JSON Schema, if the agent has sent one.
     """
 
     id: str
@@ -40,6 +40,7 @@ class Question(msgspec.Struct, frozen=True):
     type: str = ""
     default: Any = None
     deadline_ms: int = 0
+    schema: dict[str, Any] | None = None
 
 
 class TaskNode(msgspec.Struct, frozen=True):

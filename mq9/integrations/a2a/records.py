@@ -186,6 +186,10 @@ def read_task(task_id: str, fields: dict[str, Any]) -> Task:
             set_status(task, _status(task, state, fields["updated_ms"], fields.get("reason")))
     if (question := subtask_question(fields)) is not None:
         set_status(task, _question_status(task, question, fields["updated_ms"]))
+    elif (question := open_question(fields)) is not None and "schema" in question:
+        if not task.status.HasField("message"):
+            set_status(task, _question_status(task, question, fields["updated_ms"]))
+        _add_schema(task.status, question)
     return task
 
 
@@ -239,9 +243,18 @@ def _question_status(task: Task, question: dict[str, Any], time_ms: int) -> Task
     )
     status.message.message_id = f"{task.id}-{question['id']}"
     status.message.metadata.update(
-        {name: question[name] for name in ("agent", "choices", "type") if name in question}
+        {
+            name: question[name]
+            for name in ("agent", "choices", "type", "schema")
+            if name in question
+        }
     )
     return status
+
+
+def _add_schema(status: TaskStatus, question: dict[str, Any]) -> None:
+    if "schema" in question and status.HasField("message"):
+        status.message.metadata.update({"schema": question["schema"]})
 
 
 def read_events(task_id: str, each: dict[str, Any], fields: dict[str, Any]) -> list[Event]:
@@ -254,6 +267,7 @@ def read_events(task_id: str, each: dict[str, Any], fields: dict[str, Any]) -> l
         return []
     task = Task(id=task_id, context_id=context_of(fields))
     status = _status(task, state, each["time_ms"], each.get("reason") if value is None else value)
+    _add_schema(status, each.get("ask", {}))
     events: list[Event] = [
         TaskStatusUpdateEvent(task_id=task_id, context_id=task.context_id, status=status)
     ]

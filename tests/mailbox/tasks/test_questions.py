@@ -135,3 +135,14 @@ def test_each_cursor_continues_behind_its_item(desk: TaskMailboxes) -> None:
             desk.call("STREAM", run, questions=True, after=item["cursor"])["parts"] == items[count:]
         )
     assert desk.call("STREAM", run, cursors=True)["parts"] == items[:2]
+
+
+def test_schema_outlasts_a_restart_and_an_unusable_one_is_dropped(desk: TaskMailboxes) -> None:
+    run, schema = desk.start(), {"required": ["verdict"], "maximum": 2**60 + 1}
+    good(desk.ask(run, schema=schema))
+    desk.restart()
+    assert desk.status(run)["events"][-1]["ask"] == {"schema": schema}
+    for unusable in ("text", {"description": "x" * 20_000}):
+        good(desk.answer(run, {}))
+        good(desk.ask(run := desk.take(), type="object", schema=unusable))
+        assert desk.status(run)["events"][-1]["ask"] == {"type": "object"}

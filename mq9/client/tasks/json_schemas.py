@@ -1,0 +1,61 @@
+"""The JSON Schema of an annotation, from which callers build a form. No IO.
+
+A schema only describes: the converters of inputs.py decide what fits. It is part of no digest and
+of no snapshot, so it can change while a task waits.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Any, Final
+
+import msgspec
+
+from mq9 import exact_json
+from mq9.client.tasks.inputs import is_pydantic
+from mq9.limits import QUESTION_FORM_BYTES_MAX
+
+log = logging.getLogger("mq9.client")
+
+# The rest is for the envelope of a sealed schema, and its base64.
+_BYTES_MAX: Final = QUESTION_FORM_BYTES_MAX * 5 // 8
+
+
+def schema_of(kind: Any) -> dict[str, Any] | None:
+    """Return the schema of `kind`, unless it is too large, or says no more than a JSON type."""
+    try:
+        json = exact_json.encode(_with_root_inlined(_generate(kind)))
+    except Exception as failure:  # noqa: BLE001  # This runs hooks of the program's classes.
+        log.debug("%r has no JSON Schema: %s", kind, failure)
+        return None
+    schema: dict[str, Any] = exact_json.decode(json)
+    if len(json) > _BYTES_MAX or schema.keys() <= {"type"}:
+        return None
+    return schema
+
+
+def _generate(kind: Any) -> dict[str, Any]:
+    if not is_pydantic(kind):
+        return msgspec.json.schema(kind)
+    # The library is optional, but the program has imported it.
+    from pydantic import TypeAdapter  # noqa: PLC0415
+    from pydantic.json_schema import GenerateJsonSchema  # noqa: PLC0415
+
+    class Quiet(GenerateJsonSchema):
+        def emit_warning(self, kind: str, detail: str) -> None:
+            """The program has not asked for this schema, so it gets no warnings about it."""
+
+    return TypeAdapter(kind).json_schema(schema_generator=Quiet)
+
+
+def _with_root_inlined(schema: dict[str, Any]) -> dict[str, Any]:
+    """Replace a `$ref` at the top, where most readers expect `properties`."""
+    reference = schema.pop("$ref", None)
+    if reference is None:
+        return schema
+    definitions, name = schema.pop("$defs"), reference.rpartition("/")[2]
+    schema = definitions[name] | schema
+    is_recursive = exact_json.encode(reference) in exact_json.encode(definitions)
+    if not is_recursive:
+        del definitions[name]
+    return schema | {"$defs": definitions} if definitions else schema

@@ -1,0 +1,48 @@
+"""The fields of an answer, as the JSON Schema of its question names them.
+
+Any worker can send a schema, so nothing here relies on its form.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+
+class SchemaField(NamedTuple):
+    """One property of an object."""
+
+    name: str
+    schema: dict[str, Any]  # Its `$ref` is resolved.
+    is_required: bool
+
+
+def fields_in(root: dict[str, Any] | None) -> list[SchemaField]:
+    """Return the properties in their order. A schema of anything but an object has none."""
+    schema = resolved(root, root)
+    required = list_at(schema, "required")
+    return [
+        SchemaField(name, resolved(each, root), name in required)
+        for name, each in _as_object(schema.get("properties")).items()
+    ]
+
+
+def resolved(schema: object, root: object) -> dict[str, Any]:
+    """Return a part of `root`, together with the keywords to which its `$ref` points."""
+    own = dict(_as_object(schema))
+    start, *path = str(own.pop("$ref", "")).split("/")
+    if start != "#":
+        return own
+    target = _as_object(root)
+    for name in path:
+        target = _as_object(target.get(name))
+    return target | own
+
+
+def list_at(schema: dict[str, Any], keyword: str) -> list[Any]:
+    """Return the list of a keyword such as `enum`, or an empty one."""
+    value = schema.get(keyword)
+    return value if isinstance(value, list) else []
+
+
+def _as_object(value: object) -> dict[str, Any]:
+    return value if isinstance(value, dict) else {}

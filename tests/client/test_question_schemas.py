@@ -1,0 +1,90 @@
+"""The JSON Schema of a question: where it comes from, and who gets it."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, make_dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+import pydantic
+import pytest
+
+import mq9
+from mq9.cli.task_show import question_text
+from mq9.client.tasks.json_schemas import schema_of
+from mq9.integrations.a2a.records import read_events, read_task
+from mq9.protocol.schema_fields import fields_in
+from tests.cluster.console_office import Contact, asked
+from tests.support.keys import make_keys
+from tests.support.server import ServerProcess
+
+DOCUMENT = (
+    "anyone may send, receive, manage >\ncheck cards card=reject\ncheck sealed unsealed=reject"
+)
+
+
+@dataclass
+class Review:
+    verdict: Literal["ok", "wrong"]
+    account: int = 2**60 + 1
+
+
+@dataclass
+class Payment:
+    """Such as 4111 1111 1111 1111."""
+
+    verdict: str
+
+
+class Model(pydantic.BaseModel):
+    total: float = pydantic.Field(alias="Total")
+    marker: Any = object()  # pydantic warns that this default has no JSON
+
+
+@pytest.mark.parametrize(
+    ("kind", "names"),
+    [(Review, ["verdict", "account"]), (Contact, ["name", "deputy"]), (Model, ["Total", "marker"])],
+)
+def test_class_has_its_fields(kind: Any, names: list[str]) -> None:
+    assert [each.name for each in fields_in(schema_of(kind))] == names
+
+
+def test_plain_unknown_and_huge_types_have_no_schema() -> None:
+    huge = make_dataclass("Huge", [(f"field_{number}", int) for number in range(400)])
+    assert [schema_of(each) for each in (bool, dict, Any, mq9.File, huge)] == [None] * 5
+
+
+@pytest.mark.anyio
+@pytest.mark.slow
+async def test_callers_get_the_schema_unless_it_must_stay_hidden(
+    server: ServerProcess, tmp_path: Path
+) -> None:
+    async def review(box: str, task: mq9.RunningTask) -> Any:
+        return (await task.ask("Right?", type=Payment if box == "cards" else Review)).verdict
+
+    async def question_in(box: str, **options: Any) -> tuple[mq9.Question, dict[str, Any]]:
+        async with client.work(await client.mailbox_create(box), review):
+            task = await client.submit(box, box, **options)
+            question = await asked(task)
+            name = task.id.partition("/")[2].partition(".")[0]
+            stored = await client.command("TASK.GET", box, name, fields={"questions_mark": ""})
+            await task.answer({"verdict": "ok"})
+            assert await task.result() == "ok"
+        return question, stored
+
+    async with mq9.connect(server.url, **make_keys(tmp_path).options("translator")) as client:
+        question, stored = await question_in("plain")
+        assert (
+            question_text(question)
+            == f"Right? [verdict: ok | wrong; account: integer = {2**60 + 1}]"
+        )
+        assert "verdict" in str(read_task("t", stored).status.message.metadata)
+        assert "verdict" in str(read_events("t", stored["events"][-1], stored))
+
+        question, stored = await question_in("sealed", seal_for="translator")
+        assert question.schema == schema_of(Review)
+        assert "verdict" not in json.dumps(stored)
+
+        question, _ = await question_in("cards")
+        assert question.schema is None
