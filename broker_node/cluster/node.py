@@ -434,7 +434,7 @@ class ClusterNode:
         config = self.session.config
         document = config.access if config is not None else ""
         try:
-            self._broker.access.load(document or None)
+            self.router.load_access(document or None)
         except Mq9Error as failure:
             log.warning(
                 "the access document of the cluster is not valid, "
@@ -591,6 +591,9 @@ class ClusterNode:
 
     def may_serve(self) -> bool:
         return self.session.lease_holds()
+
+    def is_recent(self) -> bool:
+        return self.session.lease_lasts()
 
     # --- For extensions ---------------------------------------------------------------------------
 

@@ -101,3 +101,6 @@ class ClusterView(Protocol):
 
     def may_serve(self) -> bool:
         """Return whether the lease of this broker holds."""
+
+    def is_recent(self) -> bool:
+        """Return whether the lease lasts, so that this view lacks no change older than a lease."""

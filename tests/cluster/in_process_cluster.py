@@ -171,6 +171,9 @@ class ClusterBroker(InProcessBroker):
     def may_serve(self) -> bool:
         return self.lease
 
+    def is_recent(self) -> bool:
+        return self.lease
+
     # --- For tests ------------------------------------------------------------------------------------------------
 
     def learn_leaders(self, slots: Iterable[int]) -> None:
@@ -209,6 +212,7 @@ class ClusterBroker(InProcessBroker):
 class InProcessCluster:
     """Several brokers. They lead the slots in turn."""
 
+    broker_class = ClusterBroker
     has_interest = False  # whether the brokers know the subscriptions of each other
     shards: tuple[range, ...] = tuple(range(slot, slot + 1) for slot in range(SLOTS))
 
@@ -225,7 +229,7 @@ class InProcessCluster:
         self.leaders: dict[int, tuple[str, int]] = {
             slot: (name, 1) for shard, name in shards.items() for slot in shard
         }
-        self.brokers = {name: ClusterBroker(self, name, **settings) for name in names}
+        self.brokers = {name: self.broker_class(self, name, **settings) for name in names}
         for broker in self.brokers.values():
             broker.learn_leaders(range(SLOTS))
         for shard, name in shards.items():

@@ -43,6 +43,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
+from broker_node.access.control import AccessControl
 from broker_node.base.dialect import Dialect
 from broker_node.base.holdings import holds
 from broker_node.base.latency import Cause, Latency
@@ -186,6 +187,7 @@ class Forwarder:
         hooks: LoopHooks,
         run: Callable[[Forwardable], bool],
         latency: Latency,
+        access: AccessControl,
     ) -> None:
         """`run` runs a request on this broker, and returns False if its slot is not served here."""
         self.windows = RelayedWindows(view, hooks, self.forward)
@@ -196,6 +198,7 @@ class Forwarder:
         # The returned long polls of each client that is departing: see departures.py.
         self.parked: dict[int, list[Request]] = {}
         self._view = view
+        self._access = access
         self._run = run
         self._clock = clock
         self._hooks = hooks
@@ -319,6 +322,8 @@ class Forwarder:
         leader = self._view.leader(slot)
         if not leader or leader == self._view.node:
             return None
+        if self._access.policy is not None and not self._view.is_recent():
+            return None  # The leader trusts this broker's gate, which may have missed a revocation.
         link = self._view.link(leader)
         if link is None or link.is_congested or self._returning.get(slot) is link:
             return None
@@ -601,6 +606,22 @@ class Forwarder:
 
         for request in self.pending.pop_due(causes, is_due):
             request.reply_error(error("UNAVAILABLE", reason=causes[request.slot]))
+
+    def reject_admitted(self) -> None:
+        """Reject the pending requests that an outdated access document has admitted.
+
+        Long polls stay, because their grant is checked again before they reply.
+        """
+
+        def relies_on_gate(request: Forwardable) -> bool:
+            return request.author is not None and not request.is_long_poll
+
+        reason = (
+            "the access document changed while this broker was cut off; "
+            "it is not known whether the request was processed, retry"
+        )
+        for request in self.pending.pop_due(set(self.pending.slots()), relies_on_gate):
+            request.reply_error(error("UNAVAILABLE", reason=reason))
 
     def retry_slot(self, slot: int, *, all_requests: bool = True) -> None:
         """Send the pending requests of a slot, or only the first as a probe."""

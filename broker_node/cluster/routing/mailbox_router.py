@@ -117,7 +117,9 @@ class MailboxRouter:
         self._on_closed = on_closed
         self._links: dict[str, PeerLink] = {}  # those that this broker has opened, by broker
         self._leaders: dict[int, tuple[str, int]] = {}  # by slot: the last known leader and epoch
-        self.forwarder = Forwarder(view, broker.clock, broker.hooks, self._run, broker.latency)
+        self.forwarder = Forwarder(
+            view, broker.clock, broker.hooks, self._run, broker.latency, broker.access
+        )
         self._windows = self.forwarder.windows
         self.holders = LeaseHolders(view, self.partitions_here, self.forwarder, broker.hooks)
         self.subscriptions = RoutedSubscriptions(view, self.partitions_here, broker.hooks)
@@ -435,6 +437,18 @@ class MailboxRouter:
         self.remote_requests.end_dropped()
 
     # --- Events of the cluster --------------------------------------------------------------------
+
+    def load_access(self, document: str | None) -> None:
+        """Use the access document of the view. Raises an Mq9Error if it is invalid.
+
+        Without a lease, the change can be of any age, so the gate may have admitted the waiting
+        requests long after their revocation. See docs/design/access.md#revocation.
+        """
+        access = self._broker.access
+        previous = access.policy
+        access.load(document)
+        if access.policy is not previous and not self._view.is_recent():
+            self.forwarder.reject_admitted()
 
     def on_slots_changed(self, slots: Iterable[meta.Slot]) -> None:
         """Pass on that the view of these slots is new or has changed."""
