@@ -208,6 +208,10 @@ def input_offer(request: Request, task: Task, origin: Origin) -> Offer:
     """Return the stored input of a task as a new message. Raises INVALID_REQUEST if it is gone."""
     mailbox, tasks = request.mailbox(), request.partition.tasks
     first = tasks.inputs.find(mailbox, task)
+    place = task.head.first_message
+    is_being_stored = first is None and place is not None and place[1] > mailbox.visible_id
+    if is_being_stored:  # Another retry has just replaced the input.
+        raise error("UNAVAILABLE", reason="the input of the task is being stored; retry")
     link = None if first is None else tasks.inputs.link_of(mailbox, task, first)
     if first is None or (link is None and object_in(first.message.header)):
         raise error(
