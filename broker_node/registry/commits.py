@@ -7,13 +7,14 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
+from broker_node.storage.commit import Settling
 from broker_node.storage.interface import Batch
 from mq9.errors import Mq9Error
 
 log = logging.getLogger("mq9.registry")
 
 
-class Commit(Protocol):
+class Commit(Settling, Protocol):
     """The group commit (storage/commit.py), or in a cluster the commit of one slot."""
 
     @property

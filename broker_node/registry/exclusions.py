@@ -22,6 +22,8 @@ class Exclusions:
     def __init__(self, limit: int) -> None:
         self._shares = Shares(limit)
         self._by_slot: dict[bytes, dict[bytes, Exclusion]] = {}  # by the beginning of the key
+        # For each name with changes on their way: its committed kind, and then the staged ones.
+        self._kinds: dict[bytes, list[str]] = {}
 
     def __iter__(self) -> Iterator[Exclusion]:
         return (each for of_slot in self._by_slot.values() for each in of_slot.values())
@@ -31,7 +33,9 @@ class Exclusions:
         return of_slot.get(key) if of_slot else None
 
     def kind_of(self, key: bytes) -> str:
-        """Return the kind of a name's exclusion, or "" if it has none."""
+        """Return the committed kind of a name's exclusion, or "" if it has none."""
+        if key in self._kinds:
+            return self._kinds[key][0]
         exclusion = self.get(key)
         return "" if exclusion is None else exclusion.kind
 
@@ -49,9 +53,16 @@ class Exclusions:
             commit.batch.put(Table.AGENT, row_key, pack(row_key, new))
         else:
             raise error("LIMIT_EXCEEDED", reason=f"{self._shares.used} agents are excluded")
+        kinds = self._kinds.setdefault(key, [self.kind_of(key)])
+        kinds.append("" if new is None else new.kind)
         self.remember(key, new)
 
         def on_stored(failure: Mq9Error | None) -> None:
+            staged_kind = kinds.pop(1)
+            if failure is None:
+                kinds[0] = staged_kind
+            if len(kinds) == 1:
+                del self._kinds[key]
             # Undo a failed change, unless the slot has left or a newer change has followed.
             is_latest = key[:2] in self._by_slot and self.get(key) is new
             if failure is not None and is_latest:

@@ -90,6 +90,7 @@ from broker_node.registry.rows import (
 from broker_node.registry.slot_moves import SlotMoves
 from broker_node.registry.unknown_keys import Proofs, UnknownKeys
 from broker_node.registry.visibility import PUBLIC, Visibility
+from broker_node.storage.commit import when_all_settled
 from broker_node.storage.interface import Store, Table
 from broker_node.storage.layout import agent_key, slot_of
 from mq9 import limits
@@ -784,6 +785,27 @@ class Registry:
         self.expire()
         self.discovery.discover(params, connection_id, done, account or f"#{connection_id}")
 
+    def when_committed(self, names: Iterable[str], done: Done) -> None:
+        """Call `done` when no failover can undo the present rows of these active agents.
+
+        The store of a leader has a change before the replicas have acknowledged it.
+        """
+        agents = filter(None, map(self.table.by_name.get, names))
+        changing = [
+            agent
+            for agent in agents
+            if agent.writes or agent.is_unregistering or agent.name in self._staged
+        ]
+        self._when_settled(changing, done)
+
+    def _when_settled(self, agents: list[Agent], done: Done) -> None:
+        try:
+            commits = {self._commit_for(agent.key) for agent in agents}
+        except Mq9Error as failure:
+            done(failure)
+        else:
+            when_all_settled(commits, done)
+
     def fit(self, query: FitQuery, done: OnFit) -> None:
         """Find the agents that fit a description."""
         fit_here(self, self.with_settings(query), done)
@@ -1159,7 +1181,11 @@ class Registry:
             return
         if pending.agent.is_unregistering:
             self._abandon(pending)
-        elif pending.agent.gone:
+            # No search will show this registration, which is right only if the removal commits.
+            mailbox = pending.registration.mailbox
+            self._when_settled([pending.agent], lambda failure: pending.done(failure, mailbox))
+            return
+        if pending.agent.gone:
             # The previous registration has expired. If the body is the same, so is the document,
             # and the indexes have removed it.
             pending.agent = self._successor(pending.agent, self._clock.wall_ms())
@@ -1168,8 +1194,7 @@ class Registry:
             pending.is_indexed = False
             self._index(pending, upsert=True)
             return
-        else:
-            self._activate(pending)
+        self._activate(pending)
         pending.done(None, pending.registration.mailbox)
 
     def _activate(self, pending: _Pending) -> None:

@@ -143,6 +143,8 @@ class RegistryShard:
         for name, score in agents:
             agent = registry.table.by_name.get(name)
             view = None
+            if agent is not None and agent.is_unregistering:
+                agent = None  # Its rows may be those of a successor that is not active yet.
             if agent is not None and registry.table.matches(agent, params, now_ms):
                 view = registry.discovery.view(agent, score, params)
             if view is None:

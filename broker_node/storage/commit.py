@@ -52,7 +52,21 @@ BeforeSeal = Callable[[], None]
 OnFailure = Callable[[Mq9Error], None]
 
 
-class Commit(Protocol):
+class Settling(Protocol):
+    """The part of a `Commit` with which a reader waits for the changes that it has seen."""
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether everything that has been staged is committed, so that no failure can undo it."""
+
+    def when_settled(self, done: Callable[..., None], *args: Any) -> None:
+        """Like `then`, for a reader, if not `is_settled`.
+
+        It causes no commit of its own. It seals no batch, so it is safe in the middle of a change.
+        """
+
+
+class Commit(Settling, Protocol):
     """Where changes are staged: a GroupCommit, or in a cluster the ShardCommit of one shard."""
 
     batch: Batch
@@ -74,16 +88,6 @@ class Commit(Protocol):
 
     def then(self, done: Callable[..., None], *args: Any) -> None:
         """Run `done(error_or_None, *args)` once everything staged so far is durable, or failed."""
-
-    @property
-    def is_settled(self) -> bool:
-        """Whether everything that has been staged is committed, so that no failure can undo it."""
-
-    def when_settled(self, done: Callable[..., None], *args: Any) -> None:
-        """Like `then`, for a reader, if not `is_settled`.
-
-        It causes no commit of its own. It seals no batch, so it is safe in the middle of a change.
-        """
 
     def atomic(self) -> AbstractContextManager[None]:
         """Return a context in which all staged rows are one change, of any size. It can nest."""
@@ -571,7 +575,7 @@ class GroupCommit:
             self._finish(sealed, self._commit(sealed.batch))
 
 
-def when_all_settled(commits: Iterable[Commit], done: Done) -> None:
+def when_all_settled(commits: Iterable[Settling], done: Done) -> None:
     """Call `done` when what a reader has seen is committed, or with UNAVAILABLE if it is undone."""
     unsettled = [commit for commit in commits if not commit.is_settled]
     results: list[Mq9Error | None] = []

@@ -65,8 +65,18 @@ class DiscoveryResponder:
             )
         elif request.kind in (wire.Discover.REPORT, wire.Discover.UNREGISTER):
             self._change(request, reply)
+        elif request.kind == wire.Discover.SHOW:
+            self._show(request, reply)
         else:
             reply(self._read(request))
+
+    def _show(self, request: wire.Discover, reply: Reply) -> None:
+        shown = self._read(request)
+
+        def on_committed(failure: Mq9Error | None) -> None:
+            reply(shown if failure is None else _failed(request, failure))
+
+        self._registry.when_committed(request.names, on_committed)
 
     def _read(self, request: wire.Discover) -> wire.Discovered:
         reply = wire.Discovered(
