@@ -13,11 +13,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from sdk.conformance import sdks
+from tests.cluster.consistency.history import PORCUPINE
 from tests.deploy.rendering import CHECK, HELMS
 from tests.interop.programs import NATS_CLI, PROGRAMS, Program, prepare
 
 # The tools for the chart are first, because in CI the tests with real clusters need them while the others are built.
-COMMON = (CHECK, *HELMS, *sdks.PROGRAMS.values())
+COMMON = (CHECK, PORCUPINE, *HELMS, *sdks.PROGRAMS.values())
 # Builds of Cargo wait for each other, so other programs stand between them.
 SAMPLE = (*COMMON, sdks.JAVA_PACKAGE, sdks.RUST_PACKAGE, *PROGRAMS)
 ALL = (*SAMPLE, NATS_CLI)
