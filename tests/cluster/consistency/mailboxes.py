@@ -73,6 +73,23 @@ async def mailbox(_: Recorder, box: str) -> Script:
     ]
 
 
+async def pause(recorder: Recorder, box: str) -> Script:
+    await create(recorder, box)
+
+    def resumed(reply: Reply) -> Claim:
+        before = was_not(reason="") if reply["was_paused"] else was(reason="")
+        return before.sets(reason="")
+
+    def shown(reply: Reply) -> Claim:
+        return was(reason=reply.get("delivery_pause", {}).get("reason"))
+
+    return lambda n: [
+        Call(f"MAILBOX.PAUSE.{box}", {"reason": str(n)}, ALWAYS.sets(reason=n)),
+        Call(f"MAILBOX.RESUME.{box}", {}, ALWAYS.sets(reason=""), resumed),
+        Call(f"MAILBOX.INFO.{box}", shows=shown),
+    ]
+
+
 async def log(recorder: Recorder, box: str) -> Script:
     await create(recorder, box)
     append = ALWAYS.increments("messages")
@@ -313,6 +330,7 @@ async def bucket(recorder: Recorder, name: str) -> Script:
 
 WORKLOADS: Final = (
     mailbox,
+    pause,
     log,
     key,
     duplicate,
