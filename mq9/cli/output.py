@@ -98,13 +98,18 @@ def clean_logs() -> None:
     logging.lastResort = Notes(logging.WARNING)
 
 
+def escape_controls(json: str) -> str:
+    """Return one line of JSON with the same value, in which `line` has nothing to replace."""
+    return json.translate(_ESCAPED)
+
+
 def json_line(value: object) -> None:
     """Print one JSON object on one line. The flush shows it to the reader of a pipe at once."""
     from mq9 import exact_json  # noqa: PLC0415  # --help does not need it
 
     is_unicode = (sys.stdout.encoding or "").lower().startswith("utf")
     text = exact_json.dumps(value, ensure_ascii=not is_unicode)
-    sys.stdout.write(text.translate(_ESCAPED) + "\n")
+    sys.stdout.write(escape_controls(text) + "\n")
     sys.stdout.flush()
 
 

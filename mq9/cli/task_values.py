@@ -57,7 +57,7 @@ def as_text(value: object) -> str:
         return f"({output.size_text(len(value))} of binary data)"
     if isinstance(value, str):
         return value
-    return exact_json.dumps(as_builtins(value), ensure_ascii=False)
+    return output.escape_controls(exact_json.dumps(as_builtins(value), ensure_ascii=False))
 
 
 def one_line(value: object) -> str:
