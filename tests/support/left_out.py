@@ -107,6 +107,15 @@ LEFT_OUT: Final[dict[str, tuple[str, ...]]] = {
         "test_paused_owner_without_a_lease_is_detected",
     ),
     "tests/meta/test_power_cut.py": ("test_the_replay_finds_replies_before_the_fsync",),
+    # Each process that runs one of these compiles five programs. CI keeps the test of all pairs.
+    "sdk/conformance/test_value_pairs.py": (
+        "test_command_line",
+        "test_console",
+        "test_declared_types_between_all_languages",
+        "test_misfit_names_its_field",
+        "test_numbers_that_a_language_does_not_keep",
+        "test_whole_values",
+    ),
     # Further clients, packages and examples.
     "sdk/conformance/test_dist.py": ("test_python_package",),
     "sdk/conformance/test_sigterm.py": ("test_java_exits_with_an_unfinished_message",),

@@ -1,0 +1,250 @@
+"""A value arrives as it was sent, or an error names its field: docs/reference/clients.md#values.
+
+One *peer* for each language serves all tests. Its mailboxes exist for values without a type (`any`), and for a record (`order`):
+
+    LANGUAGE.KIND.echo   stores its input in a step, and waits for a signal and an answer. It reports all four as progress,
+                         and returns the answer
+    LANGUAGE.KIND.call   sends its input to the mailbox in its tag, as input, signal and answer, and returns the result
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack
+from datetime import datetime
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import mq9
+from mq9.exact_json import decode
+from sdk.conformance.document_programs import command_for, source
+from sdk.conformance.generated_values import (
+    EDGES,
+    LARGE,
+    LONG_FRACTIONS,
+    ORDINARY,
+    WHOLE_FLOATS,
+    differences,
+    document,
+    parse,
+)
+from sdk.conformance.sdks import LANGUAGES
+from tests.cli.conftest import Cli
+from tests.docs.code_blocks import ROOT, Example
+from tests.support.browser import Browser
+from tests.support.console import chromium, click, confirm, fill_in, text_has
+from tests.support.server import ServerProcess
+
+__all__ = ["chromium"]  # a fixture
+
+pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(300, func_only=True)]
+
+PEERS = {
+    "js": "peer.js",
+    "go": "peer.go",
+    "java": "Peer.java",
+    "rust": "peer.rs",
+    "csharp": "Peer.cs",
+}
+PLACES = ("input", "step", "signal", "answer", "result")
+DEADLINE_S = 120  # only a peer that hangs reaches it
+ORDER = {
+    "account": 1323460789004140544,
+    "ratio": 0.1,
+    "paid": False,
+    "due": "2027-01-04T09:30:00+01:00",
+    "items": [],
+}
+
+
+def start_peer(language: str, url: str, scratch: Path) -> subprocess.Popen[bytes]:
+    folder, command = ROOT, [sys.executable, "-m", "sdk.conformance.python_peer"]
+    if language in PEERS:
+        folder = source(language)
+        text = (Path(__file__).parent / "peers" / PEERS[language]).read_text()
+        command = command_for(Example(language, text, 0), folder, scratch)
+    return subprocess.Popen(command, cwd=folder, env=os.environ | {"MQ9_URL": url})
+
+
+@pytest.fixture(scope="module")
+def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
+    """A broker with all peers."""
+    with ExitStack() as stack:
+        server = ServerProcess(
+            tmp_path_factory.mktemp("broker"), monitor_port=0, storage="memory", embedding="none"
+        )
+        stack.callback(server.start().stop)
+        with mq9.connect_sync(server.url) as client:
+            for words in product(LANGUAGES, ("any", "order"), ("echo", "call")):
+                client.mailbox_create(".".join(words), max_deliver=1)
+        for language in LANGUAGES:
+            peer = start_peer(language, server.url, tmp_path_factory.mktemp(language))
+            stack.enter_context(peer)
+            stack.callback(peer.kill)
+        yield server
+
+
+@pytest.fixture
+async def client(broker: ServerProcess) -> AsyncIterator[mq9.Client]:
+    async with mq9.connect(broker.url, timeout_s=DEADLINE_S) as connected:
+        yield connected
+
+
+async def seen_by_worker(task: mq9.Task) -> dict[str, Any]:
+    """The last progress of a task of `echo`."""
+    events = [event async for event in task.events()]
+    assert events[-1].state == "completed", events[-1]
+    return dict(events[-2].value)
+
+
+async def exchange(
+    client: mq9.Client, caller: str, worker: str, kind: str, text: str
+) -> dict[str, Any]:
+    """What has arrived in each place."""
+    job = await client.submit(f"{caller}.{kind}.call", decode(text), tags=[f"{worker}.{kind}.echo"])
+    outcome = await job.result(timeout_s=DEADLINE_S)
+    return await seen_by_worker(client.task(outcome["task"])) | {"result": outcome["result"]}
+
+
+def changes(text: str, seen: dict[str, Any], way: str) -> list[str]:
+    return list(differences(dict.fromkeys(PLACES, parse(text)), seen, way))
+
+
+async def check_ways(client: mq9.Client, ways: list[tuple[str, str, str]]) -> None:
+    """Each way has a caller, a worker and a value."""
+
+    async def check(caller: str, worker: str, text: str) -> list[str]:
+        try:
+            seen = await exchange(client, caller, worker, "any", text)
+        except mq9.Mq9Error as failure:
+            return [f"{caller} to {worker}: {text:.50}: {failure}"]
+        return changes(text, seen, f"{caller} to {worker}")
+
+    found = await asyncio.gather(*(check(*way) for way in ways))
+    assert not any(found), "\n".join(line for lines in found for line in lines)
+
+
+def kept_by(*languages: str) -> tuple[str, ...]:
+    """The values that all these languages keep, according to the table of the manual."""
+    exceptions = {WHOLE_FLOATS: {"js"}, LARGE: {"rust"}, LONG_FRACTIONS: {"js", "go", "rust"}}
+    kept: tuple[str, ...] = ORDINARY
+    for values, unable in exceptions.items():
+        if unable.isdisjoint(languages):
+            kept += values
+    return kept
+
+
+async def test_nested_values_between_all_languages(client: mq9.Client) -> None:
+    pairs = product(LANGUAGES, LANGUAGES)
+    await check_ways(client, [(*pair, document(kept_by(*pair))) for pair in pairs])
+
+
+async def test_whole_values(client: mq9.Client) -> None:
+    """Each language sends and receives each value. The partners change from value to value."""
+    ways = []
+    for shift, text in enumerate(EDGES + LARGE[:3] + LONG_FRACTIONS):
+        able = [language for language in LANGUAGES if text in kept_by(language)]
+        for index, caller in enumerate(able):
+            ways.append((caller, able[(index + shift) % len(able)], text))
+    await check_ways(client, ways)
+
+
+async def test_declared_types_between_all_languages(client: mq9.Client) -> None:
+    """A time stays the same moment. Java adds the name of its zone, except for JavaScript's `Date`."""
+
+    def with_moment(order: dict[str, Any]) -> dict[str, Any]:
+        return order | {"due": datetime.fromisoformat(order["due"].removesuffix("[Europe/Berlin]"))}
+
+    zoned = ORDER | {"due": f"{ORDER['due']}[Europe/Berlin]"}
+    for caller, worker in product(LANGUAGES, LANGUAGES):
+        order = zoned if caller == "java" and worker != "js" else ORDER
+        seen = await exchange(client, caller, worker, "order", json.dumps(order))
+        for place in PLACES:
+            assert with_moment(seen[place]) == with_moment(ORDER), (caller, worker, place)
+        if caller == worker == "java":
+            assert seen == dict.fromkeys(PLACES, zoned)
+
+
+async def test_misfit_names_its_field(client: mq9.Client) -> None:
+    misfits = {"account": 1.5, "ratio": 2**53 + 1, "paid": "yes", "items": 7}
+    for language, field in product(LANGUAGES, misfits):
+        task = await client.submit(f"{language}.order.echo", ORDER | {field: misfits[field]})
+        with pytest.raises(mq9.TaskFailed, match=field):
+            await task.result(timeout_s=DEADLINE_S)
+
+
+async def test_numbers_that_a_language_does_not_keep(client: mq9.Client) -> None:
+    for text in LARGE + LONG_FRACTIONS:
+        task = await client.submit("rust.any.echo", {"amount": decode(text)})
+        with pytest.raises(mq9.TaskFailed, match="amount"):
+            await task.result(timeout_s=DEADLINE_S)
+    for language, text in product(("js", "go"), LONG_FRACTIONS):
+        seen = await exchange(client, language, language, "any", text)
+        assert not changes(repr(float(text)), seen, language)
+    for text in WHOLE_FLOATS:
+        seen = await exchange(client, "python", "js", "any", text)
+        assert not changes(str(int(float(text))), seen, "js")
+
+
+async def until_question(task: mq9.Task) -> None:
+    async for event in task.events():
+        if event.state == "input-required":
+            return
+
+
+async def test_command_line(client: mq9.Client, broker: ServerProcess) -> None:
+    async def run(*arguments: str) -> str:
+        return (await asyncio.to_thread(Cli(broker.url).ok, "task", *arguments)).out
+
+    for language in LANGUAGES:
+        text = document(kept_by(language))
+        submit = ("submit", f"{language}.any.echo", text, "--msg-id=typed")
+        task = client.task((await run(*submit)).strip())
+        await run("signal", task.id, "signal", text)
+        await until_question(task)
+        await run("answer", task.id, text)
+        seen = await seen_by_worker(task) | {"result": parse(await run(*submit, "--wait"))}
+        assert not changes(text, seen, language)
+
+
+def enter_in_console(tab: Browser, url: str, text: str) -> tuple[str, dict[str, Any]]:
+    """Type a value as input, signal and answer. Returns the task's id, and the input and result that the page shows."""
+    tab.open(url)
+    tab.wait_for(text_has("Submit the task"))
+    tab.run(f"document.querySelector('form.try').answer.value = {json.dumps(text)}")
+    tab.run(click("Submit the task"))
+    tab.wait_for("document.querySelector('#signal-signal')")  # its dialog has the signal's name
+    for button in (click("Send a signal"), click("Answer", ".answers")):
+        tab.wait_for(button)
+        tab.run(f"{fill_in('answer', text)}; {confirm()}")
+        tab.wait_for("!document.querySelector('dialog[open]')")
+    shown = {}
+    for title in ("Input", "Result"):
+        heading = (
+            f"[...document.querySelectorAll('h2')].find((each) => each.textContent === '{title}')"
+        )
+        tab.wait_for(heading)
+        text_of_page = f"{heading}.parentNode.querySelector('pre').textContent"
+        show_all = f"{heading}.parentNode.querySelector('button')?.click()"
+        visible = tab.run(f"{show_all}; {text_of_page}")
+        # The console shows an invisible character as its code, such as U+200F.
+        shown[title.lower()] = parse(re.sub(r"U\+(?=[0-9A-F]{4})", r"\\u", visible))
+    return tab.run("location.hash").removeprefix("#/task/"), shown
+
+
+async def test_console(client: mq9.Client, broker: ServerProcess, chromium: Browser) -> None:
+    for language in LANGUAGES:
+        await client.agent_register({"name": language, "mailbox": f"{language}.any.echo"})
+        url, text = f"{broker.monitor_url}/console/#/agent/{language}", document(kept_by(language))
+        task_id, shown = await asyncio.to_thread(enter_in_console, chromium, url, text)
+        seen = await seen_by_worker(client.task(task_id))
+        assert not changes(text, seen | shown, language)
