@@ -27,6 +27,7 @@ from tests.integrations.frameworks.model_server import ModelServer, plan
 from tests.meta.cluster import until
 from tests.storage.stored_directories import FIXTURES, pack
 from tests.storage.suspended.branches import LAST_OLD_STEPS, OLD_SIGNALS, BranchingShop
+from tests.storage.suspended.forms import FORMS, FormShop
 from tests.storage.suspended.programs import Shop
 from tests.storage.suspended.recording import NOTES, credentials, settings
 from tests.support.server import AGENT_KEY, ROOT, ServerProcess
@@ -61,7 +62,7 @@ PROGRAMS: Final = {
     "working": ("interrupted", "interrupted_nested", "interrupted_restart"),
 }
 TIMEOUT_S: Final = 120
-KINDS: Final = ("tasks", "tenant-tasks", "branches", "tenant-branches", "conversations")
+KINDS: Final = ("tasks", "tenant-tasks", "branches", "tenant-branches", "forms", "conversations")
 
 
 async def until_state(task: mq9.Task, expected: str) -> None:
@@ -151,6 +152,16 @@ async def suspend_all_branches(client: mq9.Client, workers: AsyncExitStack) -> N
     return dict(zip(OLD_SIGNALS, notes, strict=True))
 
 
+async def suspend_forms(client: mq9.Client, workers: AsyncExitStack) -> Notes:
+    notes = {}
+    for program in FORMS:
+        shop = FormShop(program, is_old=True)
+        await workers.enter_async_context(shop.working(client))
+        notes[program] = (await client.submit(program, "tea")).id
+        await until(f"{program} to rest", partial(is_at_rest, client, shop), TIMEOUT_S)
+    return notes
+
+
 def start_worker(framework: str, order: dict[str, Any]) -> Kill:
     if framework == "ai_sdk":
         return _start_node(order)
@@ -198,6 +209,8 @@ async def record(kind: str, directory: Path) -> None:
     fill: Callable[..., Awaitable[Notes]] = suspend_tasks
     if kind == "conversations":
         fill = partial(suspend_conversations, server.url)
+    elif kind == "forms":
+        fill = suspend_forms
     elif kind.endswith("branches"):
         fill = suspend_all_branches
     async with mq9.connect(server.url, **credentials(name)) as client, AsyncExitStack() as workers:
