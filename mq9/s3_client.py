@@ -55,7 +55,13 @@ class Patience(NamedTuple):
 class S3Client:
     """A client that several threads can share."""
 
-    def __init__(self, patience: Patience | None = None, clock: Clock | None = None) -> None:
+    def __init__(
+        self,
+        patience: Patience | None = None,
+        clock: Clock | None = None,
+        sleep: Callable[[float], None] = time.sleep,
+    ) -> None:
+        self._sleep = sleep
         self._patience = patience or Patience()
         self._clock = clock or SystemClock()
         self._lock = Lock()
@@ -92,7 +98,7 @@ class S3Client:
                     raise
                 if self._attempts_max is None:
                     self._check_outage(outage_start_s, failure)
-                time.sleep(pause_after(attempts, _FIRST_PAUSE_S, _PAUSE_S_MAX))
+                self._sleep(pause_after(attempts, _FIRST_PAUSE_S, _PAUSE_S_MAX))
             else:
                 self._has_replied = self._has_accepted_key = True
                 return result

@@ -6,7 +6,6 @@ import random
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
-from threading import current_thread, main_thread
 
 import pytest
 
@@ -211,23 +210,21 @@ def test_upload_outlasts_a_half_written_key(
     def write_key(key: str) -> None:
         file.write_text(f"[default]\naws_access_key_id = {key}\naws_secret_access_key = x\n")
 
+    def pause(seconds: float) -> None:
+        pauses.append(seconds)
+        if len(pauses) == 2:  # The client has read the incomplete file.
+            write_key("renewed")
+
     file, pauses = tmp_path / "credentials", []
     monkeypatch.delenv("AWS_ACCESS_KEY_ID")
     monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(file))
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
     write_key("old")
-    client, store.access_keys = S3Client(), {"old"}
+    client, store.access_keys = S3Client(sleep=pause), {"old"}
     client.call("put_object", Bucket=BUCKET, Key="first", Body=b"1")
-
-    def pause(seconds: float) -> None:
-        if current_thread() is main_thread():
-            pauses.append(seconds)
-            if len(pauses) == 2:  # The client has read the incomplete file.
-                write_key("renewed")
 
     file.write_text(written)
     store.access_keys = {"renewed"}
-    monkeypatch.setattr("time.sleep", pause)
     client.call("put_object", Bucket=BUCKET, Key="second", Body=b"2")
     assert store.objects[f"{BUCKET}/second"] == b"2"
