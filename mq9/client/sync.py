@@ -498,6 +498,7 @@ class SyncAgent:
         **options: Unpack[ConsumeOptions],
     ) -> None:
         """Run `function` for each message of the agent; see `Client.work`."""
+        self._agent._describe_input(function, options)  # noqa: SLF001
         self._client.work(self.address, function, concurrency=concurrency, **options)
 
 

@@ -21,6 +21,7 @@ from tests.support.server import ServerProcess
 
 DOCUMENT = (
     "anyone may send, receive, manage >\ncheck cards card=reject\ncheck sealed unsealed=reject"
+    "\nanyone may send, receive, manage $agents.>\nanyone may receive $agents\ncheck $agents.> card=reject"
 )
 
 
@@ -88,3 +89,21 @@ async def test_callers_get_the_schema_unless_it_must_stay_hidden(
 
         question, _ = await question_in("cards")
         assert question.schema is None
+
+
+@pytest.mark.anyio
+@pytest.mark.slow
+async def test_input_schema_changes_no_status_and_fails_no_report(server: ServerProcess) -> None:
+    async def review(_: Review) -> None: ...
+
+    async def pay(_: Payment) -> None: ...
+
+    async def found(name: str, function: Any) -> Any:
+        async with client.agent(name, card={"status": "busy"}) as me, me.work(function):
+            await me.report(load=1)
+            return (await client.command("AGENT.DISCOVER", fields={"name": name}))["agents"][0]
+
+    async with mq9.connect(server.url) as client:
+        reviewer, payer = await found("reviewer", review), await found("payer", pay)
+    assert (reviewer["status"], reviewer["report"]["inputSchema"]) == ("busy", schema_of(Review))
+    assert (payer["report"]["load"], payer["report"].get("inputSchema")) == (1, None)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -16,18 +17,27 @@ TURNS = 40
 # A tool call and its result, as each framework stores them.
 TOOL_ITEMS: list[list[Any]] = [
     [
-        {"type": "function_call", "call_id": "c", "name": "find_order", "arguments": '{"id":7}'},
+        {
+            "type": "function_call",
+            "call_id": "c",
+            "name": "find_order",
+            "arguments": '{"user":"ada"}',
+        },
         {"type": "function_call_output", "call_id": "c", "output": "shipped"},
     ],
     [
         {"parts": [{"part_kind": kind, "tool_call_id": "c", "tool_name": "find_order", **more}]}
         for kind, more in (
-            ("tool-call", {"args": '{"id":7}'}),
+            ("tool-call", {"args": '{"user":"ada"}'}),
             ("tool-return", {"content": "shipped"}),
         )
     ],
     [
-        {"tool_calls": [{"type": "tool_call", "id": "c", "name": "find_order", "args": {"id": 7}}]},
+        {
+            "tool_calls": [
+                {"type": "tool_call", "id": "c", "name": "find_order", "args": {"user": "ada"}}
+            ]
+        },
         {"type": "tool", "tool_call_id": "c", "content": "shipped"},
     ],
     [
@@ -68,10 +78,6 @@ async def _read(page: int) -> str:
     return f"{page + 2} lines"
 
 
-async def _score(_: str) -> str:
-    return "low risk"
-
-
 async def asked(task: mq9.Task) -> mq9.Question:
     """Wait for the question of a task."""
     async for event in task.events():
@@ -85,6 +91,12 @@ async def asked(task: mq9.Task) -> mq9.Question:
 @asynccontextmanager
 async def office(url: str, token: str, mark: str = "") -> AsyncIterator[Office]:
     """Run the agents. `mark` is appended to the texts."""
+    has_scanned = asyncio.Event()
+
+    async def score(supplier: str) -> str:
+        if supplier == "all":
+            has_scanned.set()
+        return "low risk"
 
     async def check(invoice: Invoice, task: mq9.RunningTask) -> Review:
         await task.map(f"pages{mark}", lambda page: task.step(f"read{mark}", _read, page), [1, 2])
@@ -106,7 +118,7 @@ async def office(url: str, token: str, mark: str = "") -> AsyncIterator[Office]:
         client.agent("Fraud Check", f"Scores suppliers{mark}") as scorer,
         client.agent("Support Desk", f"Answers customers{mark}") as desk,
         reviewer.work(check, version="2.4.0"),
-        scorer.work(_score),
+        scorer.work(score),
         desk.work(chat),
     ):
         await client.mailbox_create("chat")
@@ -119,7 +131,9 @@ async def office(url: str, token: str, mark: str = "") -> AsyncIterator[Office]:
             "Invoice Review", Invoice(f"Nordwind{mark}"), msg_id="invoice-7"
         )
         await asked(review)
+        await client.schedule(scorer.address, 1, "all", name="watchlist", task=True)
         for number in range(12):  # more than a list of mailboxes has
             await client.schedule(scorer.address, 86_400, "all", name=f"scan-{number}", task=True)
-        await client.command("SCHEDULE.RUN", scorer.address.mailbox, fields={"name": "scan-0"})
+        await has_scanned.wait()
+        await client.schedule_pause(scorer.address, "watchlist")
         yield Office(client, review, turns)

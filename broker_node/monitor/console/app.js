@@ -16,7 +16,16 @@ import { button, h, keepFocus, linkTo } from "./ui.js";
 import { workers } from "./workers.js";
 
 const POLL_MS = 5000;
-const OF_MAILBOXES = { mailboxes, mailbox, search, conversation, streams, devices, device, offsets };
+const OF_MAILBOXES = {
+  mailboxes,
+  mailbox,
+  search,
+  conversation,
+  streams,
+  devices,
+  device,
+  offsets,
+};
 const PAGES = {
   __proto__: null,
   "": overview,

@@ -35,7 +35,9 @@ function objectIn(message) {
 /** The message with its `event`, if it is one, and the id of its task as `turn`. */
 function decoded(message) {
   const event = isEvent(message) ? objectIn(message) : undefined;
-  const isValid = ["task", "state", "mail_address"].every((key) => typeof event?.[key] === "string");
+  const isValid = ["task", "state", "mail_address"].every(
+    (key) => typeof event?.[key] === "string",
+  );
   if (isValid) return { ...message, event, turn: event.task };
   return { ...message, turn: message.headers["mq9-of-task"] };
 }
@@ -145,7 +147,8 @@ function eventView({ state, event, reason, result, result_bytes: bytes }, agent)
   if (UNFINISHED.includes(state))
     return bubble("fails", `${agent}: ${state}`, said(reason || "No reason was given."));
   if (state !== "completed") return []; // the page of the task has its progress
-  if (bytes) return bubble("reply", agent, h("p.hint", `See its task for the result (${size(bytes)}).`));
+  if (bytes)
+    return bubble("reply", agent, h("p.hint", `See its task for the result (${size(bytes)}).`));
   const reply = result ?? event;
   return reply == null ? [] : bubble("reply", agent, said(reply));
 }

@@ -132,7 +132,11 @@ function scheduleTable(schedules, refresh, withMailbox = false) {
       paused ? badge("paused") : each.next_ms ? new Date(each.next_ms).toLocaleString() : "–",
       each.last_ms ? ago(each.last_ms) : "–",
       outcomeView(address, each),
-      h("div", count(each.runs), each.skipped > 0 && h("div.hint", `${count(each.skipped)} skipped`)),
+      h(
+        "div",
+        count(each.runs),
+        each.skipped > 0 && h("div.hint", `${count(each.skipped)} skipped`),
+      ),
       h(
         "div.actions",
         action(

@@ -33,7 +33,10 @@ export class Scopes {
 
   async #addPlace(place) {
     const digest = await crypto.subtle.digest("SHA-256", new TextEncoder().encode(place.path));
-    const number = new Uint8Array(digest, 0, SCOPE_BYTES).reduce((sum, byte) => 256 * sum + byte, 0);
+    const number = new Uint8Array(digest, 0, SCOPE_BYTES).reduce(
+      (sum, byte) => 256 * sum + byte,
+      0,
+    );
     this.#places.set(number + 1, place);
   }
 

@@ -130,7 +130,8 @@ function textControl(schema, place) {
   const read = () => {
     const text = shape ? input.value.trim() : input.value;
     if (!text) return undefined;
-    if (shape && !shape.test(text)) throw invalid(input, `${place.label} must look like ${example}`);
+    if (shape && !shape.test(text))
+      throw invalid(input, `${place.label} must look like ${example}`);
     if (!matches(text, textIn(schema.pattern)))
       throw invalid(input, `${place.label} must match ${schema.pattern}`);
     return text;

@@ -25,7 +25,7 @@ import {
   missingHint,
   namesHint,
 } from "./session.js";
-import { notify, page, searchForm } from "./session.js";
+import { addressPart, notify, page, searchForm } from "./session.js";
 import { isStream, streamFacts, streamList } from "./streams.js";
 import { isCutList, ownMailboxes } from "./tenant.js";
 import { ago, badge, button, bytesOf, choice, count, duration } from "./ui.js";
@@ -92,7 +92,7 @@ export async function devices({ parts }) {
 
 export async function search({ parts: [text = "", shown = PAGE] }) {
   const limit = Number(shown) || PAGE;
-  const all = await findMailboxes({ contains: text.split("~")[0] }, limit + 1);
+  const all = await findMailboxes({ contains: addressPart(text) }, limit + 1);
   const found = text.includes("~") ? await known(text) : (all ?? (await known(text)));
   const first = found
     .slice(0, limit)
@@ -130,7 +130,11 @@ function mailboxTable(list, empty) {
   const rows = list.map((each) => {
     const age = hasAges ? [each.messages ? duration(each.oldest_age_s) : "–"] : [];
     const numbers = each.isPartial ? ["–", "–"] : [count(each.messages), size(each.bytes)];
-    const name = h("span", mailboxLink(each), each.delivery_pause && [" ", badge("delivery paused")]);
+    const name = h(
+      "span",
+      mailboxLink(each),
+      each.delivery_pause && [" ", badge("delivery paused")],
+    );
     return [name, ...numbers, ...age, groupsOf(each), each.desc.slice(0, 100) || "–"];
   });
   return table(

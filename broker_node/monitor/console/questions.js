@@ -92,9 +92,7 @@ export function answerButtons(question, send, refresh) {
     notify("Answer sent.");
   };
   const choose = (value) =>
-    button(labelOf(value), () =>
-      run(jsonText(value)).catch((failure) => notify(failure.message)),
-    );
+    button(labelOf(value), () => run(jsonText(value)).catch((failure) => notify(failure.message)));
   const choices = choicesOf(question);
   const options = { fields: answerFields([question]) };
   return h(

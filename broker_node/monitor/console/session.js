@@ -91,6 +91,9 @@ export function nameOf(address) {
   return agentNames.get(address);
 }
 
+/** What to look for in addresses. That of an agent has dots between the words of its name. */
+export const addressPart = (text) => text.split("~")[0].replace(/\s+/g, ".");
+
 /** A link to a mailbox or, with a `text`, a button for a page about it. */
 export function mailboxLink(mailbox, target = "mailbox", text = "") {
   const view = h("span.unknown", text ? "" : `mailbox ${mailbox.id}`);
@@ -149,6 +152,7 @@ export function notify(text) {
 /** A field of a form with its label. An option is a text, or [text, value]. A field can bring its own `view`. */
 export function fieldView({ view, label, kind = "input", options = [], ...properties }) {
   if (view) return view;
+  if (properties.type === "hidden") return set(h(kind), properties);
   const choices = options.map((option) =>
     Array.isArray(option) ? set(h("option", option[0]), { value: option[1] }) : h("option", option),
   );
@@ -169,8 +173,14 @@ export async function submitForm(submit, problem, action) {
     await action().finally(() => (submit.disabled = false));
   } catch (failure) {
     problem.replaceChildren(h("span", failure.message));
-    if (failure.input) failure.input.ariaInvalid = "true";
-    (failure.input ?? submit).focus();
+    const { input } = failure;
+    (input ?? submit).focus();
+    if (!input) return;
+    const oninput = () => {
+      set(input, { ariaInvalid: null, oninput: null });
+      problem.replaceChildren();
+    };
+    set(input, { ariaInvalid: "true", oninput });
   }
 }
 

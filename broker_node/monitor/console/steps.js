@@ -184,7 +184,11 @@ export class Steps {
     ];
     const items = [...row.items].sort(([one], [other]) => one - other);
     return this.#details(row, h("summary", summary), () =>
-      h("div.items", row.isPartlyRead && button("Show earlier items", showMore), items.map(itemView)),
+      h(
+        "div.items",
+        row.isPartlyRead && button("Show earlier items", showMore),
+        items.map(itemView),
+      ),
     );
   }
 

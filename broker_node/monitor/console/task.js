@@ -177,7 +177,15 @@ function signalButton(address, { task, waiting }, refresh) {
 }
 
 function headView(address, found, steps, refresh) {
-  const { agent, key, parent, session, cleanup, cleanup_of: cleanupOf, dead_letter: letter } = found;
+  const {
+    agent,
+    key,
+    parent,
+    session,
+    cleanup,
+    cleanup_of: cleanupOf,
+    dead_letter: letter,
+  } = found;
   const [name, ...token] = address.split("~");
   const buttons = ACTIONS.filter((each) => each.one && each.suitable(found)).map(
     ({ one, text, participle, run, ...options }) => {
@@ -221,10 +229,7 @@ function headView(address, found, steps, refresh) {
         ]),
       ],
       ["Mailbox", link(agent || name, ["mailbox", address])],
-      [
-        "Parent task",
-        parent && link(parent.name, ["task", parent.mail_address, parent.task]),
-      ],
+      ["Parent task", parent && link(parent.name, ["task", parent.mail_address, parent.task])],
       ["Compensation task", cleanup && link(`${cleanup.slice(0, 8)}…`, ["task", address, cleanup])],
       ["Compensates", cleanupOf && link(`${cleanupOf.slice(0, 8)}…`, ["task", address, cleanupOf])],
       ["Fair key", key && link(key, ["tasks", address, "all", new URLSearchParams({ key })])],
@@ -299,7 +304,11 @@ function routingView({ capability, min_confidence: threshold, reason, candidates
 function questionViews(address, found, refresh) {
   const view = (id, question, send) =>
     set(questionView(question, send, refresh), { id: `question-${id}` });
-  const others = found.tree.slice(found.question_id ? 0 : 1).flatMap((each) => each.question ?? []);
+  const others = found.tree
+    .slice(found.question_id ? 0 : 1)
+    .flatMap(({ question, agent, mail_address }) =>
+      question ? { ...question, agent, mail_address } : [],
+    );
   return [
     isAsking(found) &&
       !found.question_id && // such a question stays in the tree while other branches run

@@ -265,7 +265,9 @@ async function mailboxesWith(states, { questions, failed, stuck }, agent = "") {
 /** Why a task waits, with a link to the cause. */
 export function waitingView(address, { code, text, task, expected, actual }) {
   if (expected || actual) return `${text}; expected ${expected}, got ${actual}`;
-  const isOption = ["rate_limit", "webhook_failing", "missing_grant", "delivery_paused"].includes(code);
+  const isOption = ["rate_limit", "webhook_failing", "missing_grant", "delivery_paused"].includes(
+    code,
+  );
   const more = task
     ? link("See that task", ["task", address, task])
     : isOption && link("See the mailbox", ["mailbox", address]);

@@ -40,7 +40,9 @@ export function keepFocus(part, redraw) {
   if (before.isConnected) return;
   const after = focusable()[index];
   // A second key press must not start another action.
-  const isAlike = before.matches("button") ? after?.isEqualNode(before) : after?.tagName === before.tagName;
+  const isAlike = before.matches("button")
+    ? after?.isEqualNode(before)
+    : after?.tagName === before.tagName;
   if (isAlike) after.focus({ preventScroll: true });
   if (document.activeElement !== after) focusPage();
 }

@@ -1,15 +1,23 @@
 // The workers of all mailboxes.
 import { ALL_STATUSES } from "./agent.js";
 import { forEach } from "./selection.js";
-import { client, searchForm, unless } from "./session.js";
+import { addressPart, client, searchForm, unless } from "./session.js";
 import { ago, badge, count, h, link, plural, table } from "./ui.js";
 
 const PAGE = 200; // mailboxes with a consumer group; each costs a request
 const LISTS_MAX = 20; // requests that look for them
-const COLUMNS = ["Worker", "Agent or mailbox", "Group", "Version", "State", "#Load", "#Last contact"];
+const COLUMNS = [
+  "Worker",
+  "Agent or mailbox",
+  "Group",
+  "Version",
+  "State",
+  "#Load",
+  "#Last contact",
+];
 
 export async function workers({ parts: [text = "", after = ""] }) {
-  const found = await readMailboxes(text, after).catch(unless("FORBIDDEN"));
+  const found = await readMailboxes(addressPart(text), after).catch(unless("FORBIDDEN"));
   if (!found)
     return [h("h1", "Workers"), h("p.hint", "Only operators can list workers: see “mq9 console”.")];
   const boxes = await forEach(found.mailboxes, withWorkers);
@@ -19,7 +27,7 @@ export async function workers({ parts: [text = "", after = ""] }) {
   const missing = boxes.filter((box) => !box.workers || box.workers_capped).length;
   return [
     h("h1", "Workers"),
-    h("div.bar", searchForm("workers", "Part of a mailbox name", "Search", text)),
+    h("div.bar", searchForm("workers", "Part of a name", "Search", text)),
     missing > 0 && h("p.hint", `Workers of ${plural(missing, "mailbox")} may be missing.`),
     table(COLUMNS, rows, "No worker is fetching or processing messages of these mailboxes."),
     found.next && link("More mailboxes", ["workers", text, found.next], "button"),

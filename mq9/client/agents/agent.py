@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self, Unpack
 
 from mq9.client.agents.agent_mailbox import AgentMailbox
-from mq9.client.agents.functions import ONE_AT_A_TIME
+from mq9.client.agents.functions import ONE_AT_A_TIME, input_schema
 from mq9.client.consumers.consumer import GROUP_DEFAULT, ConsumeOptions, Consumer
 from mq9.client.data.message import AgentAddress, MailboxInfo, Message
 from mq9.client.data.wire import MailboxSettings, check_options
@@ -86,6 +86,7 @@ class Agent:
             name: self._card[name] for name in self._identity.keys() & self._card.keys()
         }
         self._report: dict[str, Any] = {}
+        self._input_fields: dict[str, Any] = {}  # They precede the report of the program.
         self._has_warned = False
         self._is_tracked = False  # The broker tracks instances, which an older one does not.
         self._heartbeats: Heartbeats | None = None  # This is set while the agent runs.
@@ -148,7 +149,7 @@ class Agent:
                 heartbeats.replace_lease()
             raise
         self._instance.lease_id = lease_id if reply.get("leased") else ""
-        self._instance.is_report_due = bool(self._report)
+        self._instance.is_report_due = bool(self._report or self._input_fields)
         self._instance.is_unavailable = False  # A REGISTER deletes the report.
         self._is_tracked = "instances" in reply
         self._declarations.warn_if_ignored(reply)
@@ -201,6 +202,7 @@ class Agent:
 
     async def _report_or_register(self, client: CommandClient) -> None:
         """Send all reported fields. Register again if the broker does not know this instance."""
+        has_schema = "inputSchema" in self._input_fields
         try:
             await self._send_report(client)
         except NotFound:
@@ -211,6 +213,11 @@ class Agent:
                 heartbeats.replace_lease()
                 raise
             await self._send_report(client)
+        except (RequestError, CapacityError):
+            if not has_schema:
+                raise
+            self._input_fields.pop("inputSchema", None)  # A policy or a quota can refuse it.
+            await self._report_or_register(client)
 
     async def _send_report(self, client: CommandClient) -> None:
         self._instance.is_report_due = False
@@ -228,7 +235,11 @@ class Agent:
             own["status"] = "unavailable"
         try:
             reply = await client.channel.command(
-                "AGENT.REPORT", (), self._identity | report | own, headers, client.timeout_s
+                "AGENT.REPORT",
+                (),
+                self._identity | self._input_fields | report | own,
+                headers,
+                client.timeout_s,
             )
         finally:
             # The report has failed, or a newer one may have overtaken it.
@@ -260,4 +271,17 @@ class Agent:
         **options: Unpack[ConsumeOptions],
     ) -> Consumer:
         """Run `function` for each message of the agent; see `Client.work`."""
+        self._describe_input(function, options)
         return self._client.work(self.address, function, concurrency=concurrency, **options)
+
+    def _describe_input(self, function: Callable[..., Any], options: ConsumeOptions) -> None:
+        """Publish the schema of the input in the report, because the card is registered already."""
+        schema = None if options.get("sealed_only") else input_schema(function)
+        if schema is None or schema == self._input_fields.get("inputSchema"):
+            return
+        self._input_fields = {"inputSchema": schema}
+        if "status" in self._card:  # A report without it would reset it.
+            self._input_fields["status"] = self._card["status"]
+        self._report = dict(self._report)  # This outdates a report in progress.
+        if self._heartbeats is not None:
+            self._heartbeats.report_soon(self._instance)

@@ -259,7 +259,8 @@ def _new_question(
     else:
         last_ref = max((each.row.ref for each in snapshot.answered), default=0)
         ref = last_ref + 1
-    asked = Asked(question, opened.row(ANSWER, ref=ref), fields=rules.fields_with_schema())
+    fields = rules.fields_with_schema(run.link.client.objects.payload_max)
+    asked = Asked(question, opened.row(ANSWER, ref=ref), fields=fields)
     asked.call = record_of(opened.call).began.id if run.is_durable else 0
     earlier = snapshot.interrupted
     if earlier is not None and not _belongs_to(earlier, opened.call):

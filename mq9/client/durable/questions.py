@@ -73,10 +73,13 @@ class AnswerRules:
         if name := _json_type(kind):
             self.fields["type"] = name
 
-    def fields_with_schema(self) -> dict[str, Any]:
+    def fields_with_schema(self, payload_max: int) -> dict[str, Any]:
         """Return `fields` for a new question. A replay needs no schema, and derives none."""
         schema = schema_of(self._kind) if self.has_type and not self._choices else None
-        return self.fields | ({"schema": schema} if schema else {})
+        # With a small `max_payload`, the question and the snapshot need the request.
+        if schema is None or len(exact_json.encode(schema)) > payload_max // 8:
+            return dict(self.fields)
+        return self.fields | {"schema": schema}
 
     def accepted(self, answer: Any) -> Any:
         """Return the answer as the function expects it. Raises ValueError if it does not fit."""

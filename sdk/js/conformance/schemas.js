@@ -88,4 +88,16 @@ for await (const { state } of task.events())
   if (state === "input-required") await task.answer(answers.shift());
 assert.deepEqual(await task.result({ schema: Order }), Order.parse(good));
 await assert.rejects(task.result({ schema: z.string() }), InvalidValue);
+
+// Callers get the JSON Schemas of an input and of an answer.
+const Review = z.object({ verdict: z.enum(["ok", "wrong"]) });
+const agent = await client.agent("form-reviewer");
+agent.work(typed({ input: Review }, (_, run) => run.ask("Right?", { schema: Review })));
+await agent.report();
+const { agents } = await client.command("AGENT.DISCOVER", [], { name: agent.name });
+assert.deepEqual(agents[0].report.inputSchema.required, ["verdict"]);
+const review = await client.submit(agent.address, { verdict: "ok" });
+for await (const { state } of review.events()) if (state === "input-required") break;
+const [{ question }] = await review.tree();
+assert.deepEqual(question.schema.properties.verdict.enum, ["ok", "wrong"]);
 await client.drain();

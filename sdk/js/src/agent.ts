@@ -11,6 +11,7 @@ import type { Heartbeats } from "./heartbeats.js";
 import { type MailboxSettings, settingsFields } from "./mailbox-options.js";
 import { type Message, publicAddress } from "./message.js";
 import type { ReceiveOptions } from "./receive.js";
+import { inputSchemas } from "./schemas.js";
 import type { Untyped } from "./values.js";
 import { type Fields, randomHex } from "./wire.js";
 import type { WorkFunction } from "./workers.js";
@@ -57,6 +58,7 @@ export class Agent {
   readonly #declarations: Declarations;
   readonly #settings: object;
   #complete = ""; // the address with its owner token
+  #inputFields: Fields = {}; // for the report, which would reset the status of the card
   readonly #card: Record<string, unknown>;
   readonly #report: Record<string, unknown> = {};
   #reportsSent = 0;
@@ -172,9 +174,15 @@ export class Agent {
   /** Tell the registry the state of the agent, for example `{ status: "busy" }`. The fields stay until they are replaced. */
   async report(fields: Record<string, unknown> = {}): Promise<void> {
     Object.assign(this.#report, fields);
+    const hasSchema = Boolean(this.#inputFields.inputSchema);
     try {
       await this.#sendReport();
     } catch (failure) {
+      const isRefused = !(failure instanceof NotFound || failure instanceof UnavailableError);
+      if (isRefused && hasSchema) {
+        this.#inputFields.inputSchema = undefined; // a policy or a quota can refuse the schema
+        return this.report();
+      }
       if (!(failure instanceof NotFound) || this.#isClosed) throw failure;
       // The broker does not know this instance.
       this.#registering ??= this.#register().finally(() => {
@@ -189,7 +197,13 @@ export class Agent {
     const number = ++this.#reportsSent;
     this.isUnavailable = this.heartbeats.hasLostWorkers(this);
     const status = this.isUnavailable ? { status: "unavailable" } : {};
-    const report = { program: this.#card.program, ...this.#report, ...status, ...this.#identity };
+    const report = {
+      program: this.#card.program,
+      ...this.#inputFields,
+      ...this.#report,
+      ...status,
+      ...this.#identity,
+    };
     this.isReportDue = true;
     await this.#attach((options) => this.client.command("AGENT.REPORT", [], report, options));
     this.isReportDue = number !== this.#reportsSent; // a newer report may have overtaken this one
@@ -212,6 +226,11 @@ export class Agent {
   ): Consumer;
   work(work: WorkFunction, options?: WorkOptions): Consumer;
   work(work: WorkFunction, options: WorkOptions = {}): Consumer {
+    const inputSchema = inputSchemas.get(work);
+    if (inputSchema?.properties && !options.sealedOnly) {
+      this.#inputFields = { status: this.#card.status, inputSchema };
+      this.report().catch(() => {}); // the next heartbeat repeats it
+    }
     return this.client.work(this.address, work, { ...options, agentName: this.name });
   }
 }

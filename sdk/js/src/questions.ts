@@ -2,7 +2,7 @@
 
 import { invalidRequest } from "./errors.js";
 import { LargeDecimal } from "./numbers.js";
-import { checkSchema, type Schema } from "./schemas.js";
+import { checkSchema, jsonSchemaOf, type Schema } from "./schemas.js";
 import { wholeMs } from "./times.js";
 import { isEqual, jsonCopy, kindOf } from "./values.js";
 import type { Fields } from "./wire.js";
@@ -47,6 +47,8 @@ export interface Question {
   default: unknown;
   /** The deadline of the question; 0 means none. */
   deadlineMs: number;
+  /** The JSON Schema of the answer, if the agent has sent one. */
+  schema?: Record<string, unknown>;
 }
 
 /** The field `ask` of a TASK.UPDATE. Of a sealed task, the broker gets only the deadline. Throws INVALID_REQUEST. */
@@ -64,6 +66,7 @@ export function askFields(
     throw invalidRequest("a sealed task has no `default`: the broker cannot sign an answer");
   const fields = {
     ...(!isSealed && { choices, type: type === "any" ? undefined : type }),
+    schema: isSealed ? undefined : jsonSchemaOf(schema),
     timeout_ms: wholeMs(timeoutMs),
     default: preset,
   };
@@ -94,5 +97,6 @@ export function questionFrom(fields: Fields): Question {
     type = "",
     deadline_ms: deadlineMs = 0,
   } = fields;
-  return { id, value, agent, choices, type, default: fields.default ?? null, deadlineMs };
+  const question = { id, value, agent, choices, type, default: fields.default ?? null, deadlineMs };
+  return fields.schema ? { ...question, schema: fields.schema } : question;
 }

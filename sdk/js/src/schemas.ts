@@ -5,7 +5,11 @@ import type { RunningTask } from "./running-task.js";
 import { placeOf, type Untyped } from "./values.js";
 import type { WorkFunction } from "./workers.js";
 
+const SCHEMA_CHARS_MAX = 16 * 1024; // the broker drops a larger one
 const ISSUES_SHOWN = 5; // the reason of a task is short
+
+/** The JSON Schemas of the inputs of functions that `typed` has returned. @internal */
+export const inputSchemas = new WeakMap<object, Record<string, unknown> | undefined>();
 
 /** A Standard Schema, version 1. It accepts an `Input`, and returns an `Output`. */
 export interface Schema<Output = unknown, Input = unknown> {
@@ -67,8 +71,26 @@ export function typed<Input = Untyped, Result = unknown, const Returned extends 
     const value = await checked(input, given, "input");
     return checked(result, await work(value as Input, task), "result");
   };
+  inputSchemas.set(checking, jsonSchemaOf(input));
   // The rules for an answer without a type must see the function of the program.
   return Object.assign(checking, { toString: () => String(work) });
+}
+
+/** What Standard JSON Schema adds to a Standard Schema. */
+interface WithJsonSchema {
+  jsonSchema?: { input(options: { target: string }): unknown };
+}
+
+/** The JSON Schema of what a schema accepts, for forms, if its library offers one. @internal */
+export function jsonSchemaOf(schema: Schema | undefined): Record<string, unknown> | undefined {
+  const converter = (schema?.["~standard"] as WithJsonSchema | undefined)?.jsonSchema;
+  if (!converter) return undefined;
+  try {
+    const json = JSON.stringify(converter.input({ target: "draft-2020-12" }));
+    return json.length <= SCHEMA_CHARS_MAX ? JSON.parse(json) : undefined;
+  } catch {
+    return undefined; // some types have none, such as a Date
+  }
 }
 
 /** Throws INVALID_REQUEST. */
