@@ -236,6 +236,26 @@ async def test_status_names_the_error_that_a_delay_keeps(client: Any, is_final: 
     assert "does not repeat step" in (await task.status()).waiting
 
 
+async def test_idle_runs_report_a_final_error_before_a_success(client: Any) -> None:
+    """S32: a batch defers for an item that has used its attempts."""
+    box = await new_box(client)
+    task, worker = await client.submit(box, "go"), await client.work(box)
+    run = await worker.event("run")
+    call, attempt = await begin_step(run, "ann", attempts=1)
+    await attempt.fail("bounced")
+    await error_of(call, "bounced")
+    await run_step(run, "bob", None)
+    for _ in range(5):
+        await run.fail("later", delay_s=0)
+        run = await worker.event("run")
+        await error_of(run.step("ann", attempts=1), "bounced")
+        await run.step("bob")
+    assert "warning" not in [each.kind for each in await task.steps()]
+    await run.fail("later", delay_s=3600)
+    await until(task, waiting_code="sleep")
+    assert "call it in a loop" in (await task.status()).waiting
+
+
 async def test_undone_order_does_not_continue(client: Any) -> None:
     """S32: a function refunds and raises the error again. A further attempt would ship the order."""
     box = await new_box(client)

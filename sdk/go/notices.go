@@ -11,13 +11,16 @@ import (
 // outcome and pauses no worker, not even a strict one.
 type notice struct{ name, code, text string }
 
+// A function may catch a final error and go on, so only this many runs without a call report it.
+const idleRuns = 5
+
 // retryNotice returns the notice about the result of fail, or nil.
-func (m *machine) retryNotice(again []*runCall, defers bool) *notice {
+func (m *machine) retryNotice(again []*runCall, defers bool, attempt int) *notice {
 	calls, runsAgain := filter(m.calls, (*runCall).isOfProgram), callSet(again)
 	if found := reactionNotice(calls, runsAgain); found != nil || !defers {
 		return found
 	}
-	return keptErrorNotice(calls, runsAgain, m.journal.last)
+	return keptErrorNotice(calls, runsAgain, m.journal.last, int64(attempt))
 }
 
 // reactionNotice reports the first call that has followed an error or a cancellation which runs
@@ -40,7 +43,11 @@ func reactionNotice(calls []*runCall, runsAgain map[*runCall]bool) *notice {
 
 // keptErrorNotice reports the last error that RetryLater does not repeat, if the run has only
 // replayed. If that error is the reason for the delay, each further run ends in the same way.
-func keptErrorNotice(calls []*runCall, runsAgain map[*runCall]bool, lastRecorded int64) *notice {
+func keptErrorNotice(
+	calls []*runCall,
+	runsAgain map[*runCall]bool,
+	lastRecorded, attempt int64,
+) *notice {
 	changesNextRun := func(call *runCall) bool {
 		hasNewOutcome := call.record.ended != nil && call.record.ended.At > lastRecorded
 		return hasNewOutcome || runsAgain[call] && call.hasRepeatableError()
@@ -55,7 +62,28 @@ func keptErrorNotice(calls []*runCall, runsAgain map[*runCall]bool, lastRecorded
 			return &notice{call.Name, "kept error", fmt.Sprintf(format, call.Kind, call.Name)}
 		}
 	}
-	return finalErrorNotice(calls, runsAgain)
+	if found := finalErrorNotice(calls, runsAgain); found != nil {
+		return found
+	}
+	return idleNotice(calls, attempt)
+}
+
+// idleNotice reports the last final error of a step or a subtask, whatever has followed it, once
+// several runs have made no new call.
+func idleNotice(calls []*runCall, attempt int64) *notice {
+	isRecent := func(call *runCall) bool { return attempt-call.record.attempt < idleRuns }
+	if slices.ContainsFunc(calls, isRecent) {
+		return nil
+	}
+	for _, call := range slices.Backward(calls) {
+		isWork := call.Kind == kindStep || call.Kind == kindResult
+		if isWork && !call.isDecision && call.hasFailed() {
+			const format = "RetryLater does not repeat %q, because its failure is final: " +
+				"to try again, call it in a loop"
+			return &notice{call.Name, "kept error", fmt.Sprintf(format, call.Name)}
+		}
+	}
+	return nil
 }
 
 // finalErrorNotice reports the last step that RetryLater asks for in vain. All errors are final.

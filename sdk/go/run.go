@@ -345,7 +345,7 @@ func (r *taskRun) onFailed(err error) error {
 			again,
 			func(call *runCall) bool { return call.record.lastRow().Number != 0 || call.isUnstored },
 		)
-		if found := r.machine.retryNotice(again, defers); found != nil {
+		if found := r.machine.retryNotice(again, defers, r.task.current.Attempt); found != nil {
 			r.keepWarning(callID{Name: found.name, Key: found.code}, shortReason(found.text))
 			needsRow = true
 		}

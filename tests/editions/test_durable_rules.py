@@ -84,7 +84,7 @@ async def test_on_abort_alone_is_no_fallback(has_fallback):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("form", ["quoted", "unquoted", "after the handler"])
+@pytest.mark.parametrize("form", ["no reply: {}", "{}", "{!r}", "from None"])
 async def test_agent_runs_again_after_an_alert(form):
     services = Services(model=2)
 
@@ -92,20 +92,81 @@ async def test_agent_runs_again_after_an_alert(form):
         try:
             return await services.agent()
         except Down as failure:
-            text = "no reply" if form == "unquoted" else f"no reply: {failure}"
             await services.step(task, "alert")
-            if form != "after the handler":
-                raise RuntimeError(text) from None
-        raise RuntimeError(text)
+            if form == "from None":
+                raise RuntimeError("no reply") from None
+            raise RuntimeError(form.format(failure))  # noqa: B904  # as programs do
+
+    await simulate(support, attempts=3)
+    assert services.used == ["alert", "model"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("edition", "again"), [("0.8", ["model"]), ("", [])])
+@pytest.mark.parametrize("step", ["alert", "refund"])
+async def test_handler_that_does_not_name_the_error(monkeypatch, step, edition, again):
+    """The pair: after the alert, 0.8 needs the agent. After the refund, it would pay twice."""
+    monkeypatch.setenv("MQ9_EDITION", edition)
+    services, problems = Services(model=1), ["no reply" if step == "alert" else "no stock"] * 3
+
+    async def support(_, task):
+        try:
+            await services.agent()
+        except Down:
+            await services.step(task, step)
+            if problems:
+                raise RuntimeError(problems.pop())  # noqa: B904  # as programs do
 
     await simulate(support, attempts=4)
-    assert services.used == ["alert", "model"]
+    assert services.used == [step, *again]
+
+
+@pytest.mark.slow
+async def test_later_outage_with_the_same_words_repeats_no_agent():
+    services = Services(model=1, embedding_model=1)
+
+    async def support(_, task):
+        try:
+            await services.agent()
+        except Down:
+            await services.step(task, "refund")
+        await services.use("embedding_model")
+
+    await simulate(support, attempts=2)
+    assert services.used == ["refund", "embedding_model"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("call", "remedy"), [("agent", "from error"), ("subtask", "in a loop")])
+async def test_task_that_defers_for_a_failed_agent_says_so(call, remedy):
+    services, delays_s, has_deferred = Services(model=1), [3600, *[0] * 5], asyncio.Event()
+
+    async def refuse(_):
+        raise mq9.TaskFailed("closed")
+
+    async def support(_, task):
+        with suppress(Down, mq9.TaskFailed):
+            await (services.agent() if call == "agent" else task.call(bank, "pay"))
+        await services.step(task, "alert")
+        if len(delays_s) == 1:
+            has_deferred.set()
+        raise mq9.RetryLater(delays_s.pop())
+
+    with MemoryServer() as server:
+        async with mq9.connect(server.url, timeout_s=60) as client:
+            box, bank = await client.mailbox_create(), await client.mailbox_create()
+            async with client.work(bank, refuse), client.work(box, support):
+                task = await client.submit(box, 1)
+                await has_deferred.wait()
+                while (status := await task.status()).waiting_code != "sleep":
+                    assert not status.has_ended
+    assert remedy in status.waiting
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("accident", "outages", "edition"),
-    [("step", 3, ""), ("I/O", 3, ""), ("other", 1, ""), ("later", 3, ""), ("later", 1, "0.8")],
+    [("step", 3, ""), ("I/O", 3, ""), ("other", 3, ""), ("later", 3, ""), ("later", 1, "0.8")],
 )
 async def test_only_edition_0_8_runs_an_agent_after_its_fallback(
     monkeypatch, accident, outages, edition

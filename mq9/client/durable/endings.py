@@ -205,7 +205,10 @@ async def record_failure(run: Run, failure: Exception) -> None:
     direct = run.calls_behind(failure, with_context=False)
     agents = run.failed_agents.to_repeat(direct or _replaced_agents(run, failure), run.store.rows)
     again = run.replay.fail(causes, defers=defers, unnamed=unnamed, agents=agents)
-    if notice := run.replay.retry_notice(again, defers=defers):
+    notice = run.replay.retry_notice(
+        again, defers=defers, attempt=run.link.current.attempt, agents=list(run.failed_agents)
+    )
+    if notice:
         run.notify(notice)
     await run.flush()
     if run.has_new_work and not isinstance(failure, TaskFailed | RetryLater) and _is_futile(run):
@@ -234,7 +237,7 @@ def _replaced_agents(run: Run, failure: Exception) -> list[Call]:
     has_other_cause = any(each not in run.failed_agents for each in run.calls_behind(failure)[:1])
     if has_other_cause or isinstance(failure, RetryLater):
         return []
-    return run.failed_agents.replaced_by(failure, has_new_work=run.has_new_work)
+    return run.failed_agents.replaced_by(failure)
 
 
 def _named_calls(run: Run, deferral: RetryLater) -> list[Call]:

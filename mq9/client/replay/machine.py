@@ -30,7 +30,7 @@ from __future__ import annotations
 
 import heapq
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -63,7 +63,13 @@ from mq9.client.replay.journal import (
     Wrote,
 )
 from mq9.client.replay.matching import Matcher, Pair, Stall
-from mq9.client.replay.notices import Notice, kept_error_notice, reaction_notice
+from mq9.client.replay.notices import (
+    Notice,
+    is_long_idle,
+    kept_agent_notice,
+    kept_error_notice,
+    reaction_notice,
+)
 from mq9.client.replay.repairs import Decisions, token_for
 from mq9.client.replay.retries import (
     canceled_siblings,
@@ -723,16 +729,23 @@ class Replay:
             self._events.append(Voided(record.began.id, final=is_final))
         return again
 
-    def retry_notice(self, again: Collection[Call], *, defers: bool) -> Notice | None:
+    def retry_notice(
+        self, again: Collection[Call], *, defers: bool, attempt: int, agents: Sequence[Call]
+    ) -> Notice | None:
         """Return the notice about the result of `fail`, if there is one.
 
         There is at most one, because its row carries the voids, and an operator's retry finds the
-        final ones only in the last row.
+        final ones only in the last row. `agents` have raised the errors of frameworks.
         """
         notice = reaction_notice(self._calls, again)
-        if notice is None and defers and self.missing() is None:
-            return kept_error_notice(self._calls, set(again), self.journal.last)
-        return notice
+        if notice is not None or self.missing() is not None:
+            return notice
+        is_idle = is_long_idle(self._calls, self.journal.last, attempt)
+        if is_idle and agents and not again:
+            return kept_agent_notice(agents[-1])
+        if defers:
+            return kept_error_notice(self._calls, set(again), self.journal.last, is_idle=is_idle)
+        return None
 
 
 def _topic_of(call: Call) -> Key:

@@ -10,7 +10,7 @@ from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
 from mq9.client.replay.calls import Call, record_of
-from mq9.client.replay.journal import SLEEP, STEP
+from mq9.client.replay.journal import RESULT, SLEEP, STEP
 from mq9.client.replay.retries import has_error, preceding
 
 # The code of a notice is the `key` of its row.
@@ -20,6 +20,9 @@ REUSED_KEY: Final = "reused key"
 UNTYPED_ANSWER: Final = "untyped answer"
 DROPPED_CALL: Final = "dropped call"
 NOTICE_CODES: Final = frozenset({REACTION, KEPT_ERROR, REUSED_KEY, UNTYPED_ANSWER, DROPPED_CALL})
+
+# A function may catch a final error and go on, so only this many runs without a call report it.
+_IDLE_RUNS: Final = 5
 
 
 class Notice(NamedTuple):
@@ -54,7 +57,7 @@ def reaction_notice(calls: Sequence[Call], again: Collection[Call]) -> Notice | 
 
 
 def kept_error_notice(
-    calls: Sequence[Call], again: Collection[Call], last_recorded: int
+    calls: Sequence[Call], again: Collection[Call], last_recorded: int, *, is_idle: bool
 ) -> Notice | None:
     """Report the last error that `RetryLater` does not repeat, if the run has only replayed.
 
@@ -73,7 +76,39 @@ def kept_error_notice(
                 "with the error of this call"
             )
             return Notice(call.name, KEPT_ERROR, text)
-    return _final_error_notice([each for each in own_calls if each in again and has_error(each)])
+    failed = list(filter(has_error, own_calls))
+    notice = _final_error_notice([each for each in failed if each in again])
+    if notice is None and is_idle:
+        return _idle_notice(failed)
+    return notice
+
+
+def is_long_idle(calls: Sequence[Call], last_recorded: int, attempt: int) -> bool:
+    """Whether this run has only replayed, and several before it have made no new call."""
+    if any(_position(each) > last_recorded for each in calls):
+        return False
+    return all(attempt - each.record.attempt >= _IDLE_RUNS for each in calls if each.record)
+
+
+def kept_agent_notice(agent: Call) -> Notice:
+    """Report the error of a framework's agent that each further run replays."""
+    text = (
+        "the failed agent does not run again, because a later call has succeeded: unless that was "
+        "its fallback, write `raise ... from error` with the agent's error"
+    )
+    return Notice(agent.name, KEPT_ERROR, text)
+
+
+def _idle_notice(failed: Sequence[Call]) -> Notice | None:
+    """Report the last final error of a step or a subtask, whatever has followed it."""
+    for call in reversed(failed):
+        if call.kind in (STEP, RESULT) and not call.is_decision:
+            text = (
+                f"RetryLater does not repeat {call.name!r}, because its failure is final: to try "
+                "again, call it in a loop"
+            )
+            return Notice(call.name, KEPT_ERROR, text)
+    return None
 
 
 def _final_error_notice(failed: Sequence[Call]) -> Notice | None:

@@ -9,7 +9,7 @@ rule has two exceptions, because an agent has no `attempts`, and its first step 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 from mq9 import editions
 from mq9.client.replay.calls import Call, record_of
@@ -32,23 +32,12 @@ class FailedAgents:
         for names in self._backups.values():
             names.add(first_step)
 
-    def replaced_by(self, failure: Exception, *, has_new_work: bool) -> list[Call]:
-        """Return the calls in place of whose errors the function has raised this one of its own.
+    def replaced_by(self, failure: Exception) -> list[Call]:
+        """Return the calls in place of whose errors the function has raised this one of its own."""
+        return [call for call, error in self._errors.items() if _replaces(failure, error)]
 
-        It quotes such an error, or comes from its handler. But a handler can also fail by accident,
-        after its fallback has paid. So its error must be none of I/O, and must have recurred.
-        """
-        calls = []
-        for call, error in self._errors.items():
-            is_quoted = str(error) in str(failure) and str(error) not in ("", str(failure))
-            is_from_handler = failure.__context__ is error and not isinstance(failure, OSError)
-            has_recurred = not has_new_work or record_of(call).was_voided
-            if is_quoted or (is_from_handler and has_recurred):
-                calls.append(call)
-        return calls
-
-    def __contains__(self, call: Call) -> bool:
-        return call in self._errors
+    def __iter__(self) -> Iterator[Call]:
+        return iter(self._errors)
 
     def to_repeat(self, uncaught: Collection[Call], rows: Sequence[Row]) -> list[Call]:
         """Return the calls to void. The errors of the `uncaught` ones have ended the attempt."""
@@ -59,6 +48,21 @@ class FailedAgents:
             for call, backups in self._backups.items()
             if (_have_only_begun(backups, call, rows) if backups else call in uncaught)
         ]
+
+
+def _replaces(failure: Exception, error: Exception) -> bool:
+    """Whether an exception from the handler of an error quotes it, or hides it with `from None`.
+
+    The handler alone shows nothing, because it can fail by accident after its fallback has paid.
+    """
+    if failure.__context__ is not error:
+        return False
+    if failure.__suppress_context__ and failure.__cause__ is None:
+        return True
+    # Two outages can have the same words, such as "timed out".
+    if isinstance(failure, OSError) or repr(failure) == repr(error):
+        return False
+    return any(quote and quote in str(failure) for quote in (str(error), repr(error)))
 
 
 def _have_only_begun(backups: Collection[str], failed: Call, rows: Sequence[Row]) -> bool:

@@ -32,6 +32,10 @@ export class FailedAgents {
     return this.#backups.has(call);
   }
 
+  last(): Call | undefined {
+    return [...this.#backups.keys()].at(-1);
+  }
+
   /** The calls whose messages are a part of this error's. An equal one can be another outage. */
   quotedBy(failure: unknown, errorOf: (id: number) => unknown): Call[] {
     const own = messageOf(failure);

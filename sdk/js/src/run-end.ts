@@ -51,7 +51,8 @@ export async function onThrown(run: Run, failure: unknown, isFinal: boolean): Pr
   const uncaught = isOwnError ? run.failedAgents.quotedBy(failure, errorOf) : causes;
   const agents = run.failedAgents.toRepeat(uncaught, run.store.rows);
   const again = replay.fail(causes, { defers, agents });
-  run.notify(replay.retryNotice(again, { defers }));
+  const { attempt } = run.link.current;
+  run.notify(replay.retryNotice(again, { defers, attempt, agent: run.failedAgents.last() }));
   await run.flush().catch(() => {}); // then the next run replays the error, and gets here again
   const ownCauses = causes.filter((call) => !call.isDecision);
   const handled = ownCauses.find(

@@ -364,7 +364,7 @@ impl Run {
                 separate_jobs(machine);
             }
             let again = machine.fail(&causes, defers.then_some(named.as_slice()));
-            let notice = machine.retry_notice(&again, defers);
+            let notice = machine.retry_notice(&again, defers, self.link.current.attempt);
             let is_of_step = causes
                 .iter()
                 .filter_map(|call| machine.record(*call))

@@ -17,7 +17,7 @@ import {
   withoutDefaults,
 } from "./journal.js";
 import { Matcher, type Pair } from "./matching.js";
-import { keptErrorNotice, type Notice, reactionNotice } from "./notices.js";
+import { isLongIdle, keptAgentNotice, keptErrorNotice, type Notice, reactionNotice } from "./notices.js";
 import { Decisions, tokenFor } from "./repairs.js";
 import {
   canceledSiblings,
@@ -693,11 +693,16 @@ export class Replay {
    * The notice about the result of `fail`. There is at most one, because its row carries the voids,
    * and an operator's retry finds the final ones only in the last row.
    */
-  retryNotice(again: Call[], { defers = false } = {}): Notice | undefined {
+  retryNotice(
+    again: Call[],
+    { defers, attempt, agent }: { defers: boolean; attempt: number; agent: Call | undefined },
+  ): Notice | undefined {
     const { calls } = this.#received;
     const notice = reactionNotice(calls, again);
-    if (notice || !defers || this.missing()) return notice;
-    return keptErrorNotice(calls, new Set(again), this.journal.last);
+    if (notice || this.missing()) return notice;
+    const isIdle = isLongIdle(calls, this.journal.last, attempt);
+    if (isIdle && agent && !again.length) return keptAgentNotice(agent);
+    return defers ? keptErrorNotice(calls, new Set(again), this.journal.last, isIdle) : undefined;
   }
 }
 

@@ -8,6 +8,9 @@
 import { type Call, recordOf } from "./calls.js";
 import { hasError } from "./retries.js";
 
+// A function may catch a final error and go on, so only this many runs without a call report it.
+const IDLE_RUNS = 5;
+
 /** A notice about the call with this stored name. The text has no value of the program. */
 export interface Notice {
   name: string;
@@ -44,17 +47,47 @@ export function keptErrorNotice(
   calls: Call[],
   again: Set<Call>,
   lastRecorded: number,
+  isIdle: boolean,
 ): Notice | undefined {
   const ownCalls = calls.filter(isOfProgram);
   if (ownCalls.some(({ record }) => (record?.ended?.at ?? 0) > lastRecorded)) return undefined;
   // If the next run repeats a call, it can end in another way.
   if ([...again].some(hasRepeatableError)) return undefined;
   const kept = ownCalls.findLast(hasRepeatableError);
-  if (!kept) return finalErrorNotice(ownCalls.filter((call) => again.has(call)));
+  if (!kept) {
+    const notice = finalErrorNotice(ownCalls.filter((call) => again.has(call)));
+    return !notice && isIdle ? idleNotice(ownCalls) : notice;
+  }
   const text =
     `RetryLater does not repeat ${kept.kind} "${kept.name}", because a later call has ` +
     "succeeded: to repeat it, throw `new RetryLater(delayMs, error)`";
   return { name: kept.name, code: "kept error", text };
+}
+
+/** Whether this run has only replayed, and several before it have made no new call. */
+export function isLongIdle(calls: Call[], lastRecorded: number, attempt: number): boolean {
+  if (calls.some(({ record }) => (record?.ended?.at ?? 0) > lastRecorded)) return false;
+  return calls.every(({ record }) => !record || attempt - record.attempt >= IDLE_RUNS);
+}
+
+/** Reports the error of a framework's agent that each further run replays. */
+export function keptAgentNotice(agent: Call): Notice {
+  const text =
+    "the failed agent does not run again, because a later call has succeeded: unless that was " +
+    "its fallback, throw an error that has the agent's error as its cause";
+  return { name: agent.name, code: "kept error", text };
+}
+
+/** Reports the last final error of a step or a subtask, whatever has followed it. */
+function idleNotice(calls: Call[]): Notice | undefined {
+  const failed = calls.findLast(
+    (call) => ["step", "result"].includes(call.kind) && !call.isDecision && hasError(call),
+  );
+  if (!failed) return undefined;
+  const text =
+    `RetryLater does not repeat "${failed.name}", because its failure is final: to try again, ` +
+    "call it in a loop";
+  return { name: failed.name, code: "kept error", text };
 }
 
 /** Reports the last step that RetryLater asks for in vain. All these errors are final. */

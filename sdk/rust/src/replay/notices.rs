@@ -4,7 +4,10 @@ use std::collections::HashSet;
 
 use super::calls::{Call, CallId};
 use super::machine::Machine;
-use crate::rows::STEP;
+use crate::rows::{RESULT, STEP};
+
+/// A function may catch a final error and go on, so only this many runs without a call report it.
+const IDLE_RUNS: i64 = 5;
 
 /// A `warning` row that names a call and its safe form. Unlike a mismatch, it changes no outcome
 /// and pauses no worker, not even a strict one.
@@ -16,10 +19,10 @@ pub(crate) struct Notice {
 impl Machine {
     /// The notice about the result of `fail`. `defers`: the function itself has returned
     /// `RetryLater`.
-    pub fn retry_notice(&self, again: &[CallId], defers: bool) -> Option<Notice> {
+    pub fn retry_notice(&self, again: &[CallId], defers: bool, attempt: i64) -> Option<Notice> {
         let again = HashSet::from_iter(again.iter().copied());
         match self.reaction_notice(&again) {
-            None if defers => self.kept_error_notice(&again),
+            None if defers => self.kept_error_notice(&again, attempt),
             notice => notice,
         }
     }
@@ -44,7 +47,7 @@ impl Machine {
 
     /// Reports the last error that `RetryLater` does not repeat, if the run has only replayed. If
     /// that error is the reason for the delay, each further run ends in the same way.
-    fn kept_error_notice(&self, again: &HashSet<CallId>) -> Option<Notice> {
+    fn kept_error_notice(&self, again: &HashSet<CallId>, attempt: i64) -> Option<Notice> {
         let mut outcomes = self
             .calls_of_program()
             .filter_map(|(id, _)| self.record(*id)?.ended);
@@ -61,7 +64,9 @@ impl Machine {
             .calls_of_program()
             .rfind(|(id, _)| self.has_repeatable_error(**id));
         let Some((_, kept)) = kept else {
-            return self.final_error_notice(again);
+            return self
+                .final_error_notice(again)
+                .or_else(|| self.idle_notice(attempt));
         };
         let text = format!(
             "RetryLater does not repeat {} {:?}, because a later call has succeeded: to repeat it, \
@@ -84,6 +89,29 @@ impl Machine {
             "RetryLater does not repeat step {:?}, because its TaskFailed is final: to repeat it, \
              return RetryLater inside the step, or give it more `attempts`",
             step.began.name
+        );
+        Some(Notice {
+            code: "kept error",
+            text,
+        })
+    }
+
+    /// Reports the last final error of a step or a subtask, after several runs without a new call.
+    fn idle_notice(&self, attempt: i64) -> Option<Notice> {
+        let mut records = self
+            .calls_of_program()
+            .filter_map(|(id, _)| self.record(*id));
+        if records.any(|record| attempt - record.attempt < IDLE_RUNS) {
+            return None;
+        }
+        let (_, failed) = self
+            .calls_of_program()
+            .filter(|(id, call)| self.error_of(**id).is_some() && !call.is_decision)
+            .rfind(|(_, call)| call.began.kind == STEP || call.began.kind == RESULT)?;
+        let text = format!(
+            "RetryLater does not repeat {:?}, because its failure is final: to try again, call it \
+             in a loop",
+            failed.began.name
         );
         Some(Notice {
             code: "kept error",

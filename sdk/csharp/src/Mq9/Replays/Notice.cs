@@ -8,6 +8,9 @@ namespace Mq9.Replays;
 /// </remarks>
 internal sealed record Notice(string Name, string Code, string Text)
 {
+    // A function may catch a final error and go on, so only this many idle runs report it.
+    private const int IdleRuns = 5;
+
     /// <summary>Reports the first call after an error or a cancellation that runs again.</summary>
     public static Notice? OfReaction(List<Call> calls, List<Call> again)
     {
@@ -38,7 +41,12 @@ internal sealed record Notice(string Name, string Code, string Text)
 
     /// <summary>Reports the last error that a delay keeps, if the run has only replayed.</summary>
     /// <remarks>If that error is the reason for the delay, each further run ends alike.</remarks>
-    public static Notice? OfKeptError(List<Call> calls, List<Call> again, long lastRecorded)
+    public static Notice? OfKeptError(
+        List<Call> calls,
+        List<Call> again,
+        long lastRecorded,
+        int attempt
+    )
     {
         var nextRunDiffers = calls.Where(IsOfProgram).Any(IsNew) || again.Any(HasRepeatableError);
         if (nextRunDiffers)
@@ -47,7 +55,8 @@ internal sealed record Notice(string Name, string Code, string Text)
         }
         if (calls.LastOrDefault(HasRepeatableError) is not { } kept)
         {
-            return OfFinalError(again.FindAll(each => each.HasError));
+            return OfFinalError(again.FindAll(each => each.HasError))
+                ?? OfIdleRuns(calls.FindAll(IsOfProgram), attempt);
         }
         var text =
             $"RetryLaterException does not repeat {kept.Kind} \"{kept.Name}\", because a later "
@@ -68,6 +77,22 @@ internal sealed record Notice(string Name, string Code, string Text)
             $"RetryLaterException does not repeat step \"{step.Name}\", because its failure is "
             + "final: to repeat it, throw the exception inside the step, or give it more Attempts";
         return new(step.Name, "kept error", text);
+    }
+
+    /// <summary>Reports the last final error, after several runs without a new call.</summary>
+    private static Notice? OfIdleRuns(List<Call> calls, int attempt)
+    {
+        var failed = calls.FindLast(each =>
+            each is { Kind: Kind.Step or Kind.Result, IsDecision: false, HasError: true }
+        );
+        if (failed is null || calls.Any(each => attempt - each.Record!.Attempt < IdleRuns))
+        {
+            return null;
+        }
+        var text =
+            $"RetryLaterException does not repeat \"{failed.Name}\", because its failure is "
+            + "final: to try again, call it in a loop";
+        return new(failed.Name, "kept error", text);
     }
 
     /// <summary>Whether a call has a record, and is no decision that a form makes itself.</summary>

@@ -410,12 +410,12 @@ internal sealed class Replay(Journal journal, bool isStrict, string? version)
     /// There is at most one, because its row carries the voids, and an operator's retry finds the
     /// final ones only in the last row.
     /// </remarks>
-    public Notice? RetryNotice(List<Call> again, bool defers)
+    public Notice? RetryNotice(List<Call> again, bool defers, int attempt)
     {
         List<Call> calls = [.. _retries.Calls];
         var mayKeepError = defers && Missing() is null;
         return Notice.OfReaction(calls, again)
-            ?? (mayKeepError ? Notice.OfKeptError(calls, again, Journal.Last) : null);
+            ?? (mayKeepError ? Notice.OfKeptError(calls, again, Journal.Last, attempt) : null);
     }
 
     private static T[] Take<T>(List<T> items)

@@ -152,7 +152,8 @@ internal sealed class RunEnd(Run run)
             .Chain(failure)
             .Any(each => each is RetryLaterException && !_unrecorded.ContainsKey(each));
         var again = run.Dispatcher.With(replay => replay.Fail(causes, defers));
-        if (run.Dispatcher.With(replay => replay.RetryNotice(again, defers)) is { } notice)
+        var attempt = run.Link.Current.Attempt;
+        if (run.Dispatcher.With(replay => replay.RetryNotice(again, defers, attempt)) is { } notice)
         {
             run.Dispatcher.Warn(notice.Name, notice.Code, notice.Text);
         }

@@ -19,6 +19,11 @@ record Notice(String name, String code, String text) {
     private static final String FINAL_ERROR =
             "RetryLater does not repeat step \"%s\", because its TaskFailed is final: to repeat it,"
                     + " throw RetryLater inside the step, or give it more `attempts`";
+    private static final String IDLE =
+            "RetryLater does not repeat \"%s\", because its failure is final: to try again, call it"
+                    + " in a loop";
+    // A function may catch a final error and go on, so only this many idle runs report it.
+    private static final int IDLE_RUNS = 5;
 
     /** Reports the first call that has followed an error or a cancellation which runs again. */
     static Optional<Notice> ofReaction(List<Call> calls, Set<Call> again) {
@@ -46,7 +51,8 @@ record Notice(String name, String code, String text) {
      * Reports the last error that {@link RetryLater} does not repeat, if the run has only replayed.
      * If that error is the reason for the delay, each further run ends in the same way.
      */
-    static Optional<Notice> ofKeptError(List<Call> calls, Set<Call> again, long lastRecorded) {
+    static Optional<Notice> ofKeptError(
+            List<Call> calls, Set<Call> again, long lastRecorded, int attempt) {
         if (calls.stream().anyMatch(call -> isOfProgram(call) && position(call) > lastRecorded)) {
             return Optional.empty();
         }
@@ -64,7 +70,21 @@ record Notice(String name, String code, String text) {
         return again.stream()
                 .filter(call -> call.kind.equals(Row.STEP) && !call.isDecision && call.hasError())
                 .reduce((earlier, later) -> later)
-                .map(call -> new Notice(call.name, "kept error", FINAL_ERROR.formatted(call.name)));
+                .map(call -> new Notice(call.name, "kept error", FINAL_ERROR.formatted(call.name)))
+                .or(() -> ofIdleRuns(calls, attempt));
+    }
+
+    /** Reports the last final error of a step or a subtask, after several runs without a call. */
+    private static Optional<Notice> ofIdleRuns(List<Call> calls, int attempt) {
+        List<Call> own = calls.stream().filter(Notice::isOfProgram).toList();
+        if (own.stream().anyMatch(call -> attempt - call.record.attempt < IDLE_RUNS)) {
+            return Optional.empty();
+        }
+        return own.stream()
+                .filter(call -> call.kind.equals(Row.STEP) || call.kind.equals(Row.RESULT))
+                .filter(call -> !call.isDecision && call.hasError())
+                .reduce((earlier, later) -> later)
+                .map(call -> new Notice(call.name, "kept error", IDLE.formatted(call.name)));
     }
 
     /** Whether a call has a record, and is none of a fan-out's coordinator. */

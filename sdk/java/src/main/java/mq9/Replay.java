@@ -747,7 +747,7 @@ final class Replay {
      * The notice about the result of {@link #fail}. There is at most one, because its row carries
      * the voids, and an operator's retry finds the final ones only in the last row.
      */
-    Optional<Notice> retryNotice(Set<Call> again, boolean defers) {
+    Optional<Notice> retryNotice(Set<Call> again, boolean defers, int attempt) {
         if (missing() != null) {
             return Optional.empty();
         }
@@ -755,6 +755,6 @@ final class Replay {
         if (reaction.isPresent() || !defers) {
             return reaction;
         }
-        return Notice.ofKeptError(retries.calls(), again, journal.last);
+        return Notice.ofKeptError(retries.calls(), again, journal.last, attempt);
     }
 }

@@ -126,7 +126,7 @@ final class RunEnd {
         boolean defers = reason instanceof RetryLater && !deferralsOfSteps.contains(reason);
         Set<Call> again = run.dispatcher.with(replay -> replay.fail(causes, defers));
         run.dispatcher
-                .with(replay -> replay.retryNotice(again, defers))
+                .with(replay -> replay.retryNotice(again, defers, run.link.current.attempt()))
                 .ifPresent(each -> run.dispatcher.warn(each.name(), each.code(), each.text()));
         run.flush();
         boolean hasOwnMeaning = reason instanceof TaskFailed || reason instanceof RetryLater;
