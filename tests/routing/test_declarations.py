@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -61,6 +62,27 @@ def test_versions_form_a_chain_and_roll_back(shop: Shop) -> None:
         assert shop.route()["agent"] == new
     assert start(shop, "v2", replacing())["replaced"]  # Its restart takes nothing back.
     assert shop.route()["agent"] == "v4"
+
+
+def test_rollback_over_many_versions(shop: Shop) -> None:
+    for old, new in pairwise(["old", *(f"v{number}" for number in range(12))]):
+        address = f"{new}~{'t' * 32}"
+        header = replacing(old, mailbox=f"{old}~{'t' * 32}")
+        assert start(shop, new, header, mailbox=address)["replaced"]
+    assert shop.route()["agent"] == "v11"
+    assert start(shop, "old", replacing("v11", mailbox=address), description=NEED)["replaced"]
+    assert shop.route()["agent"] == "old"
+
+
+def test_retry_after_a_failover_completes_the_replacement(shop: Shop) -> None:
+    """The new leader finds the registration and its recorded reply, but no exclusion."""
+    header = header_block(replaces='{"name":"old"}', request_id="0123456789abcdef")
+    start(shop, "new", header)
+    shop.call("AGENT.EXCLUDE", name="old", exclusion="none")
+    fail_over(shop)
+    assert shop.route()["agent"] == "old"
+    assert start(shop, "new", header)["replaced"]
+    assert shop.route()["agent"] == "new"
 
 
 def test_excluded_agent_replaces_nobody(shop: Shop) -> None:

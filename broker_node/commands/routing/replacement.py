@@ -70,22 +70,26 @@ class Replacement:
         present = await self._exclude(old, "check")
         if present["successor"] == self._new.name:
             return True
-        if not (present["may_change"] and await self._return_to_routing(old)):
+        if not present["may_change"]:
+            return False
+        if not await self._return_to_routing(old, is_latest=not present["successor"]):
             return False
         await self._exclude(old, "replaced")
         return True
 
-    async def _return_to_routing(self, old: AgentBody) -> bool:
+    async def _return_to_routing(self, old: AgentBody, *, is_latest: bool) -> bool:
         """End the new agent's own exclusion in a rollback. Return whether it can get work.
 
         Otherwise both agents would be excluded, and nobody would get their requests.
+        `is_latest` says that the old agent has no successor, so a rollback can skip versions.
         """
         registry, author = self._request.broker.registry, self._request.author
         own = registry.exclusion_of(self._new.name)
         if own is None:
             return True
         user = "" if author is None else author.name
-        is_rollback = (own.kind, own.successor, own.user) == (EXCLUDED, old.name, user)
+        was_replaced = own.kind == EXCLUDED and bool(own.successor) and own.user == user
+        is_rollback = was_replaced and (is_latest or own.successor == old.name)
         if is_rollback:
             await wait(registry.exclude, self._new.name, None)
         return is_rollback

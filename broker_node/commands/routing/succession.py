@@ -23,8 +23,8 @@ from broker_node.registry.fit.query import (
 from broker_node.registry.fit.successors import is_successor
 from mq9.protocol.routing import Verdict
 
-# A named successor can have been replaced too. The bound ends a circle of such names.
-_NAMED_HOPS_MAX: Final = 8
+# A named successor can have been replaced too, as by each deployment while the old card is kept.
+_NAMED_HOPS_MAX: Final = 100
 
 Search = Callable[[FitQuery], Awaitable[Fit]]
 
@@ -72,7 +72,9 @@ class Succession:
 
     async def named(self, name: str) -> Fit:
         """Return a successor that the operator has named. It fits whatever its score is."""
-        for _ in range(_NAMED_HOPS_MAX):
+        visited: set[str] = set()
+        while name not in visited and len(visited) < _NAMED_HOPS_MAX:
+            visited.add(name)
             # With min_confidence 0, DISCOVER would answer, which omits agents with a low score.
             threshold = self._query.min_confidence or CONFIDENCE_DEFAULT
             fit = await self._search(
