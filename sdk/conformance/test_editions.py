@@ -8,6 +8,7 @@ import pytest
 
 from sdk.conformance.driver import Driver, DriverError
 from sdk.conformance.sdks import driver_command
+from sdk.conformance.sealed import PLANNER
 from sdk.conformance.stepping import begin_step, new_box, run_step
 from tests.support.server import ServerProcess
 
@@ -57,4 +58,22 @@ async def test_only_edition_0_8_repeats_an_unnamed_error(
                 await run.step("pay")
         await run.finish(await run.step("notify"))
         assert await task.result() == "sent"
+        await driver.close_clients()
+
+
+async def test_edition_0_8_gets_no_key_after_on_abort(
+    sdk: Driver, shared_server: ServerProcess
+) -> None:
+    """X12: by default, the task would wait for a worker with the key."""
+    with driver_with(sdk.language, "0.8") as driver:
+        caller = await driver.connect(shared_server.url)
+        client = await driver.connect(shared_server.url, **PLANNER)
+        box = await new_box(caller, ttl_s=600)
+        task, worker = await caller.submit(box, "go"), await client.work(box)
+        run = await worker.event("run")
+        await run.on_abort("refund")
+        with pytest.raises(DriverError, match="NO_KEY"):
+            await run.call(box, "lamp", seal_for="nobody", name="ship")
+        await run.finish("not shipped")
+        assert await task.result() == "not shipped"
         await driver.close_clients()

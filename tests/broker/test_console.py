@@ -457,6 +457,33 @@ def test_person_reads_and_removes_a_stream(chromium: Browser, start_server: Make
 
 
 @pytest.mark.slow
+def test_operator_and_tenant_see_a_task_that_keeps_deferring(
+    chromium: Browser, start_server: MakeServer, tmp_path: Path
+) -> None:
+    (tmp_path / "access").write_text(TENANTS)
+    server = start_server(access_file=str(tmp_path / "access"), monitor_port=0)
+    client = server.raw(auth_token=KEYS["acme"][0])
+    checked_command(client, "MAILBOX.CREATE", {"name": "orders"})
+    task = checked_command(client, "MSG.SEND.orders", b"x", mq9_task="new")["task"]
+    fetch = {"group_name": "g", "deliver": "earliest", "config": {"fence": True}}
+    (message,) = checked_command(client, "MSG.FETCH.orders", fetch)["messages"]
+    fence = {"fence": message["fence"]}
+    notice = {"kind": "warning", "name": "card", "key": "kept error", "error": "name the error"}
+    checked_command(client, f"TASK.UPDATE.orders.{task}", fence | {"steps": [notice]})
+    delay = {"group_name": "g", "msg_id": message["msg_id"], "outcome": "release", "delay": 3600}
+    checked_command(client, "MSG.ACK.orders", fence | delay)
+
+    chromium.open(f"{server.monitor_url}/")
+    chromium.wait_for(text_has("Log in first"))
+    chromium.run(click("Log in", "header"))
+    chromium.run(fill_in("secret", KEYS["acme"][0]))
+    chromium.run(confirm())
+    chromium.wait_for(text_has("keeps deferring"))
+    chromium.open("about:blank")
+    chromium.open(Cli(None).ok("console", "--data-dir", str(server.data_dir)).out.strip())
+    chromium.wait_for(f"{text_has('keeps deferring')} && {text_has('acme.orders')}")
+
+
 def test_tenant_sees_its_own_things_by_name_and_nothing_else(
     chromium: Browser, start_server: MakeServer, tmp_path: Path
 ) -> None:
