@@ -535,6 +535,11 @@ func (m *matcher) mayBeCorrectedItem(call *runCall, record *callRecord, peers *p
 // mayFollowOldError reports whether a finished call may belong to the path that an error has taken
 // before a retry.
 func (m *matcher) mayFollowOldError(record *callRecord) bool {
+	// A clean-up directly after the retried call is on both paths, and can get its result.
+	cause := m.journal.byID[record.cause]
+	if record.began.Kind == kindCleanup && cause != nil && cause.wasVoided {
+		return false
+	}
 	return record.isAfterVoid && m.retries.hasEndedBeforeRetry(record)
 }
 

@@ -84,6 +84,31 @@ async def test_on_abort_alone_is_no_fallback(has_fallback):
 
 
 @pytest.mark.slow
+async def test_on_abort_with_the_result_of_an_optional_step():
+    """0.9 goes on without the gift. The retry changes the argument, and must not pause the task."""
+    services, delays_s, returned = Services(gift=1), [0], asyncio.Queue()
+
+    async def take_back(gift):
+        returned.put_nowait(gift)
+
+    async def order(_, task):
+        gift = None
+        with suppress(Down):
+            gift = await services.step(task, "gift")
+        await task.on_abort("undo", take_back, gift)
+        if delays_s:
+            raise mq9.RetryLater(delays_s.pop())
+        raise mq9.TaskFailed("sold out")
+
+    with MemoryServer() as server:
+        async with mq9.connect(server.url) as client, asyncio.timeout(30):
+            box = await client.mailbox_create()
+            async with client.work(box, order):
+                await client.submit(box, 1)
+                assert await returned.get() == "gift"
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["no reply: {}", "{}", "{!r}", "from None"])
 async def test_agent_runs_again_after_an_alert(form):
     services = Services(model=2)

@@ -34,7 +34,17 @@ from mq9.client.replay.calls import (
 )
 from mq9.client.replay.displaced import DisplacedRecords
 from mq9.client.replay.index import Key, RecordIndex, identity_of, recorded_identity
-from mq9.client.replay.journal import ANSWER, RESULT, SIGNAL, SLEEP, STEP, SUBTASK, Journal, Record
+from mq9.client.replay.journal import (
+    ANSWER,
+    CLEANUP,
+    RESULT,
+    SIGNAL,
+    SLEEP,
+    STEP,
+    SUBTASK,
+    Journal,
+    Record,
+)
 from mq9.client.replay.lockstep import Lockstep
 from mq9.client.replay.peers import Peers
 from mq9.client.replay.repairs import token_for
@@ -427,6 +437,10 @@ class Matcher:
 
     def _may_follow_old_error(self, record: Record) -> bool:
         """Whether a finished call may belong to the path that an error has taken before a retry."""
+        # A clean-up directly after the retried call is on both paths, and can get its result.
+        cause = self._journal.records.get(record.cause)
+        if record.began.kind == CLEANUP and cause is not None and cause.was_voided:
+            return False
         return record.is_after_void and self._retries.has_ended_before_retry(record)
 
     def _may_be_overtaken(self, call: Call, record: Record) -> bool:

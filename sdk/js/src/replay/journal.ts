@@ -283,6 +283,11 @@ export class Journal {
     }
   }
 
+  /** Whether this is a clean-up directly after a retried call, and so on both of its paths. */
+  isCleanupOfRetry(record: Recorded): boolean {
+    return record.began.kind === "cleanup" && Boolean(this.#byId.get(record.cause)?.wasVoided);
+  }
+
   /** Whether the call has succeeded before the input of its task was corrected. */
   hasResultForOldInput(record: Recorded): boolean {
     const row = record.rows.at(-1);

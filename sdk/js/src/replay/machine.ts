@@ -17,7 +17,13 @@ import {
   withoutDefaults,
 } from "./journal.js";
 import { Matcher, type Pair } from "./matching.js";
-import { isLongIdle, keptAgentNotice, keptErrorNotice, type Notice, reactionNotice } from "./notices.js";
+import {
+  isLongIdle,
+  keptAgentNotice,
+  keptErrorNotice,
+  type Notice,
+  reactionNotice,
+} from "./notices.js";
 import { Decisions, tokenFor } from "./repairs.js";
 import {
   canceledSiblings,

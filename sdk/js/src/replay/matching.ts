@@ -361,6 +361,7 @@ export class Matcher {
 
   /** Whether a finished call may belong to the path that an error has taken before a retry. */
   #mayFollowOldError(record: Recorded): boolean {
+    if (this.journal.isCleanupOfRetry(record)) return false;
     return record.isAfterVoid && this.#retries.hasEndedBeforeRetry(record);
   }
 

@@ -17,7 +17,7 @@ use super::journal::{Journal, Record};
 use super::lockstep::Lockstep;
 use super::peers::Peers;
 use super::successful_retries::SuccessfulRetries;
-use crate::rows::{ANSWER, RESULT, SIGNAL, SLEEP, STEP, SUBTASK};
+use crate::rows::{ANSWER, CLEANUP, RESULT, SIGNAL, SLEEP, STEP, SUBTASK};
 
 const WAITS: [&str; 4] = [SLEEP, SIGNAL, ANSWER, RESULT];
 
@@ -500,6 +500,11 @@ impl Matcher {
 
     /// Whether a finished call may belong to the path that an error has taken before a retry.
     fn may_follow_old_error(&self, record: &Record) -> bool {
+        // A clean-up directly after the retried call is on both paths, and can get its result.
+        let cause = self.index.journal.records.get(&record.cause);
+        if record.began.kind == CLEANUP && cause.is_some_and(|cause| cause.was_voided) {
+            return false;
+        }
         record.is_after_void && self.retries.has_ended_before_retry(record)
     }
 

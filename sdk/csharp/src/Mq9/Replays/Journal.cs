@@ -371,6 +371,12 @@ internal sealed class Journal
         record.Ended = record.Ended is { Error: true } ? null : record.Ended;
     }
 
+    /// <summary>
+    /// Whether this is a clean-up directly after a retried call, and so on both of its paths.
+    /// </summary>
+    public bool IsCleanupOfRetry(Recorded record) =>
+        record.Kind == Kind.Cleanup && _byId.GetValueOrDefault(record.Cause) is { WasVoided: true };
+
     /// <summary>Undoes the pending voids before the last OnAbortAsync, for a clean-up.</summary>
     /// <remarks>Its replay would stop at a void step, and miss the compensation.</remarks>
     public void RestoreErrorsBeforeCleanup()

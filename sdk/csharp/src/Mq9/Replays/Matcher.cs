@@ -508,7 +508,9 @@ internal sealed class Matcher
     /// Whether a finished call may be on the path that an error took before a retry.
     /// </summary>
     private bool MayFollowOldError(Recorded record) =>
-        record.IsAfterVoid && _retries.HasEndedBeforeRetry(record);
+        record.IsAfterVoid
+        && !_journal.IsCleanupOfRetry(record)
+        && _retries.HasEndedBeforeRetry(record);
 
     /// <summary>
     /// Whether a retry can have let this branch start before the owner of the record.

@@ -478,7 +478,9 @@ final class CallMatcher {
 
     /** Whether a finished call may belong to the path that an error has taken before a retry. */
     private boolean mayFollowOldError(Recorded record) {
-        return record.isAfterVoid && retries.hasEndedBeforeRetry(record);
+        return record.isAfterVoid
+                && !journal.isCleanupOfRetry(record)
+                && retries.hasEndedBeforeRetry(record);
     }
 
     /**

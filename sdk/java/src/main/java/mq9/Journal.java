@@ -80,6 +80,12 @@ final class Journal {
         }
     }
 
+    /** Whether this is a clean-up directly after a retried call, and so on both of its paths. */
+    boolean isCleanupOfRetry(Recorded record) {
+        Recorded cause = byId.get(record.cause);
+        return record.began.kind.equals(Row.CLEANUP) && cause != null && cause.wasVoided;
+    }
+
     /** Whether the call has succeeded before the input of its task was corrected. */
     boolean hasResultForOldInput(Recorded record) {
         Row row = record.lastRow();
