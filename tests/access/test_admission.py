@@ -53,11 +53,13 @@ CALLS: Final[dict[str, dict[str, str]]] = {
         "mailbox/writing/transfers.py": "holds of files, which other clusters cannot read"
     },
     "check_later": {"access/control.py": "the parts of a file"},
-    "screen_again|screen_later": {"mailbox/writing/screening.py": "a step of `admit`"},
+    "only_tags": {"mailbox/writing/screening.py": "a step of `admit`"},
     "pack_message|pack_messages|pack_plain_message|stage_part": {
         "base/loops.py": "the loops of runs",
         "mailbox/writing/writer.py": "a `NewMessage`, or a run without options",
         "mailbox/writing/mixed_sends.py": "a run without options",
+        "mailbox/reading/reader.py": "shows a replaced message, and stores nothing",
+        "mailbox/reading/snapshots.py": "shows a replaced message, and stores nothing",
         "mailbox/writing/delay_queue.py": "a `NewMessage`",
         "protocols/jetstream/streams/stream_writer.py": "the result of `Stream.record_of`",
     },

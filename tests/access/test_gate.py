@@ -175,12 +175,15 @@ HTTP: Final = {
     "/console/offsets": "the login of an ordinary connection, and the grant of MAILBOX.INFO for each mailbox",
     "/{any:.*}": "only while the start waits: the reason",
     "/.well-known/ard.json": "the address of the search",
+    "/console/login": "a code from the data directory, which works once",
     "/console/connect": "an ordinary connection",
     **dict.fromkeys(("/console/", "/console/{name:[a-z]+[.][a-z]+}"), "a file"),
 }
 
 # Code that opens a mailbox without `Request.mailbox`, or stores a message there, and why it may do this.
 PLACES: Final = {
+    "broker_node/mailbox/reports/kept_errors.py": "counts deferred tasks for metrics",
+    "broker_node/partitions/disk_move.py": "moves the stream of an authorized update",
     "broker_node/commands/agent_mailboxes.py": "creates the mailbox that the request names, for its owner",
     "broker_node/commands/names.py": "only to see whether it exists; agent_resolve.py decides who learns this",
     "broker_node/commands/quarantine.py": "creates the quarantine that the access document names",

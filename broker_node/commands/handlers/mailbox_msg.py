@@ -50,4 +50,4 @@ def handle(request: Request) -> None:
         else:
             request.respond(b'{"msg_id":%d}' % msg_id)
 
-    store(partition, mailbox, message, on_stored)
+    store(request, mailbox, message, on_stored)

@@ -58,6 +58,10 @@ def handle(request: Request) -> None:
     if body.sends or (ack.fence and request.header):
         _commit_once(request, body, mailbox, ack)
     elif ack.group:
+        if ack.group in mailbox.groups:
+            # The processor waits for the changes of the group. A plain nack or a renewal must not
+            # wait for other commits of the shard.
+            request.is_read = False
         partition.ack_processor.ack(mailbox, ack, request.finish)
     else:
         request.finish(None)

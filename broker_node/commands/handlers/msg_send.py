@@ -129,7 +129,7 @@ def _send(request: Request, offer: Offer, signal: Signal | None) -> None:
         with mailbox.backend.commit.atomic():
             partition.sends.stage(mailbox, message, partial(_on_stored, request))
     else:
-        store(partition, mailbox, message, partial(_on_stored, request))
+        store(request, mailbox, message, partial(_on_stored, request))
 
 
 def _admit_or_hold(request: Request, offer: Offer) -> NewMessage | None:
@@ -153,11 +153,12 @@ def _admit_or_hold(request: Request, offer: Offer) -> NewMessage | None:
         return None
 
 
-def store(partition: Partition, mailbox: Mailbox, message: NewMessage, done: SendDone) -> None:
+def store(request: Request, mailbox: Mailbox, message: NewMessage, done: SendDone) -> None:
     """Store a message that has no task, session or file. Raises an Mq9Error before any change.
 
     `done` gets the negative delay id of a delayed message.
     """
+    partition = request.partition
     writer = partition.delay_queue if message.options.delay_ms else partition.writer
     if message.options.storage != IN_MEMORY:
         writer.send(mailbox, message, done)
@@ -166,6 +167,7 @@ def store(partition: Partition, mailbox: Mailbox, message: NewMessage, done: Sen
     delay_id = writer.send(mailbox, message, reply_once)
     # A duplicate gets no new id, and its reply comes from the writer.
     if delay_id or mailbox.last_id > previous_id:
+        request.is_read = False  # The sender accepts that a failure can undo this reply.
         reply_once(None, delay_id or mailbox.last_id, False)
 
 
