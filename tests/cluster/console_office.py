@@ -122,6 +122,7 @@ async def office(url: str, token: str, mark: str = "") -> AsyncIterator[Office]:
         desk.work(chat),
     ):
         await client.mailbox_create("chat")
+        await client.mailbox_create(f"{scorer.address}.dead")
         turns = []
         for number in range(TURNS):
             text = f"Where is order {number}?{mark}"

@@ -112,7 +112,7 @@ def cluster(tmp_path: Path) -> Iterator[ClusterServer]:
 def _read_the_lists(person: Person) -> None:
     for page, texts in {
         "tasks": ["Invoice Review", MARKUP],
-        "mailboxes": ["Fraud Check"],
+        "mailboxes": ["Invoice Review", "Fraud Check (dead letters)"],
         "agents": ["Fraud Check", MARKUP],
         "workers": ["Invoice Review", "2.4.0", "idle", " ago"],
         "schedules": ["Fraud Check", "scan-9", "scan-11", "completed"],

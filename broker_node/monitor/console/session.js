@@ -5,6 +5,7 @@ import { button, focusPage, h, link, linkTo, set } from "./ui.js";
 export const client = new Client();
 const PAGE_TIMEOUT_MS = 20_000;
 const NAMES_MAX = 10_000;
+const DEAD_OF_AGENT = /\.[a-z0-9]{8}\.dead$/; // an address with the hash of a name
 const names = new Map(); // by mailbox id: a promise of the address; empty if this user may not know it
 const agentNames = new Map(); // by address: a promise of `nameOf`
 const dialog = document.getElementById("dialog");
@@ -76,6 +77,7 @@ export function addressOf({ id, mail_address: address }) {
 export function nameOf(address) {
   const [own] = address.split("~");
   if (/[\s$*>]/.test(own)) return Promise.resolve(own); // no agent has such an address
+  if (DEAD_OF_AGENT.test(own)) return nameOfDeadLetters(own);
   if (!agentNames.has(address)) {
     if (agentNames.size >= NAMES_MAX) agentNames.clear();
     const onFailure = (failure) => {
@@ -89,6 +91,12 @@ export function nameOf(address) {
     );
   }
   return agentNames.get(address);
+}
+
+async function nameOfDeadLetters(address) {
+  const source = address.slice(0, -".dead".length);
+  const name = await nameOf(source);
+  return name === source ? address : `${name} (dead letters)`;
 }
 
 /** What to look for in addresses. That of an agent has dots between the words of its name. */
@@ -105,7 +113,8 @@ export function mailboxLink(mailbox, target = "mailbox", text = "") {
   };
   addressOf(mailbox).then(async (address) => {
     if (!address) return;
-    const isComplete = "agent" in mailbox && mailbox.mail_address === address;
+    const isComplete =
+      "agent" in mailbox && mailbox.mail_address === address && !DEAD_OF_AGENT.test(address);
     const name = text || (isComplete ? mailbox.agent || address : await nameOf(address));
     view.replaceWith(link(name, parts(address), text && "button"));
   });

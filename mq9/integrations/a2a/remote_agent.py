@@ -406,7 +406,10 @@ def _plain_value(message: Message, question: dict[str, Any] | None) -> Any:
     return answer_in(
         value,
         Question(
-            question["id"], choices=question.get("choices", []), type=question.get("type", "")
+            question["id"],
+            choices=question.get("choices", []),
+            type=question.get("type", ""),
+            schema=question.get("schema"),
         ),
     )
 

@@ -137,7 +137,7 @@ def test_each_cursor_continues_behind_its_item(desk: TaskMailboxes) -> None:
     assert desk.call("STREAM", run, cursors=True)["parts"] == items[:2]
 
 
-def test_schema_outlasts_a_restart_and_an_unusable_one_is_dropped(desk: TaskMailboxes) -> None:
+def test_schema_is_stored_unless_it_is_unusable(desk: TaskMailboxes) -> None:
     run, schema = desk.start(), {"required": ["verdict"], "maximum": 2**60 + 1}
     good(desk.ask(run, schema=schema))
     desk.restart()
