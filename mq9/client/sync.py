@@ -22,7 +22,7 @@ from contextvars import Context
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack
 
-from mq9.client.agents.agent import Agent, AgentOptions
+from mq9.client.agents.agent import Agent, AgentOptions, describe_input
 from mq9.client.agents.functions import ONE_AT_A_TIME
 from mq9.client.agents.replay_check import ReplayReport
 from mq9.client.client import DRAIN_TIMEOUT_S, Client
@@ -498,7 +498,7 @@ class SyncAgent:
         **options: Unpack[ConsumeOptions],
     ) -> None:
         """Run `function` for each message of the agent; see `Client.work`."""
-        self._agent._describe_input(function, options)  # noqa: SLF001
+        describe_input(self._agent, function, options)
         self._client.work(self.address, function, concurrency=concurrency, **options)
 
 

@@ -285,3 +285,8 @@ class Agent:
         self._report = dict(self._report)  # This outdates a report in progress.
         if self._heartbeats is not None:
             self._heartbeats.report_soon(self._instance)
+
+
+def describe_input(agent: Agent, function: Callable[..., Any], options: ConsumeOptions) -> None:
+    """Publish the schema of the input for `SyncAgent`, which starts its worker itself."""
+    agent._describe_input(function, options)  # noqa: SLF001  # It is for this module.

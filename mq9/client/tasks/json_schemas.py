@@ -54,7 +54,7 @@ def _with_root_inlined(schema: dict[str, Any]) -> dict[str, Any]:
     if reference is None:
         return schema
     definitions, name = schema.pop("$defs"), reference.rpartition("/")[2]
-    schema = definitions[name] | schema
+    schema = {**definitions[name], **schema}
     is_recursive = exact_json.encode(reference) in exact_json.encode(definitions)
     if not is_recursive:
         del definitions[name]
