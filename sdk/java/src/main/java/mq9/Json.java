@@ -26,10 +26,9 @@ import java.util.function.Function;
  * names a type. Each value for the program passes through {@link #as} or {@link #plain}.
  */
 final class Json {
-    /** For values that other programs send or read. */
-    private static final Gson GSON = forProgram(JsonNames.ANNOTATED);
+    private static final Gson ANNOTATED = forProgram(JsonNames.ANNOTATED);
 
-    /** For steps and snapshots. */
+    /** For steps and snapshots, and by default for all other values. */
     static final Gson STORED = forProgram(JsonNames.DECLARED);
 
     /** For the digests by which a journal knows calls. Its output must never change. */
@@ -42,6 +41,11 @@ final class Json {
     private static final Gson EXACT = builder(JsonNumbers::exact).create();
 
     private Json() {}
+
+    /** For values that other programs send or read. */
+    private static Gson exchanged() {
+        return Boolean.getBoolean(JsonNames.SENDS_ANNOTATED) ? ANNOTATED : STORED;
+    }
 
     private static GsonBuilder builder(Function<String, Number> number) {
         return new GsonBuilder()
@@ -82,7 +86,7 @@ final class Json {
 
     /** Throws IllegalArgumentException if the text is not the JSON of this type. */
     static <T> T parse(String text, Type type) {
-        return parse(GSON, text, type);
+        return parse(exchanged(), text, type);
     }
 
     private static <T> T parse(Gson gson, String text, Type type) {
@@ -108,7 +112,7 @@ final class Json {
      * constructors quote the value, and this one does not.
      */
     static <T> T parseSealed(String text, Type type) {
-        return parseSealed(GSON, text, type);
+        return parseSealed(exchanged(), text, type);
     }
 
     private static <T> T parseSealed(Gson gson, String text, Type type) {
@@ -152,7 +156,7 @@ final class Json {
 
     /** Converts a decoded value to the type that the program expects. */
     static <T> T as(Object value, Type type, boolean isSealed) {
-        return as(GSON, value, type, isSealed);
+        return as(exchanged(), value, type, isSealed);
     }
 
     /** Converts a value that {@link #normalized} has made, possibly in an earlier run. */
@@ -194,7 +198,7 @@ final class Json {
 
     /** The JSON text of the fields of a request. */
     static String write(Object value) {
-        return GSON.toJson(tree(value, "value"));
+        return exchanged().toJson(tree(value, "value"));
     }
 
     /** JSON that a header can contain. */
@@ -213,7 +217,7 @@ final class Json {
      * @param name what an error calls the value, for example {@code result}
      */
     static JsonElement tree(Object value, String name) {
-        return tree(GSON, value, name);
+        return tree(exchanged(), value, name);
     }
 
     private static JsonElement tree(Gson gson, Object value, String name) {

@@ -11,6 +11,7 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.Locale;
 import java.util.Objects;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.stream.Stream;
 
 /**
@@ -19,14 +20,19 @@ import java.util.stream.Stream;
  * those, so the client does not depend on Jackson.
  */
 enum JsonNames implements FieldNamingStrategy {
-    /** For values that other programs read. */
+    /** Writes Jackson's names. A program chooses this with {@link #SENDS_ANNOTATED}. */
     ANNOTATED,
 
     /**
-     * For steps and snapshots, which only the function reads. A worker of release 0.9 may replay
-     * them, and would take a field with Jackson's name for a missing one.
+     * Writes the Java names. Receivers that were written for release 0.9, and its workers in a
+     * replay, would take a field with Jackson's name for a missing one.
      */
     DECLARED;
+
+    /** A system property. */
+    static final String SENDS_ANNOTATED = "mq9.jacksonNames";
+
+    private static final AtomicBoolean HAS_WARNED = new AtomicBoolean();
 
     private static final String PROPERTY = "com.fasterxml.jackson.annotation.JsonProperty";
     private static final String ALIAS = "com.fasterxml.jackson.annotation.JsonAlias";
@@ -52,6 +58,7 @@ enum JsonNames implements FieldNamingStrategy {
                         .filter(name -> !name.isEmpty())
                         .findFirst()
                         .orElseGet(() -> byStrategy(field));
+        warnIfUndecided(field, annotated);
         List<String> names = new ArrayList<>();
         names.add(this == ANNOTATED ? annotated : field.getName());
         names.add(annotated);
@@ -59,6 +66,17 @@ enum JsonNames implements FieldNamingStrategy {
                 .forEach(aliases -> names.addAll(List.of((String[]) aliases)));
         names.add(field.getName());
         return names.stream().distinct().toList();
+    }
+
+    /** Either name can be a missing field for the receiver, so the program should choose. */
+    private static void warnIfUndecided(Field field, String annotated) {
+        boolean isDecided = System.getProperty(SENDS_ANNOTATED) != null;
+        if (isDecided || annotated.equals(field.getName()) || HAS_WARNED.getAndSet(true)) {
+            return;
+        }
+        String text = "%s.%s is sent with its Java name, not as %s: set -D%s to true or false";
+        String owner = field.getDeclaringClass().getSimpleName();
+        Connection.log(text.formatted(owner, field.getName(), annotated, SENDS_ANNOTATED), null);
     }
 
     /** The same for a constant. */

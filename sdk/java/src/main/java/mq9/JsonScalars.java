@@ -14,13 +14,17 @@ import java.lang.invoke.MethodType;
 import java.math.BigDecimal;
 import java.util.HashMap;
 import java.util.Map;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Function;
 
 /**
  * Reads numbers, booleans and enums into their declared types, or fails with the place. Gson would
- * round or wrap a number, read any text as false, and an unknown constant as null.
+ * round or wrap a number, and read any text as false.
  */
 final class JsonScalars implements TypeAdapterFactory {
+    /** A system property. Without it, a program can tolerate the new constants of a sender. */
+    static final String STRICT_ENUMS = "mq9.strictEnums";
+
     private static final int SHOWN_CHARS_MAX = 60;
     private static final double DOUBLE_INTEGERS_END = 0x1p53; // below it, each integer is a double
     private static final double FLOAT_INTEGERS_END = 0x1p24;
@@ -102,7 +106,12 @@ final class JsonScalars implements TypeAdapterFactory {
             return null;
         }
         boolean isAtRisk = Math.abs(number) >= DOUBLE_INTEGERS_END && !hasExponent(text);
-        return isAtRisk && !JsonNumbers.fitsDouble(decimal(text)) ? null : number;
+        if (!isAtRisk) {
+            return number;
+        }
+        BigDecimal sent = decimal(text);
+        boolean isExact = new BigDecimal(number).compareTo(sent) == 0; // as JavaScript sends floats
+        return isExact || JsonNumbers.fitsDouble(sent) ? number : null;
     }
 
     private static Float parseFloat(String text) {
@@ -129,6 +138,7 @@ final class JsonScalars implements TypeAdapterFactory {
         private final Function<String, Object> parse;
         private final TypeAdapter<T> plain;
         private final Map<Object, String> constantNames;
+        private final AtomicBoolean hasWarned = new AtomicBoolean();
 
         Checked(
                 Class<?> type,
@@ -163,10 +173,18 @@ final class JsonScalars implements TypeAdapterFactory {
             } catch (ArithmeticException | NumberFormatException unfit) {
                 value = null;
             }
-            if (value == null) {
+            if (value != null) {
+                return (T) value;
+            }
+            if (!type.isEnum() || Boolean.getBoolean(STRICT_ENUMS)) {
                 throw misfit(text, type.getSimpleName(), reader);
             }
-            return (T) value;
+            if (!hasWarned.getAndSet(true)) {
+                // Without the constant and its place, which can be sealed data.
+                String warning = "an unknown constant of %s is null: -D%s=true makes it an error";
+                Connection.log(warning.formatted(type.getName(), STRICT_ENUMS), null);
+            }
+            return null;
         }
     }
 

@@ -70,10 +70,32 @@ final class ExactValues {
     static void run(Client client) {
         amountsKeepDigitsAndScale(client);
         fractionsWithoutAType();
-        misfitsNameTheirField();
+        with(JsonScalars.STRICT_ENUMS, ExactValues::misfitsNameTheirField);
         timesHaveSecondsAndZones();
-        namesOfJackson();
+        namesAndConstantsByDefault();
+        with(JsonNames.SENDS_ANNOTATED, ExactValues::namesOfJackson);
+        with(JsonNames.SENDS_ANNOTATED, ExactValues::digestsOfRelease09);
         digestsOfRelease09();
+    }
+
+    private static void with(String property, Runnable test) {
+        System.setProperty(property, "true");
+        try {
+            test.run();
+        } finally {
+            System.clearProperty(property);
+        }
+    }
+
+    /** Receivers that were written for release 0.9 expect the Java names. */
+    private static void namesAndConstantsByDefault() {
+        String json = Json.write(INVOICE);
+        checkEqual("{'total':19.90,'due':'2027-01-04T09:30:00','level':'LOW'}", quoted(json));
+        String annotated = json.replace("total", "total_due").replace("LOW", "low");
+        checkEqual(INVOICE, Json.parse(annotated, Invoice.class));
+        checkEqual(
+                new Invoice(INVOICE.total, HALF_PAST, null),
+                Json.parse(json.replace("LOW", "NEW"), Invoice.class));
     }
 
     private static void amountsKeepDigitsAndScale(Client client) {
@@ -96,7 +118,7 @@ final class ExactValues {
             task.signal("paid", amount);
             for (TaskEvent event : task.events()) {
                 if (event.taskState() == Task.State.INPUT_REQUIRED) {
-                    checkEqual(19.9, ((Map<?, ?>) event.value()).get("total_due"));
+                    checkEqual(19.9, ((Map<?, ?>) event.value()).get("total"));
                     task.answer(amount);
                 }
             }
@@ -118,7 +140,7 @@ final class ExactValues {
     private static void misfitsNameTheirField() {
         String misfits =
                 "tiny=200 small=40000 count=4294967297 count=1.5 id=9223372036854775808 id=1e999999999"
-                        + " ratio=16777217 ratio=1e39 size=1323460789004140544 size=98765432109876543.21"
+                        + " ratio=16777217 ratio=1e39 size=1323460789004140545 size=98765432109876543.21"
                         + " size=1e-400 paid=\"yes\" paid=1 level=\"other\" time=\"today\" total=\"much\"";
         for (String misfit : misfits.split(" ")) {
             String[] parts = misfit.split("=");
@@ -129,6 +151,7 @@ final class ExactValues {
                 check(refusal.getMessage().contains("$[1]." + parts[0]), refusal);
             }
         }
+        checkEqual(0x1p60, Json.parse("1152921504606846976", Double.class));
         String fitting =
                 "{'count': 2.0, 'id': '7', 'ratio': 0.123456789012, 'size': 100000000000000000000}";
         Scalars read = Json.parse(fitting.replace('\'', '"'), Scalars.class);
