@@ -1,7 +1,7 @@
 /** Large numbers and instances on their way through a task. habits.js runs them. */
 
 import assert from "node:assert/strict";
-import { simulate } from "mq9";
+import { connect, simulate } from "mq9";
 
 const ID = 1323460789004140544n; // a float has it exactly, but prints ...500
 const replay = (task) => task.sleep("replay", 3_600_000);
@@ -60,6 +60,39 @@ const ownFloats = async (_, task) => {
   return difference + 1;
 };
 assert.equal((await simulate(ownFloats, "")).result, 1);
+
+// So does a float in a field that another program in JavaScript has sent. An id stays a BigInt.
+const reading = { ns: 1798993071123 * 1e6, sizes: [-(2 ** 60)], id: ID };
+const client = await connect();
+const [parent, child] = [await client.mailboxCreate(), await client.mailboxCreate()];
+client.work(child, (input) => input);
+client.work(parent, async (input, task) => [
+  input,
+  await task.call(child, input),
+  await task.waitFor("reading"),
+  await task.ask(input, { type: "object" }),
+]);
+const task = await client.submit(parent, reading);
+await task.signal("reading", reading);
+for await (const event of task.events())
+  if (event.state === "input-required") await task.answer(reading);
+assert.deepEqual(await task.result(), Array(4).fill(reading));
+await client.close();
+
+// Release 0.9 has sent a float with the bytes of a BigInt. A replay finds these calls.
+let sentAs = BigInt;
+const upgraded = async (_, task) => {
+  task.send("log", { ns: sentAs(ID) });
+  await task.call("echo", { ns: sentAs(ID) });
+  sentAs = Number;
+  await replay(task);
+};
+const { state, sent, subtasks } = await simulate(upgraded, "", { subtasks: { echo: 1 } });
+assert.deepEqual([state, sent.length, subtasks.length], ["completed", 1, 1]);
+
+// White space from another sender rounds nothing.
+const spaced = new TextEncoder().encode(`[${ID + 1n}\t, ${ID} , ${ID}\t\n]`);
+assert.deepEqual((await simulate((ids) => ids, spaced)).result, [ID + 1n, ID, ID]);
 
 // What JSON omits of an instance is a warning with its place.
 class Money {

@@ -3,6 +3,7 @@
 import { Attachment, discard, type FileSource, isLocalFile } from "./content.js";
 import { invalidRequest } from "./errors.js";
 import { Mailbox } from "./mailbox.js";
+import { FLOAT_MARK } from "./numbers.js";
 import { clusterOf, type Reference, referenceFields } from "./objects.js";
 import { bytesOf, encodeJson, Json } from "./values.js";
 import { FILES } from "./wire.js";
@@ -88,7 +89,7 @@ export class Parcel {
     return {
       value: new Json(fill((reference) => referenceFields(reference)[0])),
       headers: { [FILES]: [...entries].join(",") },
-      identity: fill(({ sha256 }) => sha256),
+      identity: fill(({ sha256 }) => sha256).replaceAll(FLOAT_MARK, ""),
     };
   }
 }

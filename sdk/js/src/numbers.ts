@@ -1,6 +1,12 @@
 /** Decides which type a number in JSON gets, so that it keeps its digits. No IO. */
 
-const LARGE_NUMBER = /^(-?\d{16,})(?:\.(\d+))?$/; // a float has every integer with fewer digits
+const LARGE_NUMBER = /^(-?\d{16,})(?:\.(\d+))?(\t)?$/; // a float has every integer with fewer digits
+
+/**
+ * Follows a large float whose digits alone would arrive as a BigInt. Other readers of JSON skip it,
+ * and still get an integer. docs/design/clients.md#large-numbers gives the reasons.
+ */
+export const FLOAT_MARK = "\t";
 
 /**
  * A number from 10^15 on whose fraction a float would change, such as 98765432109876543.21.
@@ -23,12 +29,13 @@ export class LargeDecimal extends Number {
 
 /** The value of a JSON token if a float would change it. Undefined for all other tokens. */
 export function largeNumberIn(token: string): bigint | LargeDecimal | undefined {
-  const [, whole, fraction] = LARGE_NUMBER.exec(token) ?? [];
+  const [, whole, fraction, mark] = LARGE_NUMBER.exec(token) ?? [];
   if (whole === undefined) return undefined;
   const printed = String(Number(token));
   if (fraction === undefined) {
     const integer = BigInt(whole);
-    return printed === whole && fitsFloat(integer) ? undefined : integer;
+    const isMeantAsFloat = printed === whole || mark === FLOAT_MARK;
+    return isMeantAsFloat && fitsFloat(integer) ? undefined : integer;
   }
   const padded = (printed.includes(".") ? printed : `${printed}.`).padEnd(token.length, "0");
   const isWholeFloat = !/[1-9]/.test(fraction) && fitsFloat(BigInt(whole));

@@ -18,6 +18,7 @@ import { SendTrace } from "./tracing/message-spans.js";
 import { endSpan } from "./tracing/opentelemetry.js";
 import { callersParent } from "./tracing/task-spans.js";
 import type { Parent } from "./tracing/trace-context.js";
+import { digestedPayload } from "./values.js";
 import { encodeMessage, type SendItem, type SendOptions, sendHeaders, sendItem } from "./wire.js";
 
 /** The field `sends` of a request. Messages that need a seal or an address are promises. */
@@ -73,7 +74,8 @@ export function newSend(
     link.hasLateSends = true;
   }
   const selection = selectionOf(to);
-  const input = selection ? concatBytes(utf8ToBytes(selection), raw) : raw;
+  const digested = digestedPayload(payload, raw);
+  const input = selection ? concatBytes(utf8ToBytes(selection), digested) : digested;
   return {
     item,
     to: recipientName(to),

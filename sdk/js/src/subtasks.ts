@@ -31,7 +31,7 @@ import { SendTrace } from "./tracing/message-spans.js";
 import { endSpan, errorTypeOf } from "./tracing/opentelemetry.js";
 import { callersParent } from "./tracing/task-spans.js";
 import type { Parent } from "./tracing/trace-context.js";
-import { parseJson, TYPE } from "./values.js";
+import { digestedPayload, parseJson, TYPE } from "./values.js";
 import { pause } from "./waits.js";
 import {
   type Encoded,
@@ -92,7 +92,7 @@ function contentOf({ to, options }: Submission, stored: Stored): Content {
     ...stored.headers,
   });
   Object.assign(headers, capabilityHeaders(to, options));
-  const content = stored.identity ?? raw;
+  const content = stored.identity ?? digestedPayload(stored.value, raw);
   return {
     message: [raw, headers],
     digest: hash(content).slice(0, 32),

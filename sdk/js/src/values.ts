@@ -14,7 +14,7 @@
 import { invalidRequest, type RequestError } from "./errors.js";
 import { hiddenDataOf, warnOfHiddenData } from "./hidden-data.js";
 import { Mailbox } from "./mailbox.js";
-import { LargeDecimal, largeNumberIn } from "./numbers.js";
+import { FLOAT_MARK, LargeDecimal, largeNumberIn } from "./numbers.js";
 
 /**
  * A value whose type the program has not stated, as it can with `task.result<Invoice>()`.
@@ -45,6 +45,13 @@ export function encodePayload(value: unknown): [payload: Uint8Array, kind: strin
   if (typeof plain === "string") return [encoder.encode(plain), looksLikeJson(plain) ? "text" : ""];
   const text = encodeJson(plain, "payload");
   return [encoder.encode(text), isContainer(text) ? "" : "json"];
+}
+
+/** The payload of a value as journals know it. Their digests are older than FLOAT_MARK. */
+export function digestedPayload(value: unknown, payload: Uint8Array): Uint8Array {
+  const isJson = typeof value === "object" && !bytesOf(value) && !(value instanceof String);
+  const mark = FLOAT_MARK.charCodeAt(0);
+  return isJson && payload.includes(mark) ? payload.filter((byte) => byte !== mark) : payload;
 }
 
 /** The value that the sender has sent: JSON, text or bytes. */
@@ -109,7 +116,9 @@ export function kindOf(value: unknown): string {
 // --- JSON ---------------------------------------------------------------------------------------------------------
 
 const LONG_NUMBER = /\d{16}/;
-const STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d+(?:\.\d+)?(?:[eE][+-]?\d+)?/g;
+// The token of an integer includes its FLOAT_MARK.
+const STRING_OR_NUMBER =
+  /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d+(?:\t(?=[,\]}])|(?:\.\d+)?(?:[eE][+-]?\d+)?)/g;
 const MARK = `mq9-integer-${Math.random()}:`;
 
 /** Parse JSON as `JSON.parse` does, but large numbers keep their digits. */
@@ -118,7 +127,7 @@ export function parseJson(text: string): any {
   const value = JSON.parse(text);
   if (!LONG_NUMBER.test(text)) return value;
   const marked = text.replace(STRING_OR_NUMBER, (token) =>
-    largeNumberIn(token) === undefined ? token : `"${MARK}${token}"`,
+    largeNumberIn(token) === undefined ? token : `"${MARK}${token.trimEnd()}"`,
   );
   if (marked === text) return value;
   return JSON.parse(marked, (_, item) =>
@@ -217,8 +226,10 @@ class JsonWriter {
     if (!Number.isFinite(value)) throw this.#invalid(String(value));
     if (!isLarge(value)) return String(value);
     const digits = String(BigInt(value)); // `String(value)` rounds the last ones
-    const wouldBeBigInt = digits !== String(value);
-    return wouldBeBigInt && this.options.keepsFloats ? `${digits}.0` : digits;
+    if (digits === String(value)) return digits;
+    if (this.options.keepsFloats) return `${digits}.0`;
+    const isNested = this.#path.length > 0; // the broker drops white space around a whole value
+    return isNested ? digits + FLOAT_MARK : digits;
   }
 
   #object(value: object): string | undefined {
@@ -326,6 +337,9 @@ function text(value: string): string {
 
 /** Whether two values from JSON are equal. The order of fields has no meaning. */
 export function isEqual(one: unknown, other: unknown): boolean {
+  // A large float that has lost its mark is a BigInt.
+  if (typeof one === "bigint" && Number.isInteger(other)) return one === BigInt(other as number);
+  if (typeof one === "number" && typeof other === "bigint") return isEqual(other, one);
   if (typeof one !== "object" || typeof other !== "object" || !one || !other) return one === other;
   if (one instanceof LargeDecimal || other instanceof LargeDecimal)
     return encodeJson(one, "") === encodeJson(other, "");
@@ -340,7 +354,8 @@ export function isEqual(one: unknown, other: unknown): boolean {
 
 /** JSON that a header can contain. `name` is what an error calls the value. */
 export function asciiJson(value: unknown, name: string): string {
-  return encodeJson(value, name).replace(
+  const json = encodeJson(value, name).replaceAll(FLOAT_MARK, "");
+  return json.replace(
     /[^ -~]/g,
     (unit) => `\\u${unit.charCodeAt(0).toString(16).padStart(4, "0")}`,
   );
