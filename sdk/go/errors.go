@@ -249,10 +249,8 @@ func notSealed(format string, values ...any) *Error {
 
 // withCode returns the *Error in err if it has this code, or nil.
 func withCode(err error, code string) *Error {
-	if failure := (*Error)(
-		nil,
-	); errors.As(err, &failure) && failure.Code == code &&
-		hasOwn(err, failure) {
+	var failure *Error
+	if errors.As(err, &failure) && failure.Code == code && hasOwn(err, failure) {
 		return failure
 	}
 	return nil
