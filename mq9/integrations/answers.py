@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from mq9 import exact_json
 from mq9.client.tasks.task_records import Question
 from mq9.protocol.consent import consent_in
 
@@ -30,7 +31,7 @@ def answer_in(text: str, question: Question | None) -> Any:
     if takes_boolean and (consent := consent_in(text)) is not None:
         return consent
     with suppress(ValueError, RecursionError):
-        return msgspec.json.decode(text)
+        return exact_json.decode(text)
     return text
 
 

@@ -73,8 +73,19 @@ async def test_habits_of_other_languages_fit_on_each_way(kind: Any) -> None:
     assert [vars(line) for [line] in received] == [vars(expected)] * 4
 
 
+@pytest.mark.parametrize("number", ["375427292089747008", "375427292089747008.000000"])
+@pytest.mark.parametrize("kind", [Line, LineModel])
+async def test_float_that_is_printed_in_full_fits(kind: Any, number: str) -> None:
+    async def size_of(line: kind) -> Any:
+        return line.size
+
+    outcome = await simulate(size_of, f'{{"size": {number}}}'.encode())
+
+    assert outcome.result == 3.75427292089747e17
+
+
 @pytest.mark.parametrize("kind", [list[Line], list[LineModel]])
-@pytest.mark.parametrize("number", ["1323460789004140544", "9007199254740993", AMOUNT, "1e-400"])
+@pytest.mark.parametrize("number", ["1323460789004140545", "9007199254740993", AMOUNT, "1e-400"])
 async def test_float_refuses_a_number_that_it_would_change(kind: Any, number: str) -> None:
     async def count(lines: kind) -> int:
         return len(lines)
@@ -89,6 +100,38 @@ async def test_float_refuses_a_number_that_it_would_change(kind: Any, number: st
 def test_ordinary_fraction_stays_a_float(text: str) -> None:
     number = exact_json.decode(text)
     assert (type(number), number) == (float, float(text))
+
+
+@pytest.mark.parametrize("kind", [float, float | str])
+async def test_declared_float_takes_a_long_fraction_on_each_way(kind: Any) -> None:
+    third = exact_json.decode("0." + "3" * 28)  # a quotient of C#'s decimals
+
+    async def collect(_: str, task: mq9.RunningTask) -> list[float]:
+        return [
+            await task.call("desk", "go", type=kind),
+            await task.wait_for("share", type=kind),
+            await task.ask("Share?", type=kind),
+        ]
+
+    outcome = await simulate(
+        collect, "go", subtasks={"desk": third}, signals={"share": third}, answers={"Share?": third}
+    )
+
+    assert outcome.result == [1 / 3] * 3
+
+
+async def test_replayed_error_keeps_a_long_fraction() -> None:
+    async def decline() -> None:
+        raise ValueError(exact_json.decode(AMOUNT))
+
+    async def pay(_: str, task: mq9.RunningTask) -> Any:
+        try:
+            await task.step("pay", decline, attempts=1)
+        except mq9.TaskFailed as failure:
+            await task.sleep("replay", 3600)
+            return repr(failure.__cause__)
+
+    assert (await simulate(pay, "go")).result == f"ValueError({AMOUNT})"
 
 
 def test_long_fraction_works_as_a_float() -> None:

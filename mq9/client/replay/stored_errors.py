@@ -218,7 +218,7 @@ class _Encoder:
 
     def _value(self, value: Any) -> Any:
         """Encode a value, or only its outline if it is too large, too deep or inside itself."""
-        if value is None or type(value) in (bool, int, float):
+        if value is None or type(value) in (bool, int, float, exact_json.LongFloat):
             self._room -= _ITEM_CHARS
             if type(value) is float and not isfinite(value):
                 return {"float": str(value)}

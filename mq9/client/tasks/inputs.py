@@ -251,9 +251,17 @@ class _TypedConverter:
             self.from_json = msgspec.json.Decoder(
                 kind, dec_hook=_validate, float_hook=exact_json.parse_float
             ).decode
-        self.from_value = lambda value: msgspec.convert(
-            value, kind, str_keys=True, dec_hook=_validate
-        )
+        self.from_value = self._from_builtins
+
+    def _from_builtins(self, value: Any) -> Any:
+        try:
+            return msgspec.convert(value, self._kind, str_keys=True, dec_hook=_validate)
+        except msgspec.ValidationError as failure:
+            # msgspec refuses a subclass for a `float`, but reads the same number from JSON.
+            if exact_json.LongFloat.__name__ in str(failure):
+                with suppress(TypeError):  # A value with a file has no JSON.
+                    return self.from_json(exact_json.encode(value))
+            raise
 
     @cached_property
     def _received(self) -> ReceivedType:

@@ -3,10 +3,11 @@
     the type     the value                                   the result
     float        a number whose whole digits would change    an error with the place
     Decimal      a number with more digits than a float      all its digits
+    float        a fraction with more digits than a float    the nearest float
     list, dict   null, which Go sends for an empty one       an empty one
     datetime     a time of Java, with `[Europe/Berlin]`      the time with its offset
 
-The last two rules apply only after the type has refused the value, so its validators come first.
+The last three rules apply only after the type has refused the value, so its validators come first.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import re
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from decimal import Decimal
 from operator import is_
 from typing import Any, Final
 
@@ -133,15 +135,20 @@ def _would_change(value: Any, node: inspect.Type) -> bool:
     if isinstance(node, inspect.IntType):
         return isinstance(value, LongFloat)  # pydantic would take it if its float is whole
     if isinstance(value, LongFloat):
-        return not value or (abs(value) >= _INTEGERS_END and "e" not in repr(value).lower())
+        is_amount = abs(value) >= _INTEGERS_END and "e" not in repr(value).lower()
+        return not value or (is_amount and Decimal(repr(value)) != int(value))
     if not isinstance(value, int) or abs(value) < _INTEGERS_END:
         return False
     if abs(value) > sys.float_info.max:
         return True
+    if float(value) == value:  # JavaScript sends each large float in this form.
+        return False
     return significant_digits(repr(float(value))) != significant_digits(str(value))
 
 
 def _usual_form(value: Any, node: inspect.Type, _place: str) -> Any:
+    if isinstance(value, LongFloat) and isinstance(node, inspect.FloatType):
+        return float(value)
     if value is None and isinstance(node, inspect.CollectionType):
         return []
     if value is None and isinstance(node, inspect.DictType):
