@@ -162,9 +162,10 @@ fn nearest<F: FromStr + Display + Copy + Into<f64>>(number: &str, exact_bits: u3
     }
     let is_at_risk = size >= f64::from(exact_bits).exp2() && !number.contains(['e', 'E']);
     let prints_again = || {
-        // The second form is how a `Value` stores an `f32`.
+        // The second form is how a `Value` stores an `f32`, and the third how JavaScript sends it.
         significant_digits(&float.to_string()) == significant_digits(number)
             || Value::from(float.into()).to_string().as_str() == number
+            || format!("{float:.0}") == number
     };
     (size.is_finite() && (!is_at_risk || prints_again())).then_some(float)
 }

@@ -94,7 +94,8 @@ internal static class ExactNumbers
 
     /// <summary>
     /// A number with an exponent, or below <paramref name="exactFrom"/>, is a measurement and takes
-    /// the nearest value. Any other one can be an id or an amount, and must print its digits again.
+    /// the nearest value. Any other one can be an id or an amount, and must print its digits again,
+    /// in short or in full. JavaScript sends a large float in full.
     /// </summary>
     private static bool Fits<T>(string text, T exactFrom)
         where T : INumber<T>
@@ -105,8 +106,10 @@ internal static class ExactNumbers
             return false;
         }
         var mayRound = T.Abs(nearest) < exactFrom || text.AsSpan().ContainsAny('e', 'E');
-        return (mayRound && !T.IsZero(nearest))
-            || SignificantDigits(nearest.ToString(null, culture)) == SignificantDigits(text);
+        return (mayRound && !T.IsZero(nearest)) || PrintsDigits(null) || PrintsDigits("F1");
+
+        bool PrintsDigits(string? format) =>
+            SignificantDigits(nearest.ToString(format, culture)) == SignificantDigits(text);
     }
 
     private static string SignificantDigits(string number) =>
