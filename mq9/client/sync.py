@@ -20,6 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ContextDecorator, contextmanager
 from contextvars import Context
 from functools import partial, wraps
+from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack
 
 from mq9.client.agents.agent import Agent, AgentOptions, describe_input
@@ -451,8 +452,13 @@ class _AgentBlock(ContextDecorator):
         self._entered.append(block)
         return agent
 
-    def __exit__(self, *failure: object) -> None:
-        self._entered.pop().__exit__(*failure)
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        failure: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        self._entered.pop().__exit__(kind, failure, traceback)
 
     if not TYPE_CHECKING:  # A type checker would accept each attribute.
 
