@@ -49,7 +49,9 @@ async def report(recorder: Recorder, name: str) -> Script:
     await recorder.prepare("AGENT.REPORT", {"name": name, "status": "s"})
 
     def shown(reply: Reply) -> Claim:
-        status = joined(reply["agents"], "status").removeprefix("s")
+        # The agent's own `status` becomes "unknown" with time, but its last report stays.
+        reports = [agent["report"] for agent in reply["agents"]]
+        status = joined(reports, "status").removeprefix("s")
         return was(lost=not reply["agents"], status=status)
 
     return lambda n: [

@@ -38,7 +38,8 @@ class Call:
     body: dict[str, Any] | bytes = b""
     effect: Claim | None = None  # of a change that has succeeded, or may have
     shows: Callable[[Reply], Claim] | None = None  # if the claim depends on the reply
-    refusals: Mapping[str, Claim] = field(default_factory=dict)
+    # With None, the error leaves the outcome unknown.
+    refusals: Mapping[str, Claim | None] = field(default_factory=dict)
     headers: Mapping[str, str] = field(default_factory=dict)
     kind: str = ""  # the row of the table, if it is not that of the command
     token: str = OPERATOR
@@ -145,8 +146,10 @@ class Recorder:
         code, end_s = _code(reply), self.target.now_s()
         details = f"through {broker}: {reply!s:.160}"
         claim = call.effect or ALWAYS
-        if code in call.refusals:
-            claim = call.refusals[code]
+        if (refusal := call.refusals.get(code)) is not None:
+            claim = refusal
+        elif code in call.refusals:
+            end_s = None
         elif code:
             self._expect_unknown(code, f"{call.subject} {details}")
             end_s = None

@@ -27,7 +27,9 @@ class Task:
         self.fence = {"fence": message.get("fence")}
         self._prepared = "working" if "fence" in message else "submitted"
 
-    def change(self, verb: str, n: int, body: Reply, effect: Claim, **refusals: Claim) -> Call:
+    def change(
+        self, verb: str, n: int, body: Reply, effect: Claim, **refusals: Claim | None
+    ) -> Call:
         subject = f"TASK.{verb}.{self.path}"
         return Call(subject, body, effect, refusals=_REFUSALS | refusals, headers=sometimes_id(n))
 
@@ -84,6 +86,7 @@ async def question(recorder: Recorder, box: str) -> Script:
             answer,
             TASK_CHANGED=no_question,
             INVALID_REQUEST=no_question,
+            TASK_NOT_FOUND=None,  # The manual names this exception for a deleted task.
         ),
         task.cancel(n),
         task.change("DELETE", n, {}, delete, INVALID_REQUEST=was_not(state=_ENDED)),
