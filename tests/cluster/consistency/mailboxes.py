@@ -50,6 +50,8 @@ async def mailbox(_: Recorder, box: str) -> Script:
             "MAILBOX.CREATE",
             {"name": box, "desc": str(n)},
             was(desc="").sets(desc=n),
+            # On a connection that has begun with a v1 command, a second CREATE is no error.
+            lambda reply: was(desc="").sets(desc=n) if reply["is_new"] else exists,
             refusals={"MAILBOX_EXISTS": exists},
         ),
         Call(
