@@ -13,12 +13,14 @@ from broker_node.registry.flatten import card_of
 from broker_node.registry.records import Registration, Report
 from broker_node.registry.requests import RESTRICTED
 from broker_node.registry.visibility import Visibility
+from mq9.protocol.schema_fields import INPUT_SCHEMA
 
 # bodies in one reply; a reply contains further agents without their bodies
 REPLY_BYTES_MAX: Final = 4 * 1024 * 1024
 DESCRIPTION_CHARS_MAX: Final = 2000
 
 _encoder: Final = msgspec.json.Encoder()
+_IDENTITY: Final = frozenset(("name", "mailbox", "instance", "program"))  # Each report has these.
 
 
 @dataclass(slots=True)
@@ -68,7 +70,7 @@ def full_item(view: AgentView, now_ms: int) -> dict[str, Any]:
         item["agent_card"] = card
     item["agent_info"] = view.registration.body.decode()
     if view.report is not None:
-        item["report"] = msgspec.json.decode(view.report.body)
+        item |= _report_fields(view.report, body)
     if view.registration.restricted:
         entries = msgspec.json.decode(view.registration.restricted)
         owner = view.registration.account
@@ -78,6 +80,20 @@ def full_item(view: AgentView, now_ms: int) -> dict[str, Any]:
         if shown:
             item[RESTRICTED] = shown
     return item
+
+
+def _report_fields(report: Report, registered: dict[str, Any]) -> dict[str, Any]:
+    """Return what the program has reported, and beside it the schema that its client has added."""
+    reported = msgspec.json.decode(report.body)
+    if INPUT_SCHEMA not in reported:
+        return {"report": reported}
+    fields = {INPUT_SCHEMA: reported.pop(INPUT_SCHEMA)}
+    own_names = reported.keys() - _IDENTITY
+    if reported.get("status") == registered.get("status"):  # The client repeats that of the card.
+        own_names.discard("status")
+    if own_names:
+        fields["report"] = reported
+    return fields
 
 
 def short_item(view: AgentView, now_ms: int) -> dict[str, Any]:

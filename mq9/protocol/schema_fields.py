@@ -5,7 +5,10 @@ Any worker can send a schema, so nothing here relies on its form.
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
+
+# The field in which a client library adds the schema of an agent's input to its report.
+INPUT_SCHEMA: Final = "mq9_input_schema"
 
 
 class SchemaField(NamedTuple):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass, make_dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 import pydantic
 import pytest
@@ -14,7 +14,8 @@ import mq9
 from mq9.cli.task_show import question_text
 from mq9.client.tasks.json_schemas import schema_of
 from mq9.integrations.a2a.records import read_events, read_task
-from mq9.protocol.schema_fields import fields_in
+from mq9.integrations.mcp_tasks import _elicitation
+from mq9.protocol.schema_fields import INPUT_SCHEMA, fields_in
 from tests.cluster.console_office import Contact, asked
 from tests.support.keys import make_keys
 from tests.support.server import ServerProcess
@@ -33,9 +34,22 @@ class Review:
 
 @dataclass
 class Payment:
-    """Such as 4111 1111 1111 1111."""
+    verdict: Literal["ok", "4111 1111 1111 1111"]
 
-    verdict: str
+
+@dataclass
+class Login:
+    """A secret remark."""
+
+    key: str = "secret"
+    region: Literal["eu", "us"] = "eu"
+
+
+class Order(pydantic.BaseModel):
+    login: Login = Login()
+    keys: list[str] = ["secret"]
+    password: pydantic.SecretStr | None = pydantic.Field(cast(Any, "secret password"))
+    count: int = 3
 
 
 class Model(pydantic.BaseModel):
@@ -80,6 +94,7 @@ async def test_callers_get_the_schema_unless_it_must_stay_hidden(
             question_text(question)
             == f"Right? [verdict: ok | wrong; account: integer = {2**60 + 1}]"
         )
+        assert "verdict" in json.dumps(_elicitation(question))
         assert "verdict" in str(read_task("t", stored).status.message.metadata)
         assert "verdict" in str(read_events("t", stored["events"][-1], stored))
 
@@ -105,5 +120,24 @@ async def test_input_schema_changes_no_status_and_fails_no_report(server: Server
 
     async with mq9.connect(server.url) as client:
         reviewer, payer = await found("reviewer", review), await found("payer", pay)
-    assert (reviewer["status"], reviewer["report"]["inputSchema"]) == ("busy", schema_of(Review))
-    assert (payer["report"]["load"], payer["report"].get("inputSchema")) == (1, None)
+    assert (reviewer["status"], reviewer[INPUT_SCHEMA]) == ("busy", schema_of(Review))
+    assert (payer["report"]["load"], payer.get(INPUT_SCHEMA)) == (1, None)
+    assert reviewer["report"].keys() == payer["report"].keys()
+
+
+@pytest.mark.anyio
+@pytest.mark.slow
+async def test_typed_input_publishes_no_free_text_and_no_report(server: ServerProcess) -> None:
+    async def order(_: Order) -> None: ...
+
+    async with mq9.connect(server.url) as client, client.agent("shop") as me, me.work(order):
+        await me.report()
+        [found] = (await client.command("AGENT.DISCOVER", fields={"name": "shop"}))["agents"]
+    assert "report" not in found
+    assert "secret" not in json.dumps(found)
+    assert found[INPUT_SCHEMA]["properties"]["count"]["default"] == 3
+    assert found[INPUT_SCHEMA]["$defs"]["Login"]["properties"]["region"]["default"] == "eu"
+
+
+def test_question_hides_the_default_of_a_password() -> None:
+    assert "secret password" not in json.dumps(schema_of(Order))

@@ -55,7 +55,7 @@ function absenceText({ imported, exclusion, status }) {
 }
 
 function taskForm(found, skills) {
-  const schema = [found.inputSchema, found.input_schema, found.report?.inputSchema].find(isObject);
+  const schema = [found.inputSchema, found.input_schema, found.mq9_input_schema].find(isObject);
   const [text, format] = answerFields([{ schema }], "Input");
   const options = ["normal", "critical", "urgent", "low"];
   const problem = set(h("p.problem"), { role: "alert" });

@@ -25,6 +25,7 @@ from mq9.client.requests.heartbeats import HEARTBEAT_S, Heartbeats, Instance
 from mq9.errors import CapacityError, Mq9Error, NotFound, RequestError, error
 from mq9.protocol.address import public_address
 from mq9.protocol.agent_names import LEASE_HEADER, address_of, dead_letter_address
+from mq9.protocol.schema_fields import INPUT_SCHEMA
 
 if TYPE_CHECKING:
     from mq9.client.agents.host import AgentHost
@@ -202,7 +203,7 @@ class Agent:
 
     async def _report_or_register(self, client: CommandClient) -> None:
         """Send all reported fields. Register again if the broker does not know this instance."""
-        has_schema = "inputSchema" in self._input_fields
+        has_schema = INPUT_SCHEMA in self._input_fields
         try:
             await self._send_report(client)
         except NotFound:
@@ -216,7 +217,7 @@ class Agent:
         except (RequestError, CapacityError):
             if not has_schema:
                 raise
-            self._input_fields.pop("inputSchema", None)  # A policy or a quota can refuse it.
+            self._input_fields.pop(INPUT_SCHEMA, None)  # A policy or a quota can refuse it.
             await self._report_or_register(client)
 
     async def _send_report(self, client: CommandClient) -> None:
@@ -277,9 +278,9 @@ class Agent:
     def _describe_input(self, function: Callable[..., Any], options: ConsumeOptions) -> None:
         """Publish the schema of the input in the report, because the card is registered already."""
         schema = None if options.get("sealed_only") else input_schema(function)
-        if schema is None or schema == self._input_fields.get("inputSchema"):
+        if schema is None or schema == self._input_fields.get(INPUT_SCHEMA):
             return
-        self._input_fields = {"inputSchema": schema}
+        self._input_fields = {INPUT_SCHEMA: schema}
         if "status" in self._card:  # A report without it would reset it.
             self._input_fields["status"] = self._card["status"]
         self._report = dict(self._report)  # This outdates a report in progress.

@@ -29,7 +29,7 @@ from mq9.client.runs.waits import Suspended
 from mq9.client.runtime.background import running_loop
 from mq9.client.runtime.threads import FunctionThreads
 from mq9.client.tasks.inputs import as_file, converter, itself
-from mq9.client.tasks.json_schemas import schema_of
+from mq9.client.tasks.json_schemas import remove_private_text, schema_of
 from mq9.client.tasks.task import TaskFailed
 from mq9.client.tasks.type_hints import IMPORT_ADVICE, MISSING_NAME, resolve, signature_of
 from mq9.errors import error
@@ -202,7 +202,10 @@ def input_schema(function: Callable[..., Any]) -> dict[str, Any] | None:
     """Return the JSON Schema of the function's input, if that is a class with fields."""
     kind, _ = _parameters(function)
     schema = None if converter(kind) in (itself, as_file) else schema_of(kind)
-    return schema if schema and "properties" in schema else None
+    if schema is None or "properties" not in schema:
+        return None
+    remove_private_text(schema)  # The program has not asked to publish it.
+    return schema
 
 
 def _parameters(function: Callable[..., Any]) -> tuple[Any, bool]:

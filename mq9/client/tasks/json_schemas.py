@@ -14,6 +14,7 @@ import msgspec
 from mq9 import exact_json
 from mq9.client.tasks.inputs import is_pydantic
 from mq9.limits import QUESTION_FORM_BYTES_MAX
+from mq9.protocol.schema_fields import list_at, resolved
 
 log = logging.getLogger("mq9.client")
 
@@ -31,7 +32,38 @@ def schema_of(kind: Any) -> dict[str, Any] | None:
     schema: dict[str, Any] = exact_json.decode(json)
     if len(json) > _BYTES_MAX or schema.keys() <= {"type"}:
         return None
+    for field in _all_fields(schema):
+        if any(each.get("writeOnly") for each in _alternatives(field, schema)):  # A SecretStr.
+            field.pop("default", None)
     return schema
+
+
+def remove_private_text(schema: dict[str, Any]) -> None:
+    """Remove docstrings, and defaults that can contain free text, such as an API key."""
+    for each in _classes(schema):
+        each.pop("description", None)
+    for field in _all_fields(schema):
+        default = field.get("default")
+        if not default or not isinstance(default, str | list | dict):
+            continue
+        if not any(default in list_at(each, "enum") for each in _alternatives(field, schema)):
+            del field["default"]
+
+
+def _classes(schema: dict[str, Any]) -> list[dict[str, Any]]:
+    return [schema, *schema.get("$defs", {}).values()]
+
+
+def _all_fields(schema: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the fields of all classes. Those of a named tuple are its `prefixItems`."""
+    fields = []
+    for each in _classes(schema):
+        fields += [*each.get("properties", {}).values(), *list_at(each, "prefixItems")]
+    return [each for each in fields if isinstance(each, dict)]
+
+
+def _alternatives(field: dict[str, Any], schema: dict[str, Any]) -> list[dict[str, Any]]:
+    return [resolved(each, schema) for each in (field, *list_at(field, "anyOf"))]
 
 
 def _generate(kind: Any) -> dict[str, Any]:

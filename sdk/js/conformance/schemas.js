@@ -90,12 +90,13 @@ assert.deepEqual(await task.result({ schema: Order }), Order.parse(good));
 await assert.rejects(task.result({ schema: z.string() }), InvalidValue);
 
 // Callers get the JSON Schemas of an input and of an answer.
-const Review = z.object({ verdict: z.enum(["ok", "wrong"]) });
+const Review = z.object({ verdict: z.enum(["ok", "wrong"]), key: z.string().default("secret") });
 const agent = await client.agent("form-reviewer");
 agent.work(typed({ input: Review }, (_, run) => run.ask("Right?", { schema: Review })));
 await agent.report();
 const { agents } = await client.command("AGENT.DISCOVER", [], { name: agent.name });
-assert.deepEqual(agents[0].report.inputSchema.required, ["verdict"]);
+assert.deepEqual(agents[0].mq9_input_schema.required, ["verdict"]);
+assert.doesNotMatch(JSON.stringify(agents), /secret/);
 const review = await client.submit(agent.address, { verdict: "ok" });
 for await (const { state } of review.events()) if (state === "input-required") break;
 const [{ question }] = await review.tree();

@@ -174,13 +174,13 @@ export class Agent {
   /** Tell the registry the state of the agent, for example `{ status: "busy" }`. The fields stay until they are replaced. */
   async report(fields: Record<string, unknown> = {}): Promise<void> {
     Object.assign(this.#report, fields);
-    const hasSchema = Boolean(this.#inputFields.inputSchema);
+    const hasSchema = Boolean(this.#inputFields.mq9_input_schema);
     try {
       await this.#sendReport();
     } catch (failure) {
       const isRefused = !(failure instanceof NotFound || failure instanceof UnavailableError);
       if (isRefused && hasSchema) {
-        this.#inputFields.inputSchema = undefined; // a policy or a quota can refuse the schema
+        this.#inputFields.mq9_input_schema = undefined; // a policy or a quota can refuse the schema
         return this.report();
       }
       if (!(failure instanceof NotFound) || this.#isClosed) throw failure;
@@ -228,7 +228,7 @@ export class Agent {
   work(work: WorkFunction, options: WorkOptions = {}): Consumer {
     const inputSchema = inputSchemas.get(work);
     if (inputSchema?.properties && !options.sealedOnly) {
-      this.#inputFields = { status: this.#card.status, inputSchema };
+      this.#inputFields = { status: this.#card.status, mq9_input_schema: inputSchema };
       this.report().catch(() => {}); // the next heartbeat repeats it
     }
     return this.client.work(this.address, work, { ...options, agentName: this.name });

@@ -71,9 +71,16 @@ export function typed<Input = Untyped, Result = unknown, const Returned extends 
     const value = await checked(input, given, "input");
     return checked(result, await work(value as Input, task), "result");
   };
-  inputSchemas.set(checking, jsonSchemaOf(input));
+  inputSchemas.set(checking, jsonSchemaOf(input, withoutPrivateText));
   // The rules for an answer without a type must see the function of the program.
   return Object.assign(checking, { toString: () => String(work) });
+}
+
+/** The schema of an input is published unasked, and a default with free text can be an API key. */
+function withoutPrivateText(key: string, part: Untyped): unknown {
+  const preset = key === "properties" ? undefined : part?.default;
+  const canHaveText = preset && ["string", "object"].includes(typeof preset);
+  return canHaveText && !part.enum ? { ...part, default: undefined } : part;
 }
 
 /** What Standard JSON Schema adds to a Standard Schema. */
@@ -82,11 +89,14 @@ interface WithJsonSchema {
 }
 
 /** The JSON Schema of what a schema accepts, for forms, if its library offers one. @internal */
-export function jsonSchemaOf(schema: Schema | undefined): Record<string, unknown> | undefined {
+export function jsonSchemaOf(
+  schema: Schema | undefined,
+  replacer?: (key: string, value: Untyped) => unknown,
+): Record<string, unknown> | undefined {
   const converter = (schema?.["~standard"] as WithJsonSchema | undefined)?.jsonSchema;
   if (!converter) return undefined;
   try {
-    const json = JSON.stringify(converter.input({ target: "draft-2020-12" }));
+    const json = JSON.stringify(converter.input({ target: "draft-2020-12" }), replacer);
     return json.length <= SCHEMA_CHARS_MAX ? JSON.parse(json) : undefined;
   } catch {
     return undefined; // some types have none, such as a Date
