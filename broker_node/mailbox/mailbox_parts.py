@@ -50,6 +50,7 @@ class IndexHints(msgspec.Struct, gc=False):
     is_indexing: bool = False  # see backfill.py
     checks_planned_until_ms: int = 0  # see rerouting.py
     next_evacuation_ms: int = 0  # see rerouting.py
+    resumed_ms: int = 0  # when MAILBOX.RESUME has ended a pause; see rerouting.py
 
 
 class DelayTimer(msgspec.Struct):

@@ -43,3 +43,20 @@ def test_stopped_workers_lose_no_work_until_an_exclusion(fleet: Fleet) -> None:
     assert not fleet.client.command("AGENT.EXCLUDE", body)["error"]
     fleet.advance(60)
     assert fleet.status(sent)["mail_address"] == "new"
+
+
+@pytest.mark.parametrize("duration", [0, 3 * AGENT_GONE_S])
+def test_workers_have_time_to_start_after_the_pause(fleet: Fleet, duration: int) -> None:
+    add_paused(fleet, "old")
+    sent = fleet.submit()
+    assert not fleet.client.command("MAILBOX.PAUSE.old", {"duration": duration})["error"]
+    fleet.stop("old")
+    fleet.add("new", confidence=0.6, verdict=LESS_FIT)
+    fleet.change("old", is_gone=True)
+    fleet.advance(3 * AGENT_GONE_S)
+    if not duration:
+        assert fleet.client.command("MAILBOX.RESUME.old")["was_paused"]
+    fleet.advance(AGENT_GONE_S - 2)
+    assert fleet.status(sent)["mail_address"] == "old"
+    fleet.advance(2 * AGENT_GONE_S)
+    assert fleet.status(sent)["mail_address"] == "new"

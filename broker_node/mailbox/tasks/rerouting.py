@@ -278,13 +278,20 @@ class Rerouting:
         else:
             since_ms = max(now_ms - presence.absent_ms, 1)
         # While this partition was closed, the agent may have been unable to reach its broker.
-        gone_ms = max(since_ms, self._opened_ms) + 1000 * AGENT_GONE_S
+        # After a pause, its workers get the same time to start again.
+        gone_ms = max(since_ms, self._opened_ms, _pause_end_ms(mailbox)) + 1000 * AGENT_GONE_S
         is_excluded = presence.absent_ms == NEVER_MS
 
         before = head.absent_since_ms, head.is_agent_gone, head.start_by_ms
         head.record_absence(since_ms, gone_ms=gone_ms, is_gone=is_excluded or now_ms >= gone_ms)
         if (head.absent_since_ms, head.is_agent_gone, head.start_by_ms) != before:
             self._store.change(mailbox, task, None)
+
+
+def _pause_end_ms(mailbox: Mailbox) -> int:
+    """Return the end of the mailbox's latest pause, or 0 if none is known."""
+    pause = mailbox.definition.pause
+    return mailbox.hints.resumed_ms if pause is None else pause.until_ms
 
 
 def _can_be_evacuated(head: TaskHead) -> bool:
