@@ -355,8 +355,9 @@ class _TenantRequest(Request):
         # An item of TASK.STREAM can be a question.
         if bytes(fields.get("kind", b"")) == b'"question"' and "value" in fields:
             fields["value"] = self._shown(fields["value"], names)
-        # TASKGROUP.GET has the questions of subtasks in this form.
-        if "index" in fields and "question" in fields:
+        # TASKGROUP.GET and TASK.TREE nest a question. Inside it, `question` is the user's text.
+        is_member = "index" in fields or ("node" in fields and "id" not in fields)
+        if is_member and "question" in fields:
             fields["question"] = self._shown(fields["question"], names)
         # The reason `agent_gone` has a command, which must work as the tenant reads it.
         if "waiting" in fields and self.names.is_exact:

@@ -64,7 +64,7 @@ class Review:
     verdict: Literal["approve", "reject"]
     account: Annotated[int, msgspec.Meta(ge=1, description="The account to debit")]
     notify_supplier: bool = True
-    remarks: list[str] = field(default_factory=list)
+    remarks: list[Annotated[str, msgspec.Meta(pattern=r"^\w")]] = field(default_factory=list)
     contact: Contact | None = None
 
 
@@ -131,7 +131,7 @@ async def office(url: str, token: str, mark: str = "") -> AsyncIterator[Office]:
         review = await client.submit(
             "Invoice Review", Invoice(f"Nordwind{mark}"), msg_id="invoice-7"
         )
-        await asked(review)
+        assert (await asked(review)).agent == (await review.tree())[0].agent
         await client.schedule(scorer.address, 1, "all", name="watchlist", task=True)
         for number in range(12):  # more than a list of mailboxes has
             await client.schedule(scorer.address, 86_400, "all", name=f"scan-{number}", task=True)

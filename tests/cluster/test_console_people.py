@@ -31,6 +31,7 @@ AXE = Program(
     command=("{source}/node_modules/axe-core/axe.min.js",),
 )
 MARKUP = "<img src=x>"
+REMARK = f"Übrigens {MARKUP}"  # Only in Python, \w matches its first letter.
 ACCOUNT = 2**60 + 1
 PHONE, DESKTOP = 390, 1100
 TABS_MAX = 200
@@ -141,7 +142,7 @@ def _answer_in_a_form(person: Person, work: Office) -> None:
         person.is_refused(f"account must be {problem}.")
     person.write("account", str(ACCOUNT))
     person.choose("Add")
-    person.write("remarks 1", MARKUP)
+    person.write("remarks 1", REMARK)
     person.audit()
     person.choose("Send the answer")
     person.see(f'"account": {ACCOUNT}', "Result")
@@ -183,6 +184,8 @@ def _submit_to_a_paused_agent(person: Person) -> None:
     person.choose("Submit the task")
     person.see("Why it is waiting", "migration", '"supplier": "Contoso"')
     task_page = person.tab.run("location.hash.slice(2)")
+    person.visit("", "delivery is paused")
+    person.visit(task_page, "migration")
     person.choose("See the mailbox")
     person.see("Delivery is paused")
     person.audit()
@@ -218,6 +221,6 @@ async def test_people_can_use_every_page(chromium: Browser, cluster: ClusterServ
     person = Person(chromium)
     async with office(cluster.url, KEYS["acme"][0], MARKUP) as work:
         await asyncio.to_thread(_use_every_page, person, cluster, work)
-        assert await work.review.result(type=Review) == Review("approve", ACCOUNT, remarks=[MARKUP])
+        assert await work.review.result(type=Review) == Review("approve", ACCOUNT, remarks=[REMARK])
     assert person.violations == []
     assert not [entry for entry in chromium.log if "exceptionDetails" in entry]

@@ -12,12 +12,19 @@ from typing import Final, NamedTuple
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reports.deadlocks import BlockedMailbox, find_holding
 from broker_node.mailbox.reports.kept_errors import KEPT_ERROR
-from broker_node.mailbox.reports.waiting import AGENT_GONE, Partition, Reason, WaitExplainer
+from broker_node.mailbox.reports.waiting import (
+    AGENT_GONE,
+    DELIVERY_PAUSED,
+    Partition,
+    Reason,
+    WaitExplainer,
+)
 from broker_node.mailbox.tasks.task_store import Task, TaskHead, TaskStore
 from broker_node.storage.layout import SEQUENCE_BITS, unpack_task_order_key
 
 # The reasons that need a person, most important first: each can cause the later ones.
 CODES: Final = (
+    DELIVERY_PAUSED,
     "missing_grant",
     "webhook_failing",
     AGENT_GONE,

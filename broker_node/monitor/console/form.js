@@ -141,6 +141,8 @@ function textControl(schema, place) {
 
 /** Languages differ in their patterns, so a value that is written as JSON is not matched. */
 function matches(text, pattern) {
+  // In Python, classes such as \w cover all alphabets.
+  if (/\\[wdb]/i.test(pattern) && /\P{ASCII}/u.test(text)) return true;
   try {
     return new RegExp(pattern, "u").test(text);
   } catch {
@@ -201,7 +203,7 @@ function optionalObjectControl(schema, place) {
   return { view, read: () => fields?.read() };
 }
 
-function listControl(schema, { form, label, name, preset, depth, canBeEmpty }) {
+function listControl(schema, { form, label, name, preset, depth, canBeEmpty, isRequired }) {
   const items = new Set();
   let added = 0;
   const add = (value) => {
@@ -219,6 +221,8 @@ function listControl(schema, { form, label, name, preset, depth, canBeEmpty }) {
   };
   const more = button("Add", () => add().querySelector("input, select, textarea, button").focus());
   const view = h("fieldset", h("legend", label), hintView(schema), more);
+  const hasHiddenDefault = !isRequired && preset === undefined && !("default" in schema);
+  if (hasHiddenDefault) view.append(h("p.hint", "Without items, the agent uses its default."));
   for (const each of listIn(preset)) add(each);
   const read = () => {
     const isAbsent = canBeEmpty && !items.size && !Array.isArray(preset);

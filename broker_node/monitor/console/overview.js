@@ -11,6 +11,7 @@ const TASK_RATES = { tasks_completed: "Completed", tasks_failed: "Failed" };
 // Why the oldest tasks of a mailbox do not continue.
 const STUCK = {
   __proto__: null,
+  delivery_paused: "delivery is paused",
   no_worker: "no worker is fetching",
   agent_gone: "their agent is gone",
   old_worker: "the workers need a newer mq9 client",

@@ -286,6 +286,12 @@ function explanation(task, refresh) {
   ];
 }
 
+/** A list has no space for the id that `mq9 task show` takes, so that is the title. */
+function taskLink({ mail_address: address, task, msg_id: msgId }) {
+  const view = link(msgId ?? `${task.slice(0, 8)}…`, ["task", address, task]);
+  return set(view, { title: `${address}/${task}` });
+}
+
 async function taskTable(list, withMailbox, empty, refresh) {
   const selection = new Selection("Select this page");
   await forEach(list.filter(isAsking), async (each) => {
@@ -301,7 +307,7 @@ async function taskTable(list, withMailbox, empty, refresh) {
     h(
       "div.selectable",
       selection.box(each, `task ${each.task}`),
-      link(each.msg_id ?? `${each.task.slice(0, 8)}…`, ["task", each.mail_address, each.task]),
+      taskLink(each),
     ),
     set(h("div.result.input", each.input_preview ?? "–"), { title: each.input_preview ?? "" }),
     ...(withMailbox

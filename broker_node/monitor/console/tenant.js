@@ -6,6 +6,7 @@ const MAILBOXES_MAX = 1000;
 const TASKS_MAX = 1000; // of each kind
 const STUCK = [
   "paused",
+  "delivery_paused",
   "missing_grant",
   "webhook_failing",
   "retry",
