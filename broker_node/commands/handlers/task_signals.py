@@ -11,6 +11,7 @@ from broker_node.base.scans import Scan
 from broker_node.commands.request import Request
 from broker_node.commands.task_names import task_in
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.reading.delivery_pause import pause_notice
 from broker_node.mailbox.tasks.signals import read_signals
 from broker_node.mailbox.tasks.step_log import NUMBER_MAX
 from broker_node.mailbox.tasks.task_watches import TaskWatch
@@ -81,8 +82,10 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, after: int) -> Scan:
         )
     # Without any rows, the cursor moves to the end, because the latest signals may be freed.
     last = found[-1][0] if found else max(after, log.signals)
-    more = {"more": True} if found and last < log.signals else {}
+    flags = pause_notice(mailbox, clock)
+    if found and last < log.signals:
+        flags["more"] = True
     request.respond(
-        success(signals=signals, next=last, now_ms=shown_ms(clock, clock.wall_ms()), **more)
+        success(signals=signals, next=last, now_ms=shown_ms(clock, clock.wall_ms()), **flags)
     )
     yield len(found) + sum([len(signal.value) for _, signal in found]) // SCAN_ROW_BYTES

@@ -25,6 +25,7 @@ from broker_node.commands.references import (
 from broker_node.commands.request import Request, id_in
 from broker_node.commands.sends import commit_with_sends
 from broker_node.mailbox.model import Mailbox
+from broker_node.mailbox.reading.delivery_pause import pause_notice
 from broker_node.mailbox.tasks.attempt_log import short_traceback
 from broker_node.mailbox.tasks.freeing import parse_free
 from broker_node.mailbox.tasks.questions import parse_ask
@@ -298,7 +299,7 @@ def reply_with_state(
         request.fail(failure)
         return
     head = request.partition.tasks.store.durable_head(mailbox, task)
-    if head is not None and not tasks:
+    if head is not None and not tasks and not mailbox.definition.pause:
         # Shortcut: the usual reply is formatted directly, without a dict and the JSON encoder.
         request.respond(
             b'{"error":"","state":"%b","generation":%d}' % (head.state.encode(), head.generation)
@@ -309,7 +310,7 @@ def reply_with_state(
         fields.update(state=head.state, generation=head.generation)
     if tasks:
         fields["tasks"] = tasks
-    request.respond(success(**fields))
+    request.respond(success(**fields, **pause_notice(mailbox, request.partition.clock)))
 
 
 def _reply_with_steps(
@@ -329,4 +330,6 @@ def _reply_with_steps(
         fields["tasks"] = tasks
     if request.partition.feature_level >= JOURNALS:
         fields["journal"] = JOURNAL_FORMAT
+    if mailbox.definition.pause:
+        fields.update(pause_notice(mailbox, clock))
     request.respond(success(state=head.state, generation=head.generation, **fields))

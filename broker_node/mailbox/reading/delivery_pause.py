@@ -10,6 +10,7 @@ from typing import Final
 
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
+from mq9.clock import Clock
 
 # The timer is short, because the end of the pause can change, and the clock can jump.
 _WAIT_MS_MAX: Final = 1000
@@ -41,3 +42,8 @@ class DeliveryPauses:
         mailbox.waiters.has_pause_timer = False
         if not mailbox.is_removed:
             self._wake(mailbox)
+
+
+def pause_notice(mailbox: Mailbox, clock: Clock) -> dict[str, bool]:
+    """Return the field of a reply from which a running worker learns of a pause."""
+    return {"delivery_paused": True} if mailbox.definition.current_pause(clock) else {}

@@ -161,6 +161,8 @@ class Workers:
             if task.id in self._parked and await self._resume(task):
                 return
             await self._process(worker, task)
+            if task.link.is_delivery_paused and not self._parked.has(task):
+                self._consumer.on_delivery_paused()
             if self._parked.forget(task):
                 self._function.add_workers(-1)
                 return
@@ -212,6 +214,8 @@ class Workers:
 
         The worker of the run stays inside the function, so a new one takes its place.
         """
+        if task.link.is_delivery_paused:
+            self._consumer.on_delivery_paused()
         if self._consumer.is_draining or task not in self._running or self._client.cached_runs < 1:
             return None
         worker, message = self._running[task]

@@ -845,10 +845,16 @@ class Consumer:
         # Another token means that the next attempt has arrived meanwhile. No worker has got it, so
         # it goes back to the group.
         if fence and fence != message.fence:
-            Call(self._reading.loop, self._release((fence, message.msg_id)))
+            Call(self._reading.loop, self._release([(fence, message.msg_id)]))
 
-    async def _release(self, message: Returned) -> None:
-        self._unhandled["release"].append(message)
+    def on_delivery_paused(self) -> None:
+        """Return the prefetched messages, so that they do not start during the pause."""
+        if buffered := self._inflight.clear_buffer():
+            Call(self._reading.loop, self._release(buffered))
+            self._on_room()
+
+    async def _release(self, messages: list[Returned]) -> None:
+        self._unhandled["release"] += messages
         await self._return_unhandled()
 
     def _on_lost(self, msg_id: int, reason: Mq9Error) -> None:

@@ -140,6 +140,11 @@ class Signals:
                 await run.waits.wait(wait, partial(self._wait_for_name, wait))
                 if wait.is_resumed:
                     await self._read_all()
+        # Beside other calls, a signal that is held back could lose a race that it has won.
+        if run.link.is_delivery_paused and len(run.replay.open) == 1:
+            await run.yield_to_delivery_pause(name, run.store.now_ms())
+            if signal.number in self.taken:  # Another branch has begun meanwhile.
+                return await self._take(opened, convert, timeout_ms)
         del self._untaken[name][signal.number]
         self.taken.add(signal.number)
         return signal, signal.time_ms

@@ -84,6 +84,7 @@ TIMEOUT: Final = "timeout"
 _FORKS_MAX: Final = 8
 # JSON keeps a number with this many hexadecimal digits exactly in every language.
 _NUMBER_DIGITS: Final = 12
+_SUSPEND_S: Final = 10.0  # After lingering, a run that only waits suspends within this time.
 
 
 class WaitInsideStep(TaskFailed):
@@ -647,8 +648,22 @@ class Run:
         due_now = Wait(until_ms=self.store.now_ms(), name=name)
         await self.waits.wait(due_now, partial(_has_slept, age_s))
 
+    async def yield_to_delivery_pause(self, name: str, due_ms: int) -> None:
+        """Prolong a wait until the run suspends, so that the paused mailbox holds the task back.
+
+        A loop with short sleeps or frequent signals would never end its run. If another branch
+        keeps working, the wait ends after a few seconds, because that branch may depend on it.
+        """
+        wait = Wait(until_ms=due_ms, name=name)
+        if self.waits.forms.is_timer(wait):
+            return
+        length_s = max(due_ms - self.store.now_ms(), 0) / 1000 + self.waits.linger_s + _SUSPEND_S
+        await self.waits.wait(wait, partial(_has_slept, length_s))
+
     async def sleep_until(self, name: str, due_ms: int) -> None:
         """Return when the clock of the broker has reached this time."""
+        if self.link.is_delivery_paused and due_ms:
+            await self.yield_to_delivery_pause(name, due_ms)
         if due_ms > self.store.now_ms():
             await self.yield_to_question(name)
         while (remaining_s := (due_ms - self.store.now_ms()) / 1000) > 0:

@@ -58,8 +58,9 @@ class StepStore:
         return round(time.monotonic() * 1000 + self._offset_ms)
 
     def on_reply(self, reply: dict[str, Any]) -> None:
-        """Adjust `now_ms` to the time in a reply of the broker."""
+        """Adjust `now_ms` to the time in a reply of the broker, and note a pause of delivery."""
         self._offset_ms = reply["now_ms"] - time.monotonic() * 1000
+        self._link.note_pause(reply)
 
     async def load(self) -> list[Row]:
         """Load all rows, and return them in their order."""

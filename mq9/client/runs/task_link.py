@@ -101,6 +101,7 @@ class TaskLink:
         self.scope_owners: dict[str, int] = {}
         self.started_s = time.monotonic()
         self.longest_step = (0.0, "")  # The seconds and the name of this run's longest step.
+        self.is_delivery_paused = False  # The latest reply has reported a pause of the mailbox.
         self.has_ended = False  # The function has ended.
         self.stopped_by: Mq9Error | None = None
         self.final_errors: tuple[Exception, ...] = ()  # The next attempt would get these too.
@@ -180,7 +181,7 @@ class TaskLink:
                 has_files=bool(files),
             )
         try:
-            return await self.send_update(fields, reference, files)
+            reply = await self.send_update(fields, reference, files)
         except RequestError as failure:
             if failure.code != "PAYLOAD_TOO_LARGE":
                 raise
@@ -189,11 +190,17 @@ class TaskLink:
                 raise
             reference = await self.upload_json(snapshot)
             try:
-                return await self.send_update(
+                reply = await self.send_update(
                     fields | {"snapshot": msgspec.Raw(reference.encoded())}, reference
                 )
             except RequestError as refusal:  # An older broker accepts an object only for a result.
                 raise (failure if refusal.code == "INVALID_REQUEST" else refusal) from None
+        self.note_pause(reply)
+        return reply
+
+    def note_pause(self, reply: dict[str, Any]) -> None:
+        """Learn from a reply about the task whether its mailbox is paused."""
+        self.is_delivery_paused = "delivery_paused" in reply
 
     def send_update(
         self, fields: dict[str, Any], reference: Reference | None = None, files: str = ""

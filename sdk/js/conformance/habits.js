@@ -303,5 +303,6 @@ await import("./simulation.js");
 await import("./scripts.js");
 await import("./values.js");
 await import("./schemas.js");
+await import("./delivery-pause.js");
 await import("./wrong-options.js");
 console.log("done");

@@ -584,6 +584,13 @@ export class Consumer implements AsyncIterable<Message> {
     void this.#returnUnhandled();
   }
 
+  /** Return the prefetched messages, so that they do not start during the pause. @internal */
+  onDeliveryPaused(): void {
+    this.#unhandled.release.push(...this.#inflight.clearBuffer());
+    void this.#returnUnhandled();
+    this.#onRoom();
+  }
+
   /** Forget a message, unless a later attempt has it. Returns the fencing token of its lease. */
   #onReturned(message: Message): string | undefined {
     return this.#inflight.isReplaced(message)

@@ -34,6 +34,7 @@ import type { ModelCall } from "./usage.js";
 import { pause, Suspended, type Waits } from "./waits.js";
 import type { Fields } from "./wire.js";
 
+const SUSPEND_MS = 10_000; // after lingering, a run that only waits begins to suspend within this time
 const WARNINGS_MAX = 20; // of one task
 const NUMBER_DIGITS = 12; // JSON keeps such a number exactly in every language
 
@@ -462,6 +463,16 @@ export class Run {
       (ended) => pause(ageMs, ended),
       signal,
     );
+  }
+
+  /**
+   * Prolong a wait until the run suspends, so that the paused mailbox holds the task back. If another
+   * branch keeps working, the wait ends after a few seconds, because that branch may depend on it.
+   */
+  async yieldToDeliveryPause(name: string, dueMs: number, signal?: AbortSignal): Promise<void> {
+    const remainingMs = Math.max(dueMs - this.store.nowMs(), 0);
+    const lengthMs = remainingMs + this.waits.owner.lingerMs + SUSPEND_MS;
+    await this.waits.wait({ untilMs: dueMs, name }, (ended) => pause(lengthMs, ended), signal);
   }
 
   /** The sleep of a timeout: it keeps no run alive, and ends none. */

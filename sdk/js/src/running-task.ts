@@ -606,6 +606,11 @@ export class RunningTask {
     return this.#link.stoppedBy;
   }
 
+  /** Whether the broker has reported a pause of the mailbox. @internal */
+  get isDeliveryPaused(): boolean {
+    return this.#link.isDeliveryPaused;
+  }
+
   /** Whether the broker has the task back, because it asks or waits. @internal */
   get isSuspended(): boolean {
     return this.#run?.waits.isSuspended ?? false;

@@ -64,6 +64,8 @@ export async function sleep(
       },
       async execute(call) {
         if (run.isReadOnly && !recordOf(call).isByName) await run.halt();
+        if (run.link.isDeliveryPaused && !onCalled)
+          await run.yieldToDeliveryPause(call.name, dueMs, signal);
         const isDue = dueMs <= run.store.nowMs();
         if (!isDue && onCalled) await run.waitForDeadline(call.name, dueMs, signal);
         else if (!isDue) await run.sleepUntil(call.name, dueMs, signal);

@@ -57,6 +57,7 @@ export class StepStore {
   /** A reply contains the time of the broker. */
   onReply(reply: Fields): void {
     this.#offsetMs = reply.now_ms - performance.now();
+    this.link.isDeliveryPaused = Boolean(reply.delivery_paused);
   }
 
   /** All rows, in their order. */

@@ -32,6 +32,8 @@ const ROOM_WAIT_MS = 3_600_000; // how long finished work waits for a broker tha
 const FINAL_CODES = ["INVALID_REQUEST", "INVALID_HEADER", "INVALID_ADDRESS", "PAYLOAD_TOO_LARGE"];
 
 export class TaskLink {
+  /** Whether the latest reply has reported a pause of the mailbox. */
+  isDeliveryPaused = false;
   /** The input of the task. After a question, it differs from `current`. */
   first: Message;
   seal?: TaskSeal;
@@ -172,7 +174,8 @@ export class TaskLink {
       ? await this.client.sealer.inOrder(this.#sealed(fields, headers, updateId))
       : fields;
     try {
-      await this.sendUpdate(body, headers);
+      const reply = await this.sendUpdate(body, headers);
+      this.isDeliveryPaused = Boolean(reply.delivery_paused);
     } catch (failure) {
       if (!isError(failure, "PAYLOAD_TOO_LARGE")) throw failure;
       const json = new TextEncoder().encode(encodeJson(body.snapshot ?? null, "snapshot"));

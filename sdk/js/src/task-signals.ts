@@ -116,6 +116,7 @@ export class Signals {
   async #take(call: Call, { timeoutMs, type, schema, signal }: WaitForOptions): Promise<void> {
     const { run } = this;
     const { began } = recordOf(call);
+    let hasYielded = false;
     for (;;) {
       // Another branch can read or take signals during a validation.
       while (schema && this.#nextToValidate(call, schema, type))
@@ -123,6 +124,13 @@ export class Signals {
       signal?.throwIfAborted();
       const found = this.#find(call, { type, schema });
       if (found?.missingKey) run.rethrow(found.missingKey);
+      // Beside other calls, a signal that is held back could lose a race that it has won.
+      const isHeldBack = run.link.isDeliveryPaused && run.replay.open.size === 1;
+      if (found && isHeldBack && !hasYielded) {
+        hasYielded = true;
+        await run.yieldToDeliveryPause(call.name, run.store.nowMs(), signal);
+        continue;
+      }
       const dueMs = deadlineOf(call);
       const isOver = dueMs === undefined ? timeoutMs === 0 : dueMs > 0 && dueMs <= this.#readMs;
       if (found || isOver) {

@@ -182,6 +182,7 @@ export class Workers {
       if (task.isParked) this.#parked.add(task);
       if (isLocalFile(result)) discard(result.source);
       if (task.stoppedBy) this.consumer.onDropped(message);
+      if (task.isDeliveryPaused) this.consumer.onDeliveryPaused();
       if (isReplaced) return this.consumer.addParents(-1);
     }
   }
