@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from mq9.client.data.message import (
         Agents,
         Capability,
+        DeliveryPause,
         GroupInfo,
         Mailbox,
         MailboxInfo,
@@ -89,6 +90,7 @@ __all__ = [
     "Consumer",
     "Content",
     "DeliveryLost",
+    "DeliveryPause",
     "File",
     "Forbidden",
     "GroupInfo",

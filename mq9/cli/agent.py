@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import click
 
-from mq9.cli import output
+from mq9.cli import delivery_pause, output
 from mq9.cli.arguments import duration
 from mq9.cli.capability import MinConfidence, Owner, RoutingOptions, Verified, WaitForOffline, share
 from mq9.cli.command import Session, command
@@ -155,6 +155,10 @@ async def unregister(session: Session, name: Name, mailbox: OwnerOption = None) 
     async with session.client() as client:
         await _as_owner(client, name, lambda: _release(client, name, mailbox))
     output.result({"unregistered": name}, None, as_json=session.json)
+
+
+command(app, "pause")(delivery_pause.pause)
+command(app, "resume")(delivery_pause.resume)
 
 
 @command(app, "exclude")

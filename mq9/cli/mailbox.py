@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import click
 
-from mq9.cli import output
+from mq9.cli import delivery_pause, output
 from mq9.cli.arguments import duration
 from mq9.cli.bulk import Bulk
 from mq9.cli.command import MailboxSession, Session, command
@@ -211,6 +211,10 @@ async def update(
         _describe(await client.mailbox_update(address, **settings), as_json=session.json)
 
 
+command(app, "pause")(delivery_pause.pause)
+command(app, "resume")(delivery_pause.resume)
+
+
 @command(app, "ls")
 async def ls(
     session: Session,
@@ -321,12 +325,20 @@ def _describe(
             "overtake limit": mailbox.overtake_limit or "-",
             "hold key": str(mailbox.hold_key).lower(),
             "task keep": f"{mailbox.task_keep_s} s" if mailbox.task_keep_s else "-",
+            **_pause_field(mailbox),
             **(problems or {}),
         }
     )
     if mailbox.groups:
         output.line("")
         _describe_groups(mailbox)
+
+
+def _pause_field(mailbox: MailboxInfo) -> dict[str, str]:
+    pause = mailbox.delivery_pause
+    if pause is None:
+        return {}
+    return {"delivery": delivery_pause.pause_text(pause.until_ms, pause.reason)}
 
 
 def _seconds_text(seconds: float | None) -> str:

@@ -54,6 +54,13 @@ async def set_(
         option(type=click.Choice(("once", "all", "skip")), help="What to do about missed runs."),
     ] = "once",
     task: Annotated[bool, option(help="Each run submits a task.")] = False,
+    overlap: Annotated[
+        str,
+        option(
+            type=click.Choice(("allow", "skip")),
+            help="skip: no run while the previous task is open.",
+        ),
+    ] = "allow",
     priority: Priority = "normal",
     key: Annotated[
         str | None, option(help="Each message replaces the previous one with this key.")
@@ -78,6 +85,7 @@ async def set_(
         "at": _parse_at(at, timezone) if at else at,
         "timezone": timezone,
         "missed": missed,
+        "overlap": overlap,
     }
     headers = dict(header_)
     if task:
@@ -141,7 +149,7 @@ def _row(schedule: dict[str, Any]) -> tuple[object, ...]:
         _rule_text(schedule),
         _next_run_text(schedule),
         output.time_text(schedule["last_ms"] / 1000),
-        schedule["runs"],
+        _runs_text(schedule),
         output.Problem(schedule["problem"]),
     )
 
@@ -249,6 +257,11 @@ def _rule_text(schedule: dict[str, Any]) -> str:
     if schedule["every"]:
         return f"every {schedule['every']}s"
     return f"at {output.time_text(schedule['at'])}"
+
+
+def _runs_text(schedule: dict[str, Any]) -> str:
+    skipped = schedule.get("skipped")
+    return f"{schedule['runs']} ({skipped} skipped)" if skipped else str(schedule["runs"])
 
 
 def _next_run_text(schedule: dict[str, Any]) -> str:

@@ -65,6 +65,9 @@ AttemptTimeout = Annotated[float, option(type=duration, help="Timeout of each at
 MaxDeliver = Annotated[
     int | None, option(type=click.IntRange(1), help="Maximum number of attempts.")
 ]
+Debounce = Annotated[
+    str | None, option(metavar="KEY", help="With --delay: cancel the delayed one with this key.")
+]
 RetryDelay = Annotated[
     tuple[float, ...],
     option(type=duration, help="Backoff before the 2nd, 3rd ... attempt; can be repeated."),
@@ -96,6 +99,7 @@ async def send(
         str | None, option(help="The mailbox keeps only the newest message per key.")
     ] = None,
     delay: Annotated[float, option(type=duration, help="Deliver the message after this time.")] = 0,
+    debounce: Debounce = None,
     ttl: Annotated[float, option(type=duration, help="Time to live; 0: the mailbox's.")] = 0,
     tag: Annotated[tuple[str, ...], option("--tag", "-t", help="Tag; can be repeated.")] = (),
     header_: Headers = (),
@@ -138,6 +142,7 @@ async def send(
         "priority": priority,
         "key": key,
         "delay_s": delay,
+        "debounce": debounce,
         "ttl_s": ttl,
         "tags": tag,
         "headers": dict(header_),

@@ -53,6 +53,7 @@ from mq9.cli.pipeline import WINDOW, pipelined
 from mq9.cli.send import (
     AttemptTimeout,
     ContextBytes,
+    Debounce,
     FairKey,
     MaxDeliver,
     Priority,
@@ -138,6 +139,7 @@ async def submit(
     priority: Priority = "normal",
     inherit_priority: InheritPriority = False,
     delay: Delay = 0,
+    debounce: Debounce = None,
     ttl: Deadline = 0,
     fair_key: FairKey = None,
     attempt_timeout: AttemptTimeout = 0,
@@ -168,6 +170,7 @@ async def submit(
         "priority": priority,
         "inherit_priority": inherit_priority or None,
         "delay_s": delay,
+        "debounce": debounce,
         "ttl_s": ttl,
         "msg_id": msg_id,
         "seal_for": seal_for,

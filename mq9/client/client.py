@@ -36,6 +36,7 @@ from mq9.client.data.wire import Payload, SendOptions, StartOptions, check_optio
 from mq9.client.requests.agent_addresses import resolve
 from mq9.client.requests.commands import TIMEOUT_S
 from mq9.client.requests.delays import DelayCommands
+from mq9.client.requests.delivery_pauses import DeliveryPauseCommands
 from mq9.client.requests.registry import RegistryCommands
 from mq9.client.requests.schedules import ScheduleCommands
 from mq9.client.requests.webhooks import WebhookCommands
@@ -61,7 +62,13 @@ def _handler_consumer(*arguments: Any) -> object:
 
 
 class Client(
-    ScheduleCommands, DelayCommands, WebhookCommands, RegistryCommands, SearchCommands, AgentHost
+    ScheduleCommands,
+    DelayCommands,
+    DeliveryPauseCommands,
+    WebhookCommands,
+    RegistryCommands,
+    SearchCommands,
+    AgentHost,
 ):
     """One connection to a broker. Any number of tasks of one event loop can share it.
 

@@ -208,6 +208,8 @@ class SyncClient:
     mailbox_list: Final = _sync(Client.mailbox_list)
     mailbox_info: Final = _sync(Client.mailbox_info)
     mailbox_update: Final = _sync(Client.mailbox_update)
+    mailbox_pause: Final = _sync(Client.mailbox_pause)
+    mailbox_resume: Final = _sync(Client.mailbox_resume)
     mailbox_remove: Final = _sync(Client.mailbox_remove)
     group_remove: Final = _sync(Client.group_remove)
     send: Final = _sync(Client.send)

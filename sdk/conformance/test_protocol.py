@@ -73,6 +73,8 @@ WITHOUT_OPTION = {
 PYTHON_FILTERS = {
     (call, option) for call in ("task_list", "task_count", "task_bulk") for option in ("id", "key")
 }
+# The other clients have these options only for `agent`.
+PYTHON_DECLARATIONS = {("agent_register", "replaces"), ("agent_register", "temporary")}
 
 
 @pytest.fixture
@@ -167,7 +169,7 @@ def test_vectors_contain_every_call_and_option() -> None:
     }
     assert not {
         (name, option)
-        for name, option in expected - tested - PYTHON_FILTERS
+        for name, option in expected - tested - PYTHON_FILTERS - PYTHON_DECLARATIONS
         if option not in WITHOUT_OPTION
     }
 

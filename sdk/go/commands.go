@@ -355,6 +355,8 @@ type wireMailbox struct {
 	RetryDelay     []float64 `json:"retry_delay"`
 	TaskKeep       float64   `json:"task_keep"`
 	HoldKey        bool      `json:"hold_key"`
+
+	DeliveryPause *wireDeliveryPause `json:"delivery_pause"`
 }
 
 type wireGroup struct {
@@ -401,6 +403,7 @@ func (w wireMailbox) info() MailboxInfo {
 		pauses,
 		fromSeconds(w.TaskKeep),
 		w.HoldKey,
+		w.DeliveryPause.pause(),
 	}
 }
 

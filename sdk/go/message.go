@@ -253,6 +253,8 @@ type MailboxInfo struct {
 	RetryDelay     []time.Duration
 	TaskKeep       time.Duration
 	HoldKey        bool
+	// DeliveryPause is nil unless the mailbox is paused.
+	DeliveryPause *DeliveryPause
 }
 
 // MailboxPage contains mailboxes in order of their addresses. Pass Next as After to get the next page.

@@ -42,6 +42,8 @@ type ScheduleOptions struct {
 	AttemptTimeout  time.Duration
 	MaxDeliver      int
 	RetryDelay      []time.Duration
+	// Overlap: with "skip", there is no run while the task of the previous one is open. The default is "allow".
+	Overlap string
 }
 
 // Schedule sends a message to a mailbox at given times. It has one of Cron, Every and At. See docs/reference/scheduling.md.
@@ -59,6 +61,9 @@ type Schedule struct {
 	Runs int64
 	// Problem says why the last run has stored nothing.
 	Problem string
+	Overlap string
+	// Skipped counts the runs that Overlap has left out.
+	Skipped int64
 }
 
 type wireSchedule struct {
@@ -73,6 +78,7 @@ func (w wireSchedule) schedule() Schedule {
 	schedule := w.Schedule
 	schedule.Every, schedule.At = fromSeconds(w.Every), momentMs(int64(math.Round(w.At*1000)))
 	schedule.Next, schedule.Last = momentMs(w.NextMs), momentMs(w.LastMs)
+	schedule.Overlap = orDefault(w.Overlap, "allow")
 	return schedule
 }
 
@@ -113,6 +119,7 @@ func (c *commands) Schedule(
 	}
 	body["name"], body["message"] = orDefault(options.Name, defaultSchedule), message
 	body["timezone"], body["missed"] = optional(options.Timezone), optional(options.Missed)
+	body["overlap"] = optional(options.Overlap)
 	return c.changeSchedule(ctx, body, "SCHEDULE.SET", mailAddress)
 }
 

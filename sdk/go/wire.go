@@ -82,6 +82,8 @@ type SendOptions struct {
 	MaxDeliver     int
 	// RetryDelay contains the pause before the second attempt, the third, and so on. It replaces that of the mailbox.
 	RetryDelay []time.Duration
+	// Debounce: with a delay, the message cancels the one with this key that is still delayed.
+	Debounce string
 }
 
 // StartOptions say where a reader or a new group starts, and which messages it gets.
@@ -275,6 +277,7 @@ func sendHeaders(options SendOptions, msgID string) (map[string]string, error) {
 		{"mq9-msg-id", msgID}, {"mq9-priority", string(priority)}, {"mq9-key", options.Key},
 		{"mq9-delay", seconds(options.Delay)}, {"mq9-ttl", seconds(options.TTL)}, {"mq9-tags", strings.Join(options.Tags, ",")},
 		{"mq9-session", options.Session}, {"mq9-storage", options.Storage}, {"mq9-fair-key", options.FairKey},
+		{"mq9-debounce", options.Debounce},
 	} {
 		if option.value != "" {
 			headers[option.name] = option.value

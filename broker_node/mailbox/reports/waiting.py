@@ -156,12 +156,15 @@ class WaitExplainer:
 
     def fields(self, task: Task) -> dict[str, Any]:
         """Return the fields that the option `why` adds to a task in a reply."""
+        reason = self.of(task)
+        pause = None if task.head.has_ended else self._mailbox.definition.current_pause(self._clock)
+        if pause is not None and reason is not None and reason["code"] != DELIVERY_PAUSED:
+            reason["text"] += f"; {self._for_delivery_pause(pause)['text']}"
         fields = {
-            "waiting": self.of(task),
+            "waiting": reason,
+            **pause_fields(pause, self._clock),
             "key": fair_key_of(self._partition, self._mailbox, task),
         }
-        if not task.head.has_ended:
-            fields |= pause_fields(self._mailbox.definition.current_pause(self._clock), self._clock)
         return {name: value for name, value in fields.items() if value}
 
     def of(self, task: Task) -> Reason | None:

@@ -451,6 +451,14 @@ class GroupInfo(msgspec.Struct, frozen=True):
         return self.lag - self.unacked >= GROUP_LAG_COUNT_MAX
 
 
+class DeliveryPause(msgspec.Struct, frozen=True):
+    """The pause of a mailbox. Times are in milliseconds since 1970; `until_ms` 0 means no end."""
+
+    since_ms: int = 0
+    until_ms: int = 0
+    reason: str = ""
+
+
 class MailboxInfo(msgspec.Struct, frozen=True):
     """The state of one mailbox.
 
@@ -485,6 +493,7 @@ class MailboxInfo(msgspec.Struct, frozen=True):
     retry_delay_s: tuple[float, ...] = msgspec.field(name="retry_delay", default=())
     task_keep_s: int = msgspec.field(name="task_keep", default=0)
     hold_key: bool = False
+    delivery_pause: DeliveryPause | None = None
     ttl = RenamedAttribute("ttl_s")
 
 

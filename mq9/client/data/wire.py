@@ -104,6 +104,8 @@ class SendOptions(AttemptOptions, total=False):
 
     With `context`, the recipient also gets up to this many bytes of earlier messages of the
     session. `seal_for` is the name of the agent for which the client encrypts the payload.
+    With `delay_s`, `debounce` is a key: the message cancels the one with this key that is still
+    delayed.
     """
 
     priority: Priority | str
@@ -117,6 +119,7 @@ class SendOptions(AttemptOptions, total=False):
     context: int | None
     storage: str | None
     seal_for: str | None
+    debounce: str | None
 
 
 class MailboxSettings(TypedDict, total=False):
@@ -376,8 +379,8 @@ def send_headers(options: SendOptions, msg_id: str = "") -> dict[str, str]:
         )
     if priority != Priority.NORMAL:
         headers["mq9-priority"] = str(priority)
-    if key := options.get("key"):
-        headers["mq9-key"] = key
+    keys = {"mq9-key": options.get("key"), "mq9-debounce": options.get("debounce")}
+    headers.update({name: key for name, key in keys.items() if key})
     for name, duration in (
         ("mq9-delay", options.get("delay_s")),
         ("mq9-ttl", options.get("ttl_s")),

@@ -35,12 +35,14 @@ class ScheduleOptions(AttemptOptions, total=False):
 
     `timezone` is the IANA name of the time zone of a cron text; the default is UTC. `missed` says
     what happens with runs whose time has passed while the broker was not available: "once" (the
-    default), "all" or "skip". With `task`, each run opens a task.
+    default), "all" or "skip". With `task`, each run opens a task. With `overlap="skip"`, there is
+    no run while the task of the previous one is open.
     """
 
     name: str
     timezone: str | tzinfo | None
     missed: str | None
+    overlap: str | None
     task: bool
     priority: Priority | str
     key: str | None
@@ -53,7 +55,8 @@ class Schedule(msgspec.Struct, frozen=True):
     """A schedule. It has one of `cron`, `every_s` and `at` (seconds since 1970).
 
     `next_ms` and `last_ms` are the times of the next and the last run, in milliseconds since 1970;
-    0 means none. `problem` says why the last run has stored nothing.
+    0 means none. `problem` says why the last run has stored nothing. `skipped` counts the runs
+    that `overlap` has left out.
     """
 
     name: str
@@ -67,6 +70,8 @@ class Schedule(msgspec.Struct, frozen=True):
     last_ms: int = 0
     runs: int = 0
     problem: str = ""
+    overlap: str = "allow"
+    skipped: int = 0
 
 
 class ScheduleCommands(CommandClient):
@@ -103,6 +108,7 @@ class ScheduleCommands(CommandClient):
             **_when_field(when),
             "timezone": None if zone is None else str(zone),
             "missed": options.pop("missed", None),
+            "overlap": options.pop("overlap", None),
         }
         opens_task = {"mq9-task": "new"} if options.pop("task", False) else {}
         headers = {**send_headers(cast(SendOptions, options)), **opens_task}

@@ -47,6 +47,8 @@ const MOMENTS = [
   "last",
   "started",
   "ended",
+  "since",
+  "until",
   "duration",
 ];
 // These contain what the programs have stored.

@@ -30,6 +30,8 @@ import {
   type MailboxOptions,
   type MailboxSettings,
   mailboxInfo,
+  type PauseOptions,
+  pauseFields,
   settingsFields,
 } from "./mailbox-options.js";
 import {
@@ -442,6 +444,16 @@ export class CommandClient {
         settings,
       ),
     );
+  }
+
+  /** Stop all deliveries of a mailbox or an agent. It still accepts work, and running attempts finish. */
+  async mailboxPause(mailAddress: Address, options: PauseOptions = {}): Promise<void> {
+    await this.command("MAILBOX.PAUSE", [String(mailAddress)], pauseFields(options), options);
+  }
+
+  /** End the pause of a mailbox, if it has one. */
+  async mailboxResume(mailAddress: Address, options: CallOptions = {}): Promise<void> {
+    await this.command("MAILBOX.RESUME", [String(mailAddress)], {}, options);
   }
 
   /** Remove a mailbox and all its messages. Throws NotFound. */

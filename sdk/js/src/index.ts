@@ -23,7 +23,7 @@ export type { FanOutOptions, ItemFunction } from "./forms/fan-out-plan.js";
 export type { RunningForm } from "./forms/scopes.js";
 export type { ConnectionListener, ConnectionState, Health } from "./health.js";
 export type { Label } from "./labels.js";
-export type { MailboxOptions, MailboxSettings } from "./mailbox-options.js";
+export type { MailboxOptions, MailboxSettings, PauseOptions } from "./mailbox-options.js";
 export {
   type Address,
   type AgentFilter,
@@ -31,6 +31,7 @@ export {
   Capability,
   type CapabilityOptions,
   type ContextMessage,
+  type DeliveryPause,
   type GroupInfo,
   Mailbox,
   type MailboxInfo,

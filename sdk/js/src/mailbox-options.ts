@@ -1,8 +1,8 @@
 /** The options of a mailbox, and their fields in requests and replies. No IO. */
 
-import type { GroupInfo, MailboxInfo } from "./message.js";
+import type { DeliveryPause, GroupInfo, MailboxInfo } from "./message.js";
 import type { CallOptions } from "./retry.js";
-import { fromSeconds, toSeconds } from "./times.js";
+import { fromSeconds, type Moment, momentS, toSeconds } from "./times.js";
 import type { Fields } from "./wire.js";
 
 /** The options of a mailbox that an UPDATE can change. With 0, or an empty array or text, the mailbox has no such setting. */
@@ -93,6 +93,7 @@ export function mailboxInfo(fields: Fields): MailboxInfo {
     agent: fields.agent ?? "",
     keyLimit: fields.key_limit ?? 0,
     holdKey: fields.hold_key ?? false,
+    ...(fields.delivery_pause && { deliveryPause: deliveryPause(fields.delivery_pause) }),
     rateLimit: fields.rate_limit ?? 0,
     overtakeLimit: fields.overtake_limit ?? 0,
     attemptTimeoutMs: fromSeconds(fields.attempt_timeout),
@@ -100,4 +101,21 @@ export function mailboxInfo(fields: Fields): MailboxInfo {
     retryDelayMs: (fields.retry_delay ?? []).map(fromSeconds),
     taskKeepMs: fromSeconds(fields.task_keep),
   };
+}
+
+/** The options of `mailboxPause`. Without an end, the pause lasts until `mailboxResume`. */
+export interface PauseOptions extends CallOptions {
+  /** The status of each task shows it. */
+  reason?: string;
+  durationMs?: number;
+  until?: Moment;
+}
+
+/** The fields of a MAILBOX.PAUSE. */
+export function pauseFields({ reason, durationMs, until }: PauseOptions): object {
+  return { reason, duration: toSeconds(durationMs), until: until && momentS("until", until) };
+}
+
+function deliveryPause(fields: Fields): DeliveryPause {
+  return { sinceMs: fields.since_ms, untilMs: fields.until_ms, reason: fields.reason };
 }

@@ -336,6 +336,8 @@ export interface MailboxInfo {
   /** This and the following fields are as in `MailboxSettings`. */
   keyLimit: number;
   holdKey: boolean;
+  /** Only while the mailbox is paused. */
+  deliveryPause?: DeliveryPause;
   rateLimit: number;
   overtakeLimit: number;
   /** How long the mailbox keeps finished tasks; 0 means the default. */
@@ -349,4 +351,12 @@ export interface MailboxInfo {
 export interface MailboxPage {
   mailboxes: MailboxInfo[];
   next?: string;
+}
+
+/** A time in which a mailbox delivers nothing. */
+export interface DeliveryPause {
+  sinceMs: number;
+  /** 0: it has no end. */
+  untilMs: number;
+  reason: string;
 }

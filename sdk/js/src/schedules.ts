@@ -27,6 +27,8 @@ export interface ScheduleOptions
   timezone?: string;
   /** Which runs happen later if the broker was not available at their time: "once". */
   missed?: "once" | "all" | "skip";
+  /** With "skip", there is no run while the task of the previous one is open. The default is "allow". */
+  overlap?: "allow" | "skip";
   /** Each run opens a task. */
   task?: boolean;
 }
@@ -47,6 +49,9 @@ export interface Schedule {
   runs: number;
   /** Why the last run has stored nothing. */
   problem: string;
+  overlap?: string;
+  /** The number of runs that `overlap` has left out. */
+  skipped?: number;
 }
 
 /** The fields of a SCHEDULE.SET. */
@@ -61,13 +66,14 @@ export function scheduleFields(
     );
   }
   checkSealOptions(options);
-  const { name = NAME_DEFAULT, timezone, missed, task } = options;
+  const { name = NAME_DEFAULT, timezone, missed, overlap, task } = options;
   const headers = { ...sendHeaders(options), ...(task ? { "mq9-task": "new" } : {}) };
   return {
     name,
     ...whenField(when),
     timezone,
     missed,
+    overlap,
     message: messageFields(encodeMessage(payload, headers)),
   };
 }
@@ -96,5 +102,7 @@ export function scheduleFrom(fields: Fields): Schedule {
     lastMs: fields.last_ms ?? 0,
     runs: fields.runs ?? 0,
     problem: fields.problem ?? "",
+    overlap: fields.overlap ?? "allow",
+    skipped: fields.skipped ?? 0,
   };
 }

@@ -70,6 +70,8 @@ export interface SendOptions extends AttemptOptions, CallOptions {
   key?: string;
   /** The pause until the broker delivers the message. */
   delayMs?: number;
+  /** With a delay, the message cancels the one with this key that is still delayed. */
+  debounce?: string;
   /** The time after which the message expires. For a task, it is the deadline. */
   ttlMs?: number;
   tags?: Iterable<string>;
@@ -265,6 +267,7 @@ export function sendHeaders(options: SendOptions, msgId?: string): Record<string
   add("mq9-priority", priority !== "normal" && priority);
   add("mq9-key", key);
   add("mq9-delay", seconds("mq9-delay", delayMs));
+  add("mq9-debounce", options.debounce);
   add("mq9-ttl", seconds("mq9-ttl", ttlMs));
   add("mq9-tags", listedTags(tags)?.join(","));
   add("mq9-session", session && String(session));

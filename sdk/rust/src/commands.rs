@@ -17,6 +17,7 @@ use crate::agent_names::owner_token;
 use crate::client::Client;
 use crate::consumer::LEASE;
 use crate::context::take_context;
+use crate::delivery_pause::DeliveryPause;
 use crate::errors::Error;
 use crate::message::{
     Agents, GroupInfo, Json, Mailbox, MailboxInfo, Message, MsgIds, Page, Payload, Receipt,
@@ -1066,6 +1067,7 @@ fn mailbox_info(fields: &Value) -> MailboxInfo {
         agent: text(&fields["agent"]),
         key_limit: integer(&fields["key_limit"]),
         hold_key: fields["hold_key"] == true,
+        delivery_pause: DeliveryPause::from_reply(&fields["delivery_pause"]),
         rate_limit: fields["rate_limit"].as_f64().unwrap_or_default(),
         overtake_limit: integer(&fields["overtake_limit"]),
         attempt_timeout: duration_s(&fields["attempt_timeout"]),

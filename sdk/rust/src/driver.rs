@@ -402,6 +402,8 @@ async fn call_client(request: &Request, client: Client) -> Result<Value, Error> 
         }),
         "mailbox_info" => client.mailbox_info(address).await.map(info_record),
         "mailbox_update" => with_options!(request, client.mailbox_update(address)).await.map(info_record),
+        "mailbox_pause" => with_options!(request, client.mailbox_pause(address)).await.map(nothing),
+        "mailbox_resume" => client.mailbox_resume(address).await.map(nothing),
         "mailbox_remove" => client.mailbox_remove(address).await.map(nothing),
         "group_remove" => client.group_remove(address, &request.text(1)).await.map(nothing),
         "send" => {
@@ -841,12 +843,15 @@ fn info_record(info: MailboxInfo) -> Value {
     let group =
         |group: &GroupInfo| record!(group: name lag unacked; "used_at": unix_s(group.used_at));
     let groups: Vec<Value> = info.groups.iter().map(group).collect();
+    let pause = info.delivery_pause.as_ref().map(|pause| {
+        record!(pause: reason; "since_ms": unix_ms(pause.since), "until_ms": pause.until.map_or(0, unix_ms))
+    });
     record!(info: mail_address desc public storage max_deliver dead_letter messages delayed bytes last_msg_id removed_msg_id
         retention agent hold_key key_limit rate_limit overtake_limit;
         "attempt_timeout_s": times::seconds(info.attempt_timeout), "ack_wait_s": times::seconds(info.ack_wait),
         "retry_delay_s": times::seconds_list(info.retry_delay.clone()), "task_keep_s": info.task_keep.as_secs(),
         "ttl_s": info.ttl.as_secs(), "group_keep_s": info.group_keep.as_secs(), "expires_at": unix_s(info.expires_at), "created_at": unix_s(info.created_at),
-        "groups": groups)
+        "groups": groups, "delivery_pause": pause)
 }
 
 fn status_record(status: TaskStatus) -> Value {
@@ -883,7 +888,7 @@ fn schedule_record(schedule: Schedule) -> Value {
         When::Every(every) => ("", times::seconds(*every), 0.0),
         When::At(at) => ("", 0.0, times::unix_s(*at)),
     };
-    record!(schedule: name timezone missed paused runs problem; "cron": cron, "every_s": every_s, "at": at,
+    record!(schedule: name timezone missed paused runs problem overlap skipped; "cron": cron, "every_s": every_s, "at": at,
         "next_ms": schedule.next.map_or(0, unix_ms), "last_ms": schedule.last.map_or(0, unix_ms))
 }
 

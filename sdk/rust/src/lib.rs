@@ -42,6 +42,7 @@ mod context;
 mod credentials;
 mod declarations;
 mod delays;
+mod delivery_pause;
 mod dialer;
 mod dispatcher;
 mod draining;
@@ -135,6 +136,7 @@ pub use client::{Client, connect};
 pub use consumer::{Worker, stop_signal};
 pub use content::Content;
 pub use context::ContextMessage;
+pub use delivery_pause::DeliveryPause;
 pub use errors::{Details, Error, Later};
 pub use file::File;
 pub use forms::approval::Approve;
@@ -148,9 +150,9 @@ pub use message::{
 };
 pub use options::{
     Ack, ChangeTasks, CheckReplay, Connect, Consume, CountTasks, CreateMailbox, Discover, Exclude,
-    Fetch, FindTask, ListMailboxes, ListTasks, Move, Nack, Query, ReadStream, Receive, Reply,
-    RetryWithInput, Route, SelectSchedule, SendMessage, SendSignal, SetSchedule, SetWebhook,
-    StartAgent, TaskResult, Unregister, UpdateMailbox, Watch, WatchRegistry,
+    Fetch, FindTask, ListMailboxes, ListTasks, Move, Nack, PauseMailbox, Query, ReadStream,
+    Receive, Reply, RetryWithInput, Route, SelectSchedule, SendMessage, SendSignal, SetSchedule,
+    SetWebhook, StartAgent, TaskResult, Unregister, UpdateMailbox, Watch, WatchRegistry,
 };
 pub use paths::AnnouncedServers;
 pub use questions::{Ask, Question};

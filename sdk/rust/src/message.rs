@@ -15,6 +15,7 @@ use tracing::warn;
 use crate::client::Client;
 use crate::consumer::Consumer;
 use crate::context::ContextMessage;
+use crate::delivery_pause::DeliveryPause;
 use crate::errors::Error;
 use crate::file::{
     File, ONLY_IN_TASKS, Origin, current_origin, finding_files, passed_on, reading_files,
@@ -645,6 +646,8 @@ pub struct MailboxInfo {
     pub key_limit: i64,
     /// See [`CreateMailbox::hold_key`](crate::CreateMailbox::hold_key).
     pub hold_key: bool,
+    /// Only while the mailbox is paused.
+    pub delivery_pause: Option<DeliveryPause>,
     pub rate_limit: f64,
     pub overtake_limit: i64,
     pub attempt_timeout: Duration,

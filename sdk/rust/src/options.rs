@@ -259,6 +259,8 @@ calls! {
         key: String,
         /// The pause until the broker delivers the message.
         delay: Duration,
+        /// With a delay, the message cancels the one with this key that is still delayed.
+        debounce: String,
         /// The time after which the message expires. For a task, it is the deadline.
         ttl: Duration,
         /// Words to select messages.
@@ -307,6 +309,15 @@ calls! {
         /// The new time.
         at: SystemTime,
     }
+    /// Pauses deliveries: [`Client::mailbox_pause`](crate::Client::mailbox_pause).
+    PauseMailbox, PauseOptions {
+        /// The status of each task shows this text.
+        reason: String,
+        /// The pause ends after this time. By default, it has no end.
+        duration: Duration,
+        /// The pause ends at this time.
+        until: SystemTime,
+    }
     /// Sets a schedule: [`Client::schedule`](crate::Client::schedule).
     SetSchedule, ScheduleOptions {
         /// The name of the schedule in its mailbox: "default".
@@ -316,6 +327,8 @@ calls! {
         /// What happens with runs whose time has passed while the broker was not available: "once" (the default), "all" or
         /// "skip".
         missed: String,
+        /// With "skip", there is no run while the task of the previous one is open. The default is "allow".
+        overlap: String,
         /// Each run opens a task.
         task: bool,
         /// The urgency of the messages: `Normal`.

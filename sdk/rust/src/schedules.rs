@@ -107,6 +107,10 @@ pub struct Schedule {
     pub runs: i64,
     /// Why the last run has stored nothing, or "".
     pub problem: String,
+    /// "allow" or "skip": [`SetSchedule::overlap`].
+    pub overlap: String,
+    /// The number of runs that `overlap` has left out.
+    pub skipped: i64,
 }
 
 impl Schedule {
@@ -121,6 +125,8 @@ impl Schedule {
             last: optional_time_ms(&fields["last_ms"]),
             runs: integer(&fields["runs"]),
             problem: text(&fields["problem"]),
+            overlap: fields["overlap"].as_str().unwrap_or("allow").to_owned(),
+            skipped: integer(&fields["skipped"]),
         }
     }
 }
@@ -178,6 +184,7 @@ impl Client {
         fields["name"] = name_or_default(options.name);
         fields["timezone"] = options.timezone.into();
         fields["missed"] = options.missed.into();
+        fields["overlap"] = options.overlap.into();
         fields["message"] = message_fields(data.into(), &headers);
         Ok(Schedule::from_reply(
             &self.call("SCHEDULE.SET", &[address], fields).await?["schedule"],

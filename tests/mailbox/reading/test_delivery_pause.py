@@ -10,6 +10,7 @@ import pytest
 from mq9.testing.broker import InProcessClient
 from tests.mailbox.mailbox_with_users import MailboxWithUsers, good
 from tests.mailbox.tasks.commands import fetch, get, send, update
+from tests.support.tenants import enter, tenant_lines
 
 _WAIT = {"max_wait_ms": 20_000}
 READERS = {
@@ -105,3 +106,38 @@ def test_group_that_keeps_asking_does_not_expire(office: MailboxWithUsers) -> No
 def test_invalid_request_pauses_nothing(office: MailboxWithUsers, body: dict[str, Any]) -> None:
     assert office.boss.command("MAILBOX.PAUSE.box", body)["code"] == "INVALID_REQUEST"
     assert "delivery_pause" not in office.info()
+
+
+def test_tenant_pauses_only_its_own_mailbox(office: MailboxWithUsers) -> None:
+    office.grant(*tenant_lines("shop"))
+    with office.exits:
+        shop = enter(office, "shop")
+        created = good(shop.request("$mq9.AI.MAILBOX.CREATE", {"name": "box"}))
+        paused = good(shop.request("$mq9.AI.MAILBOX.PAUSE.box", {}))
+        assert paused["mail_address"] == created["mail_address"]
+        assert "delivery_pause" in shop.request("$mq9.AI.MAILBOX.INFO.box", {})
+        assert "delivery_pause" not in office.info()
+
+
+def test_pause_and_resume_are_audited() -> None:
+    with MailboxWithUsers(audit_retention_s=3600) as office:
+        office.grant("boss may receive $audit")
+        pause(office, reason="incident")
+        resume(office)
+        events = good(office.boss.command("AUDIT.READ.0", {"offset": 0}))["events"]
+        by_command = {each["command"]: each for each in events}
+        assert by_command["MAILBOX.PAUSE"]["detail"] == "incident"
+        assert "MAILBOX.RESUME" in by_command
+
+
+def test_due_timer_waits(office: MailboxWithUsers) -> None:
+    worker = office.boss
+    task = send(worker)["task"]
+    good(update(worker, fetch(worker)[0], wait={"until_ms": office.host.clock.real_ms() + 5000}))
+    pause(office)
+    assert "delivery is paused" in get(worker, task, why=True)["waiting"]["text"]
+    office.system.advance(10)
+    assert fetch(worker) == []
+    assert get(worker, task, why=True)["waiting"]["code"] == "delivery_paused"
+    resume(office)
+    assert [each["task"] for each in fetch(worker)] == [task]

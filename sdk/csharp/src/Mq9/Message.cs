@@ -348,6 +348,9 @@ public sealed record MailboxInfo(
     /// <inheritdoc cref="MailboxSettings.HoldKey"/>
     public bool HoldKey { get; init; }
 
+    /// <summary>The pause of the mailbox, if it has one.</summary>
+    public DeliveryPause? DeliveryPause { get; init; }
+
     /// <inheritdoc cref="MailboxSettings.RateLimit"/>
     public double RateLimit { get; init; }
 

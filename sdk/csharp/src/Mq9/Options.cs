@@ -248,6 +248,9 @@ public sealed record SendOptions : AttemptOptions
     /// <summary>The pause until the broker delivers the message.</summary>
     public TimeSpan? Delay { get; init; }
 
+    /// <summary>With a delay, the message cancels the one with this key that is still delayed.</summary>
+    public string? Debounce { get; init; }
+
     /// <summary>The time after which the message expires. For a task, it is the deadline.</summary>
     public TimeSpan? Ttl { get; init; }
 

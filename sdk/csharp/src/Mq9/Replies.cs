@@ -176,6 +176,7 @@ internal sealed record MailboxReply(
     int KeyLimit,
     double RateLimit,
     bool HoldKey,
+    DeliveryPauseFields? DeliveryPause,
     int OvertakeLimit,
     double? AttemptTimeout,
     double? AckWait,
@@ -218,6 +219,7 @@ internal sealed record MailboxReply(
         {
             KeyLimit = KeyLimit,
             HoldKey = HoldKey,
+            DeliveryPause = DeliveryPause?.ToPause(),
             RateLimit = RateLimit,
             OvertakeLimit = OvertakeLimit,
             AttemptTimeout = Duration(AttemptTimeout),

@@ -15,6 +15,16 @@ public enum MissedRuns
     Skip,
 }
 
+/// <summary>What happens with a run while the task of the previous one is open.</summary>
+public enum OverlappingRuns
+{
+    /// <summary>It opens another task.</summary>
+    Allow,
+
+    /// <summary>It is left out, and counted.</summary>
+    Skip,
+}
+
 /// <summary>The options of a schedule, and those of its message. The broker has no key, so it cannot seal the message.</summary>
 public sealed record ScheduleOptions : AttemptOptions
 {
@@ -26,6 +36,9 @@ public sealed record ScheduleOptions : AttemptOptions
 
     /// <summary>What happens to missed runs. By default <see cref="MissedRuns.Once"/>.</summary>
     public MissedRuns? Missed { get; init; }
+
+    /// <summary>Whether the tasks of runs can overlap. By default, they can.</summary>
+    public OverlappingRuns? Overlap { get; init; }
 
     /// <summary>Whether each run opens a task.</summary>
     public bool Task { get; init; }
@@ -83,6 +96,12 @@ public sealed record Schedule(
 )
 {
     internal const string DefaultName = "default";
+
+    /// <inheritdoc cref="ScheduleOptions.Overlap"/>
+    public OverlappingRuns Overlap { get; init; }
+
+    /// <summary>The number of runs that <see cref="Overlap"/> has left out.</summary>
+    public long Skipped { get; init; }
 }
 
 internal sealed record WireSchedule(
@@ -96,7 +115,9 @@ internal sealed record WireSchedule(
     long? NextMs,
     long? LastMs,
     long Runs,
-    string? Problem
+    string? Problem,
+    string? Overlap,
+    long Skipped
 )
 {
     public Schedule ToSchedule() =>
@@ -112,7 +133,11 @@ internal sealed record WireSchedule(
             Reply.OptionalTime(LastMs),
             Runs,
             Problem ?? ""
-        );
+        )
+        {
+            Overlap = Words.To<OverlappingRuns>(Overlap ?? "allow"),
+            Skipped = Skipped,
+        };
 }
 
 internal sealed record SchedulesReply(
@@ -261,6 +286,7 @@ public sealed partial class Mq9Client
         body["name"] = options.Name;
         body["timezone"] = IanaName(options.Timezone);
         body["missed"] = options.Missed is { } missed ? Words.Of(missed) : null;
+        body["overlap"] = options.Overlap is { } overlap ? Words.Of(overlap) : null;
         body["message"] = Wire.SendItem(
             address: null,
             Values.Encode(payload, headers).Span,

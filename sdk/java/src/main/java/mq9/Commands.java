@@ -288,6 +288,24 @@ public class Commands {
         return MailboxInfo.from(call("MAILBOX.UPDATE", settings.fields, mailAddress));
     }
 
+    /** Pauses a mailbox or an agent until {@link #mailboxResume}. */
+    public void mailboxPause(String mailAddress) {
+        mailboxPause(mailAddress, new PauseOptions());
+    }
+
+    /**
+     * Stops all deliveries of a mailbox or an agent. It still accepts work, and running attempts
+     * finish.
+     */
+    public void mailboxPause(String mailAddress, PauseOptions options) {
+        call("MAILBOX.PAUSE", options.fields, mailAddress);
+    }
+
+    /** Ends the pause of a mailbox, if it has one. */
+    public void mailboxResume(String mailAddress) {
+        call("MAILBOX.RESUME", Map.of(), mailAddress);
+    }
+
     /** Removes a mailbox and all its messages. */
     public void mailboxRemove(String mailAddress) {
         call("MAILBOX.REMOVE", Map.of(), mailAddress);

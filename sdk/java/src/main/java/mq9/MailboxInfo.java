@@ -72,7 +72,8 @@ public record MailboxInfo(
             Duration attemptTimeout,
             Duration ackWait,
             List<Duration> retryDelay,
-            Duration taskKeep) {
+            Duration taskKeep,
+            DeliveryPause deliveryPause) {
         static Settings from(Fields reply) {
             return new Settings(
                     (int) reply.number("key_limit"),
@@ -82,7 +83,8 @@ public record MailboxInfo(
                     reply.duration("attempt_timeout"),
                     reply.duration("ack_wait"),
                     reply.durations("retry_delay"),
-                    reply.duration("task_keep"));
+                    reply.duration("task_keep"),
+                    DeliveryPause.in(reply));
         }
     }
 
@@ -127,6 +129,11 @@ public record MailboxInfo(
     /** See {@link MailboxOptions#taskKeep}; zero without this setting. */
     public Duration taskKeep() {
         return SETTINGS.of(this).taskKeep;
+    }
+
+    /** The pause of the mailbox, or null. */
+    public DeliveryPause deliveryPause() {
+        return SETTINGS.of(this).deliveryPause;
     }
 
     static MailboxInfo from(Fields reply) {

@@ -32,19 +32,37 @@ public record Schedule(
         String problem) {
     static final String DEFAULT_NAME = "default";
 
+    private record Overlap(String rule, long skipped) {}
+
+    private static final AddedFields<Schedule, Overlap> OVERLAP =
+            new AddedFields<>(new Overlap("allow", 0));
+
+    /** See {@link ScheduleOptions#overlap}. */
+    public String overlap() {
+        return OVERLAP.of(this).rule;
+    }
+
+    /** The number of runs that {@link #overlap} has left out. */
+    public long skipped() {
+        return OVERLAP.of(this).skipped;
+    }
+
     static Schedule from(Fields fields) {
         Duration sinceEpoch = fields.duration("at");
-        return new Schedule(
-                fields.text("name"),
-                fields.text("cron"),
-                fields.duration("every"),
-                sinceEpoch.isZero() ? null : Instant.EPOCH.plus(sinceEpoch),
-                fields.text("timezone"),
-                fields.text("missed"),
-                fields.flag("paused"),
-                fields.timeMs("next_ms"),
-                fields.timeMs("last_ms"),
-                fields.number("runs"),
-                fields.text("problem"));
+        Schedule schedule =
+                new Schedule(
+                        fields.text("name"),
+                        fields.text("cron"),
+                        fields.duration("every"),
+                        sinceEpoch.isZero() ? null : Instant.EPOCH.plus(sinceEpoch),
+                        fields.text("timezone"),
+                        fields.text("missed"),
+                        fields.flag("paused"),
+                        fields.timeMs("next_ms"),
+                        fields.timeMs("last_ms"),
+                        fields.number("runs"),
+                        fields.text("problem"));
+        String rule = fields.has("overlap") ? fields.text("overlap") : "allow";
+        return OVERLAP.attach(schedule, new Overlap(rule, fields.number("skipped")));
     }
 }

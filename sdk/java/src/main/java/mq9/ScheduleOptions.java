@@ -36,6 +36,14 @@ public final class ScheduleOptions extends Options<ScheduleOptions> {
         return set("missed", rule);
     }
 
+    /**
+     * With "skip", there is no run while the task of the previous one is open. The default is
+     * "allow".
+     */
+    public ScheduleOptions overlap(String rule) {
+        return set("overlap", rule);
+    }
+
     /** Each run opens a task; false by default. */
     public ScheduleOptions task(boolean value) {
         opensTask = value;

@@ -34,6 +34,11 @@ public final class SendOptions extends Options<SendOptions> {
         return set("mq9-key", key);
     }
 
+    /** With a delay, the message cancels the one with this key that is still delayed. */
+    public SendOptions debounce(String key) {
+        return set("mq9-debounce", key);
+    }
+
     /** The pause until the broker delivers the message. */
     public SendOptions delay(Duration pause) {
         return set("mq9-delay", Wire.headerSeconds("mq9-delay", pause));

@@ -84,10 +84,13 @@ final class Driver {
                             "warnings",
                             "pause",
                             "unreadSignals"),
+                    Schedule.class,
+                    List.of("overlap", "skipped"),
                     MailboxInfo.class,
                     List.of(
                             "keyLimit",
                             "holdKey",
+                            "deliveryPause",
                             "rateLimit",
                             "overtakeLimit",
                             "attemptTimeout",
@@ -471,7 +474,7 @@ final class Driver {
     private static Schedule schedule(
             Commands client, List<Object> args, Map<String, Object> options) throws Exception {
         Map<String, Object> own = new LinkedHashMap<>(options);
-        own.keySet().retainAll(List.of("name", "timezone", "missed", "task"));
+        own.keySet().retainAll(List.of("name", "timezone", "missed", "overlap", "task"));
         options.keySet().removeAll(own.keySet());
         ScheduleOptions all =
                 options(new ScheduleOptions(), own).message(options(new SendOptions(), options));
