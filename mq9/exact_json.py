@@ -6,6 +6,7 @@ amount from Java or C#, becomes a `LongFloat`. docs/design/clients.md#values giv
 
 from __future__ import annotations
 
+import re
 import secrets
 from json import dumps as standard_dumps
 from math import isfinite
@@ -101,6 +102,11 @@ def dumps(value: object, *, ensure_ascii: bool) -> str:
 
     text = standard_dumps(marked(value), ensure_ascii=ensure_ascii, default=str)
     return text.replace(f'"{mark}', "").replace(f'{mark}"', "")
+
+
+def encode_ascii(value: object) -> str:
+    """Return JSON that a header can contain. Unlike msgspec, `json` escapes other characters."""
+    return re.sub(r"[^ -~]+", lambda found: standard_dumps(found[0])[1:-1], encode(value).decode())
 
 
 def decode(json: bytes | str | msgspec.Raw) -> Any:

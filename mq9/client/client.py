@@ -8,15 +8,12 @@ needs one.
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Mapping
 from functools import partial
 from typing import Any, Final, NoReturn, Self, Unpack
 
-import msgspec
-
-from mq9 import editions
+from mq9 import editions, exact_json
 from mq9.client.agents.agent import Agent, AgentOptions
 from mq9.client.agents.functions import ONE_AT_A_TIME, Function
 from mq9.client.agents.host import AgentHost
@@ -222,8 +219,7 @@ class Client(
             await resolve(self, mail_address, timeout_s)  # The envelope contains the address.
             seal = TaskSeal(self.channel.destination(mail_address), new_id(msg_id), agent)
         fields = signal_fields(self, seal, signal, value) | {"id": signal_id or self.next_id()}
-        # A header must be ASCII, and unlike msgspec, `json` escapes all other characters.
-        text = json.dumps(json.loads(msgspec.json.encode(fields)), separators=(",", ":"))
+        text = exact_json.encode_ascii(fields)
         return await self._submit(
             mail_address, payload, options, {"mq9-task": "new", "mq9-signal": text}, timeout_s
         )

@@ -169,6 +169,18 @@ async def test_long_fraction_passes_through_all_calls(client: mq9.Client, box: s
             await task.result(type=list[float])
 
 
+@pytest.mark.slow
+async def test_first_signal_keeps_a_long_fraction(client: mq9.Client, box: str) -> None:
+    async def receive(_: str, task: mq9.RunningTask) -> str:
+        return str(await task.wait_for("paid"))
+
+    value = [exact_json.decode(AMOUNT), "é😀"]
+    async with client.work(box, receive):
+        task = await client.signal_or_submit(box, "go", signal="paid", value=value, msg_id="order")
+
+        assert await task.result() == f"[{AMOUNT}, 'é😀']"
+
+
 async def test_result_of_the_wrong_type_selects_no_fallback() -> None:
     async def order(_: str, task: mq9.RunningTask) -> Any:
         try:
