@@ -453,6 +453,8 @@ def _with_task_group(options: SendOptions, value: bytes) -> SendOptions:
     member = _TASK_GROUP.fullmatch(value)
     if member is None or options.task != NEW_TASK:
         raise _invalid("mq9-task-group", "GROUP.INDEX, for a message with `mq9-task: new`")
+    if options.debounce:
+        raise _invalid("mq9-debounce", "the tasks of a group would cancel each other")
     return options._replace(task_group=member[1], task_index=int(member[2]))
 
 

@@ -70,3 +70,12 @@ def test_message_of_an_acknowledgement_replaces_too(is_cluster: bool) -> None:
         good(eve.command("MSG.ACK.in", body))
         office.system.advance(6)
         assert texts(office) == ["second"]
+
+
+def test_task_group_refuses_a_key() -> None:
+    with MailboxWithUsers() as office:
+        eve = office.eve
+        group = good(eve.command("TASKGROUP.CREATE.box", {"count": 2}))["group"]
+        member = {"task": "new", "task_group": f"{group}.0", "delay": "5"}
+        assert "mq9-debounce" in eve.send("box", b"job", debounce="k", **member)["error"]
+        good(eve.send("box", b"job", **member))
