@@ -484,6 +484,7 @@ def test_operator_and_tenant_see_a_task_that_keeps_deferring(
     chromium.wait_for(f"{text_has('keeps deferring')} && {text_has('acme.orders')}")
 
 
+@pytest.mark.slow
 def test_tenant_sees_its_own_things_by_name_and_nothing_else(
     chromium: Browser, start_server: MakeServer, tmp_path: Path
 ) -> None:
