@@ -99,16 +99,27 @@ pub(crate) fn digits_of(value: &Value) -> Option<&str> {
     value.as_str()?.strip_prefix(&*MARK)
 }
 
-/// The place of the first long number in a value.
-pub(crate) fn first_in(value: &Value) -> Option<String> {
+/// The nearest float of a long number with at most 15 digits before its point, such as an average
+/// from a database. A program that declares no type gets this float.
+pub(crate) fn small_fraction(number: &str) -> Option<f64> {
+    let unsigned = number.trim_start_matches('-');
+    let whole_digits = unsigned.bytes().take_while(u8::is_ascii_digit).count();
+    if whole_digits > EXACT_CHARS_MAX {
+        return None;
+    }
+    number.parse().ok()
+}
+
+/// The place of the first long number in a value that passes the test.
+pub(crate) fn first_in(value: &Value, test: fn(&str) -> bool) -> Option<String> {
     match value {
         Value::Array(items) => (0..)
             .zip(items)
-            .find_map(|(index, item)| Some(format!("[{index}]{}", first_in(item)?))),
+            .find_map(|(index, item)| Some(format!("[{index}]{}", first_in(item, test)?))),
         Value::Object(fields) => fields
             .iter()
-            .find_map(|(name, field)| Some(format!(".{name}{}", first_in(field)?))),
-        _ => digits_of(value).map(|_| String::new()),
+            .find_map(|(name, field)| Some(format!(".{name}{}", first_in(field, test)?))),
+        _ => test(digits_of(value)?).then(String::new),
     }
 }
 
@@ -131,7 +142,7 @@ pub(crate) fn json_text(value: &Value) -> String {
 
 /// The value as serde_json parses it. The digests in journals are made from this form.
 pub(crate) fn rounded(value: &Value) -> Cow<'_, Value> {
-    first_in(value)
+    first_in(value, |_| true)
         .and_then(|_| serde_json::from_str(&json_text(value)).ok())
         .map_or(Cow::Borrowed(value), Cow::Owned)
 }

@@ -203,15 +203,17 @@ impl fmt::Display for Json {
 
 impl Serialize for Json {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        if let Some(place) = long_numbers::first_in(&self.0) {
+        let is_large = |number: &str| long_numbers::small_fraction(number).is_none();
+        if let Some(place) = long_numbers::first_in(&self.0, is_large) {
             let place = if self.1 { "" } else { &place };
             return Err(serde::ser::Error::custom(format_args!(
                 "serde would round the number at ${place}"
             )));
         }
+        let value = long_numbers::rounded(&self.0);
         match &self.2 {
-            Some(origin) => passed_on(self.0.clone(), origin).serialize(serializer),
-            None => self.0.serialize(serializer),
+            Some(origin) => passed_on(value.into_owned(), origin).serialize(serializer),
+            None => value.serialize(serializer),
         }
     }
 }

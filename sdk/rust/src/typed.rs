@@ -201,7 +201,10 @@ impl<'a> Deserializer<'a> for Reader<'a> {
 
     fn deserialize_any<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value, Misfit> {
         if let Some(number) = digits_of(self.value) {
-            return Err(Misfit::changed(number, type_name::<V::Value>()));
+            return match long_numbers::small_fraction(number) {
+                Some(float) => visitor.visit_f64(float),
+                None => Err(Misfit::changed(number, type_name::<V::Value>())),
+            };
         }
         match self.value {
             Value::String(text) => self.visit_text(text, visitor),
