@@ -1,21 +1,33 @@
 """Decodes and encodes the JSON of users without rounding a number.
 
 Integers of any size are exact in Python. A fraction with more digits than a float has, such as an
-amount from Java or C#, becomes a `LongFloat`. docs/design/clients.md#values gives the reasons.
+amount from Java or C#, becomes a `LongFloat`.
+
+Many serializers refuse a subclass of `float`. So a value without a declared type passes
+`for_program` on its way out of the client. docs/design/clients.md#values gives the reasons.
 """
 
 from __future__ import annotations
 
+import os
 import re
 import secrets
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from itertools import repeat
 from json import dumps as standard_dumps
 from math import isfinite
+from operator import is_
 from typing import Any, Final, Self
 
 import msgspec
 
 _EXACT_CHARS_MAX: Final = 15  # A float keeps every number of this length.
 _FLOAT_DIGITS: Final = 17  # They identify every float.
+_LARGE: Final = re.compile(r"\A-?\d{16,}\.\d+")  # From 10^15 on, and without an exponent.
+_NOT_ASCII: Final = re.compile(r"[^ -~]+")
+_keeps_all_digits: Final = ContextVar("keeps_all_digits", default=False)
 
 
 class LongFloat(float):
@@ -52,6 +64,59 @@ def parse_float(text: str) -> float:
     # Some languages print a float with more digits than it needs.
     printed = f"{nearest:.{min(len(digits), _FLOAT_DIGITS) - 1}e}"
     return nearest if significant_digits(printed) == digits else LongFloat(text)
+
+
+@contextmanager
+def keeping_all_digits() -> Iterator[None]:
+    """Let the tasks that start in this block get every `LongFloat`, as the command line does."""
+    token = _keeps_all_digits.set(True)
+    try:
+        yield
+    finally:
+        _keeps_all_digits.reset(token)
+
+
+def _number_for_program(number: LongFloat) -> float:
+    is_requested = os.environ.get("MQ9_EXACT_FRACTIONS", "").lower() in ("1", "true", "yes", "on")
+    if is_requested or _keeps_all_digits.get() or _LARGE.fullmatch(repr(number)):
+        return number
+    return float(number)
+
+
+def parse_for_program(text: str) -> float:
+    """Convert a JSON number as `parse_float` and then `for_program` do."""
+    number = parse_float(text)
+    return _number_for_program(number) if isinstance(number, LongFloat) else number
+
+
+def for_program(value: Any) -> Any:
+    """Return a decoded value with plain floats below 10^15, unless the program wants all digits."""
+    return _replaced(value, _number_for_program)
+
+
+def with_plain_floats(value: Any) -> Any:
+    """Return a decoded value without any `LongFloat`, for a library that refuses them."""
+    return _replaced(value, float)
+
+
+_MAY_CHANGE: Final = frozenset({LongFloat, dict, list})
+
+
+def _replaced(value: Any, replace: Callable[[LongFloat], float]) -> Any:
+    """Replace each `LongFloat`. A container without a change stays the same object."""
+    kind = type(value)
+    if kind not in _MAY_CHANGE:
+        return value
+    if kind is LongFloat:
+        return replace(value)
+    items = value.values() if kind is dict else value
+    if _MAY_CHANGE.isdisjoint(map(type, items)):
+        return value
+    # A comprehension would need a second frame for each level of a deep value.
+    new_items = list(map(_replaced, items, repeat(replace)))
+    if all(map(is_, new_items, items)):
+        return value
+    return dict(zip(value, new_items, strict=True)) if kind is dict else new_items
 
 
 def verbatim(text: str) -> msgspec.Raw:
@@ -106,7 +171,7 @@ def dumps(value: object, *, ensure_ascii: bool) -> str:
 
 def encode_ascii(value: object) -> str:
     """Return JSON that a header can contain. Unlike msgspec, `json` escapes other characters."""
-    return re.sub(r"[^ -~]+", lambda found: standard_dumps(found[0])[1:-1], encode(value).decode())
+    return _NOT_ASCII.sub(lambda found: standard_dumps(found[0])[1:-1], encode(value).decode())
 
 
 def decode(json: bytes | str | msgspec.Raw) -> Any:
@@ -115,4 +180,5 @@ def decode(json: bytes | str | msgspec.Raw) -> Any:
 
 
 _decoder: Final = msgspec.json.Decoder(float_hook=parse_float)
+decode_for_program: Final = msgspec.json.Decoder(float_hook=parse_for_program).decode
 encode: Final = msgspec.json.Encoder(enc_hook=as_raw).encode

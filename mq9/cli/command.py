@@ -249,7 +249,11 @@ def command(group: click.Group, name: str) -> Callable[[CommandFunction], Comman
                 if coroutine is not None:
                     import asyncio  # noqa: PLC0415  # 30 ms, which --help and completion save
 
-                    asyncio.run(coroutine)
+                    from mq9.exact_json import keeping_all_digits  # noqa: PLC0415  # as above
+
+                    # A command that runs a user's function, such as `work`, starts its own loop.
+                    with keeping_all_digits():
+                        asyncio.run(coroutine)
 
         parameters = [*click_parameters(function), *session_options]
         if session:

@@ -55,6 +55,7 @@ PEERS = {
     "rust": "peer.rs",
     "csharp": "Peer.cs",
 }
+ROUNDING = ("python", "js", "go", "rust")  # they take the nearest float of a small fraction
 PLACES = ("input", "step", "signal", "answer", "result")
 DEADLINE_S = 120  # only a peer that hangs reaches it
 ORDER = {
@@ -94,7 +95,11 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
 
 
 @pytest.fixture
-async def client(broker: ServerProcess) -> AsyncIterator[mq9.Client]:
+async def client(
+    broker: ServerProcess, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[mq9.Client]:
+    """It sees all digits. The peers have started before, with the default."""
+    monkeypatch.setenv("MQ9_EXACT_FRACTIONS", "1")
     async with mq9.connect(broker.url, timeout_s=DEADLINE_S) as connected:
         yield connected
 
@@ -135,7 +140,7 @@ async def check_ways(client: mq9.Client, ways: list[tuple[str, str, str]]) -> No
 
 def kept_by(*languages: str) -> tuple[str, ...]:
     """The values that all these languages keep, according to the table of the manual."""
-    exceptions = {WHOLE_FLOATS: {"js"}, LARGE: {"rust"}, LONG_FRACTIONS: {"js", "go", "rust"}}
+    exceptions = {WHOLE_FLOATS: {"js"}, LARGE: {"rust"}, LONG_FRACTIONS: set(ROUNDING)}
     kept: tuple[str, ...] = ORDINARY
     for values, unable in exceptions.items():
         if unable.isdisjoint(languages):
@@ -183,11 +188,11 @@ async def test_misfit_names_its_field(client: mq9.Client) -> None:
 
 
 async def test_numbers_that_a_language_does_not_keep(client: mq9.Client) -> None:
-    for text in LARGE + LONG_FRACTIONS:
+    for text in LARGE:
         task = await client.submit("rust.any.echo", {"amount": decode(text)})
         with pytest.raises(mq9.TaskFailed, match="amount"):
             await task.result(timeout_s=DEADLINE_S)
-    for language, text in product(("js", "go"), LONG_FRACTIONS):
+    for language, text in product(ROUNDING, LONG_FRACTIONS):
         seen = await exchange(client, language, language, "any", text)
         assert not changes(repr(float(text)), seen, language)
     for text in WHOLE_FLOATS:

@@ -216,3 +216,16 @@ async def test_long_fraction_has_the_digests_of_its_float(client: mq9.Client, bo
 
     assert ((await task.status()).state, len(numbers)) == ("completed", 2)
     assert effects == ["step", "subtask"]
+
+
+async def test_sent_long_fraction_has_the_digest_of_its_float() -> None:
+    """The replay has another order, so only its digest can identify the message."""
+    payloads: list[Any] = [[float(AMOUNT)], "paid"]
+
+    async def notify(_: str, task: mq9.RunningTask) -> None:
+        for payload in payloads:
+            task.send("ledger", payload)
+        payloads[:] = ["paid", [exact_json.decode(AMOUNT)]]
+        await task.sleep("replay", 3600)
+
+    assert len((await simulate(notify, "go")).sent) == 2

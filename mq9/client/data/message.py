@@ -136,7 +136,10 @@ class Message:
 
         Bytes that are valid UTF-8 arrive as text.
         """
-        value = decode_payload(self._content(), self.headers)
+        return self._decoded(is_exact=False)
+
+    def _decoded(self, *, is_exact: bool) -> Any:
+        value = decode_payload(self._content(), self.headers, is_exact=is_exact)
         return (
             value
             if self._objects is None or not self.has_files
@@ -162,7 +165,7 @@ class Message:
 
     def json(self) -> Any:
         """Return the payload decoded as JSON. Raises ValueError if it is not JSON."""
-        return json.loads(self._content(), parse_float=exact_json.parse_float)
+        return json.loads(self._content(), parse_float=exact_json.parse_for_program)
 
     def _content(self) -> bytes:
         if self.seal_error:
@@ -503,3 +506,8 @@ class MailboxPage(msgspec.Struct, frozen=True):
 
     mailboxes: tuple[MailboxInfo, ...]
     next: str | None = None
+
+
+def exact_value(message: Message) -> Any:
+    """Return `message.value` with the digits of every fraction, which a declared type may need."""
+    return message._decoded(is_exact=True)  # noqa: SLF001  # not for programs

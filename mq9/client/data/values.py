@@ -79,6 +79,11 @@ def encode_payload(value: Any) -> tuple[bytes, str]:
     return payload, "" if payload[:1] in (b"{", b"[") else JSON
 
 
+def is_sent_as_json(value: Any) -> bool:
+    """Whether `encode_payload` certainly makes the JSON itself."""
+    return not isinstance(value, (str, Enum, *_BYTES))
+
+
 def is_file(value: Any) -> bool:
     """Whether the value is a path or a file object. objects.py sends their content."""
     if type(value) in _COMMON:
@@ -89,12 +94,16 @@ def is_file(value: Any) -> bool:
     return is_stream or isinstance(value, os.PathLike | File)
 
 
-def decode_payload(payload: bytes, headers: Mapping[str, str]) -> Any:
-    """Return the value that the sender has sent: JSON, text or bytes."""
+def decode_payload(payload: bytes, headers: Mapping[str, str], *, is_exact: bool = False) -> Any:
+    """Return the value that the sender has sent: JSON, text or bytes.
+
+    `is_exact` keeps the digits of every fraction, for a declared type.
+    """
     kind = _type_in(headers) if headers else ""
     if kind == JSON or (kind != TEXT and payload[:1] in (b"{", b"[")):
+        decode = exact_json.decode if is_exact else exact_json.decode_for_program
         try:
-            return exact_json.decode(payload)
+            return decode(payload)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             pass
     try:

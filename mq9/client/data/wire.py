@@ -22,7 +22,7 @@ import os
 import re
 import secrets
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import lru_cache
@@ -558,10 +558,17 @@ class Reply(dict[str, Any]):
         )
 
 
-def reply_fields(data: bytes) -> Reply:
+def task_reply_fields(data: bytes) -> Reply:
+    """Return `reply_fields` with the digits of every fraction, which a declared type may need."""
+    return reply_fields(data, exact_json.decode)
+
+
+def reply_fields(
+    data: bytes, decode: Callable[[bytes], Any] = exact_json.decode_for_program
+) -> Reply:
     """Return the fields of a JSON reply. Raises the error that an error reply contains."""
     try:
-        fields = exact_json.decode(data)
+        fields = decode(data)
     except msgspec.DecodeError:
         raise error(
             "INVALID_REQUEST", reason="the reply is not JSON; is this an mq9 broker?"

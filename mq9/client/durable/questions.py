@@ -89,6 +89,8 @@ class AnswerRules:
                 return self.use.false_if_no(choice)
         if self._choices:
             raise ValueError("the answer is none of the choices")
+        if not self.has_type:
+            answer = exact_json.for_program(answer)
         return answer if self._convert is None else self._convert(answer)
 
     def converted(self, answer: Any) -> Any:
@@ -102,7 +104,7 @@ class AnswerRules:
             return required_consent(answer)
         if self.has_type and self._convert is not None:
             return self._convert(answer)
-        return self.use.false_if_no(answer)
+        return self.use.false_if_no(exact_json.for_program(answer))
 
     def accepts(self, answer: Any) -> bool:
         """Whether `accepted` returns a value."""

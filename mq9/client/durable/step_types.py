@@ -139,7 +139,7 @@ class ResultType:
                 return restored(description, self._kind, lost)
             case parts:
                 if self._is_undeclared or value.get("bytes"):
-                    return result_in(value)
+                    return exact_json.for_program(result_in(value))
                 return with_subclass_parts(self._from_json(value), parts)
 
     def _from_json(self, value: dict[str, Any]) -> Any:

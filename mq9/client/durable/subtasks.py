@@ -21,7 +21,6 @@ import hashlib
 import re
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager, suppress
-from enum import Enum
 from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -41,7 +40,7 @@ from mq9.client.data.message import Capability
 from mq9.client.data.missing_keys import is_missing_key
 from mq9.client.data.sealing import new_id
 from mq9.client.data.spans import trace_subtask
-from mq9.client.data.values import FileInValue, encode_payload, is_file
+from mq9.client.data.values import FileInValue, encode_payload, is_file, is_sent_as_json
 from mq9.client.data.wire import Payload, SendOptions, send_item
 from mq9.client.durable.call_checks import awaited
 from mq9.client.inspection.added_fields import earlier_forms
@@ -557,7 +556,7 @@ class Subtask(Task):
                     after = part.cursor
                     yield part
         try:
-            result = await self.reader.result(None, is_optional=True)
+            result = exact_json.for_program(await self.reader.result(None, is_optional=True))
         except TaskFailed:
             self._withdraw()
             raise
@@ -599,7 +598,7 @@ def _check(run: Run, mail_address: str, name: str | None, options: SendOptions) 
 
 def _digest(payload: Payload, *, has_files: bool) -> str:
     raw, kind = encode_payload(payload)
-    if not isinstance(payload, str | bytes | bytearray | memoryview | Enum):
+    if is_sent_as_json(payload):
         raw = exact_json.rounded(raw)
     return _digest_of_bytes(_OBJECT_ID.sub(b"", raw) if has_files else raw, kind)
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
+from mq9 import exact_json
 from mq9.client.data.missing_keys import is_missing_key
 from mq9.client.data.sealing import TaskSeal
 from mq9.client.data.times import Duration, seconds
@@ -66,7 +67,7 @@ class Signals:
         run = self._run
         check_name(name, "wait_for")
         timeout_ms = None if timeout_s is None else milliseconds(seconds("timeout_s", timeout_s))
-        convert = _unchanged if kind is None else received_converter(kind)
+        convert = exact_json.for_program if kind is None else received_converter(kind)
         run.begin_wait("wait_for")
         run.become_durable()
         signal = None
@@ -242,7 +243,3 @@ class Signals:
             signal.value = content["value"]
             return True
         return False
-
-
-def _unchanged(value: Any) -> Any:
-    return value

@@ -76,7 +76,7 @@ class StoredObject(SimpleNamespace):
     _omitted: Iterable[str] = ()  # The other attributes of the original.
 
     def json(self) -> Any:
-        return exact_json.decode(self.text)
+        return exact_json.decode_for_program(self.text)
 
     @property
     def content(self) -> bytes:

@@ -31,6 +31,7 @@ from mq9.client.data.wire import (
     streamed_message,
     subject,
     take_context,
+    task_reply_fields,
     usual_message,
 )
 from mq9.client.transport.connection import Connection
@@ -130,7 +131,8 @@ class Channel:
         attempts = self.attempts(timeout_s)
         if isinstance(fields.get("max_wait_ms"), int):
             attempts.wait_fields = fields
-        return self.connection.call(attempts, target, json_body(fields), reply_fields, headers)
+        decode = task_reply_fields if name.startswith("TASK.") else reply_fields
+        return self.connection.call(attempts, target, json_body(fields), decode, headers)
 
     async def mailbox_info(self, mail_address: str, timeout_s: float | None = None) -> MailboxInfo:
         """Return the settings, sizes and groups of the mailbox with exactly this address."""

@@ -15,9 +15,11 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
+from mq9 import exact_json
 from mq9.client.data.capabilities import recipient_name, selection_of
 from mq9.client.data.message import Capability
 from mq9.client.data.sealing import stored_name
+from mq9.client.data.values import is_sent_as_json
 from mq9.client.data.wire import Payload, SendOptions, encode_message, send_item
 from mq9.client.replay.journal import SEND, Row
 from mq9.client.requests.agent_addresses import resolve
@@ -34,6 +36,7 @@ class Send(NamedTuple):
     options: SendOptions
     row: Row | None = None  # `unsent` sets this.
     capability: Capability | None = None  # If this is set, `item` has no address.
+    is_json: bool = False
 
 
 def new_send(link: TaskLink, mail_address: str, payload: Payload, options: SendOptions) -> Send:
@@ -42,7 +45,7 @@ def new_send(link: TaskLink, mail_address: str, payload: Payload, options: SendO
     capability = mail_address if isinstance(mail_address, Capability) else None
     item = send_item(mail_address, raw, options, link.client.sealer)
     link.warn_if_plain(mail_address, options.get("seal_for"))
-    return Send(item, raw, options, capability=capability)
+    return Send(item, raw, options, capability=capability, is_json=is_sent_as_json(payload))
 
 
 async def send_items(link: TaskLink, sends: list[Send]) -> list[dict[str, Any]] | None:
@@ -99,7 +102,8 @@ def _input_of(send: Send) -> bytes:
     """Return the bytes that identify a message in its row."""
     if send.options.get("seal_for"):
         return b""  # A hash would let the broker guess a sealed payload.
-    return selection_of(send.capability or "").encode() + send.raw
+    raw = exact_json.rounded(send.raw) if send.is_json else send.raw
+    return selection_of(send.capability or "").encode() + raw
 
 
 async def address_of(link: TaskLink, text: str) -> str:

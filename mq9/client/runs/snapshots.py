@@ -24,7 +24,7 @@ from typing import Any, Final, TypeGuard
 import msgspec
 
 from mq9 import exact_json
-from mq9.client.data.message import Message
+from mq9.client.data.message import Message, exact_value
 from mq9.client.data.sealing import Head, TaskSeal, header, is_sealed_value
 from mq9.client.data.wire import message_from, message_item, take_context
 from mq9.client.replay.journal import ANSWER, Row
@@ -231,7 +231,7 @@ async def snapshot_in(link: TaskLink, reply: dict[str, Any], *, is_continued: bo
         raise error("NOT_SEALED", reason="a message of a sealed task is plain")
     record = stored[RECORD] if _is_record(stored) else {"snapshot": stored, "questions": []}
     snapshot = Snapshot(
-        value=record["snapshot"],
+        value=exact_json.for_program(record["snapshot"]),
         json=msgspec.Raw(exact_json.encode(record["snapshot"])),
         floor=record.get("steps") or 0,
         answered=_questions_in(record, first_id),
@@ -256,7 +256,7 @@ async def snapshot_in(link: TaskLink, reply: dict[str, Any], *, is_continued: bo
 def _take_answer(link: TaskLink, asked: Asked) -> None:
     """Make the current message the answer to this question."""
     message = link.current
-    value = result_value(message.value, "answer")
+    value = result_value(exact_value(message), "answer")
     if not link.is_sealed and header(message.headers, "mq9-default"):
         value["default"] = True
     asked.row.value = value

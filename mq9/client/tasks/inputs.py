@@ -28,7 +28,7 @@ import msgspec
 
 from mq9 import exact_json
 from mq9.client.data.files import File
-from mq9.client.data.message import Message
+from mq9.client.data.message import Message, exact_value
 from mq9.client.tasks.received_values import ReceivedType, may_have_long_number
 from mq9.client.tasks.status import TaskFailed
 from mq9.client.tasks.type_hints import IMPORT_ADVICE
@@ -107,7 +107,7 @@ def _received_record(records: Records, convert: Callable[[bytes], Any], value: A
 def result_converter(kind: Any, *, is_sealed: bool = False) -> Callable[[Any], Any]:
     """Return the converter for the result of a task. Both raise INVALID_REQUEST."""
     if kind is None:
-        return lambda result: result
+        return exact_json.for_program
     try:
         convert = received_converter(kind)
     except TypeError as failure:
@@ -155,7 +155,7 @@ def record_converters(kind: Any) -> Records:
 
 
 def _as_closest_record(records: Records, convert: Convert, message: Message) -> Any:
-    value = None if message.has_files else message.value
+    value = None if message.has_files else exact_value(message)
     record = only_closest(records, value, lambda reason: TaskFailed(f"invalid input: {reason}"))
     return convert(message) if record is None else record
 
@@ -245,17 +245,23 @@ class _TypedConverter:
             from pydantic import TypeAdapter  # noqa: PLC0415
 
             adapter = TypeAdapter(kind)
-            self.from_json, self.from_value = adapter.validate_json, adapter.validate_python
+            self.from_json = adapter.validate_json
+            self.from_value = lambda value: adapter.validate_python(exact_json.for_program(value))
             return
         with _evaluating(kind):
             self.from_json = msgspec.json.Decoder(
-                kind, dec_hook=_validate, float_hook=exact_json.parse_float
+                kind, dec_hook=_validate, float_hook=exact_json.parse_for_program
             ).decode
         self.from_value = self._from_builtins
 
     def _from_builtins(self, value: Any) -> Any:
+        rounded = exact_json.for_program(value)
+        if rounded is not value:
+            # From JSON, msgspec rounds only the fractions that have no type.
+            with suppress(TypeError):  # A value with a file has no JSON.
+                return self.from_json(exact_json.encode(value))
         try:
-            return msgspec.convert(value, self._kind, str_keys=True, dec_hook=_validate)
+            return msgspec.convert(rounded, self._kind, str_keys=True, dec_hook=_validate)
         except msgspec.ValidationError as failure:
             # msgspec refuses a subclass for a `float`, but reads the same number from JSON.
             if exact_json.LongFloat.__name__ in str(failure):
@@ -279,7 +285,7 @@ class _TypedConverter:
         return self._from_payload(payload, exact_json.decode(payload))
 
     def __call__(self, message: Message) -> Any:
-        value = message.value
+        value = exact_value(message)
         is_text = isinstance(value, str)
         if isinstance(value, bytes):
             if self._accepts_bytes:

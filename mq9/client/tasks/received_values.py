@@ -25,7 +25,7 @@ from msgspec import inspect
 from mq9.exact_json import LongFloat, significant_digits
 
 _INTEGERS_END: Final = 2**53  # Below it, each integer is a float.
-_ZONED_TIME: Final = re.compile(r"([-+\d]+T[-+\d:.Z]+)\[[^\[\]]+\]")
+_ZONED_TIME: Final = re.compile(r"\A([-+\d]+T[-+\d:.Z]+)\[[^\[\]]+\]")
 _ANY: Final = inspect.AnyType()
 _RECORDS: Final = (inspect.DataclassType, inspect.StructType, inspect.TypedDictType)
 _PYDANTIC_TIMES: Final = ("AwareDatetime", "PastDatetime", "FutureDatetime")
@@ -119,6 +119,9 @@ def _member_for(value: Any, node: inspect.Type) -> inspect.Type:
     if not isinstance(node, inspect.UnionType):
         return node
     members = [each for each in node.types if not isinstance(each, inspect.NoneType)]
+    kinds = set(map(type, members))
+    if isinstance(value, LongFloat) and kinds == {inspect.DecimalType, inspect.IntType}:
+        return inspect.DecimalType()
     return _member_for(value, members[0]) if value is not None and len(members) == 1 else _ANY
 
 

@@ -10,6 +10,7 @@ from typing import Any, Final, Literal, Unpack
 
 import msgspec
 
+from mq9 import exact_json
 from mq9.client.data.sealing import new_id
 from mq9.client.data.times import moment_s
 from mq9.client.data.wire import TaskFilters, TaskSelection, check_options
@@ -138,7 +139,8 @@ class SearchCommands(CommandClient):
         if "warnings" in fields and not all("warnings" in each for each in reply["tasks"]):
             raise error("UNKNOWN_COMMAND", subject="TASK.LIST with warnings; upgrade the broker")
         tasks = (
-            task_status(_task_id(self, mail_address, each["task"]), each) for each in reply["tasks"]
+            task_status(_task_id(self, mail_address, each["task"]), exact_json.for_program(each))
+            for each in reply["tasks"]
         )
         return TaskPage(tuple(tasks), reply.get("next"))
 

@@ -136,7 +136,7 @@ class Task:
         """Return the current state of the task. Raises NotFound if it does not exist."""
         status = self.reader.status(await self.reader.get(limit=0, why=True))
         if status.waiting_code != "paused" or status.pause is not None:
-            return status
+            return msgspec.structs.replace(status, result=exact_json.for_program(status.result))
         # Of a private mailbox, only the owner gets the details of a pause.
         await open_with_key(self._client, self.reader.address)
         reply = await self.reader.get_at(self._managed_address(), limit=0, why=True)
@@ -300,7 +300,7 @@ class Task:
         self._last_event_value = fields.get("event")
         self.asked = msgspec.convert(
             {
-                **(fields.get("ask") or {}),
+                **(exact_json.for_program(fields.get("ask") or {})),
                 "id": f".{reply.get('question_id', generation)}",
                 "value": self.question,
             },

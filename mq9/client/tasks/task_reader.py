@@ -125,7 +125,7 @@ class TaskReader:
                 value = decode_payload(message_payload(fields["message"]), headers)
         elif self.seal is not None and value is not None:
             value, _ = self.client.sealer.open_value(value, "event", self.seal)
-        return msgspec.convert({**fields, "value": value}, TaskEvent)
+        return msgspec.convert(exact_json.for_program({**fields, "value": value}), TaskEvent)
 
     def open_question(self, fields: dict[str, Any]) -> Question | None:
         """Decode a question. Raises NOT_SEALED.
@@ -134,7 +134,9 @@ class TaskReader:
         invent the rest. It returns None for a subtask's question that is not for this caller.
         """
         if self.seal is None:
-            return msgspec.convert({**fields, "value": fields.get("question")}, Question)
+            return msgspec.convert(
+                exact_json.for_program({**fields, "value": fields.get("question")}), Question
+            )
         if not match_own_question(fields["id"]):
             return self._question_of_subtask(fields, self.seal)
         value, head = self.client.sealer.open_value(fields.get("question"), "event", self.seal)
@@ -145,10 +147,10 @@ class TaskReader:
                 raise error("NOT_SEALED", reason="the schema belongs to another question")
         return Question(
             fields["id"],
-            value,
+            exact_json.for_program(value),
             self.seal.agent,
             deadline_ms=fields.get("deadline_ms") or 0,
-            schema=schema,
+            schema=exact_json.for_program(schema),
         )
 
     def _question_of_subtask(self, fields: dict[str, Any], seal: TaskSeal) -> Question | None:
@@ -164,7 +166,9 @@ class TaskReader:
         if self.askers.setdefault(fields["id"], asker) != asker:
             return None
         deadline_ms = fields.get("deadline_ms") or 0
-        return Question(fields["id"], value, opened.sender, deadline_ms=deadline_ms)
+        return Question(
+            fields["id"], exact_json.for_program(value), opened.sender, deadline_ms=deadline_ms
+        )
 
     async def completed(self, timeout_s: float | None) -> tuple[TaskStatus, bool]:
         """Wait for the result. Returns the last status, and whether the result contains files."""
@@ -274,7 +278,7 @@ class TaskReader:
                     raise error("DATA_DAMAGED", reason="the label of a part is not an object")
         return Part(
             kind,
-            label.get("value", value),
+            exact_json.for_program(label.get("value", value)),
             omitted=fields.get("omitted") or 0,
             cursor=fields.get("cursor") or "",
             type=label.get("type", labels.TEXT),

@@ -112,7 +112,7 @@ def step_from(fields: dict[str, Any]) -> Step:
     if isinstance(value, dict) and value.keys() <= _VALUE_FIELDS:
         with suppress(KeyError, TypeError, ValueError):
             result = result_in(value)
-    return msgspec.convert({**fields, "result": result}, Step)
+    return msgspec.convert({**fields, "result": exact_json.for_program(result)}, Step)
 
 
 def result_in(value: dict[str, Any]) -> Any:

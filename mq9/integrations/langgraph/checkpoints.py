@@ -36,7 +36,7 @@ from langgraph.checkpoint.base import (
 )
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
-from mq9 import RunningTask
+from mq9 import RunningTask, exact_json
 from mq9.adapters import GRAPH, KeyedSteps, running_loop
 from mq9.errors import error
 from mq9.integrations.langgraph.earlier_items import EarlierItems
@@ -400,7 +400,7 @@ def encode(serde: SerializerProtocol, value: Any, *, as_text: bool = False) -> E
 
     `as_text` keeps its texts as they are, so the broker can pack their repetitions.
     """
-    kind, data = serde.dumps_typed(value)
+    kind, data = serde.dumps_typed(exact_json.with_plain_floats(value))
     if as_text:
         text = data.replace(b"\\", b"\\\\").decode("utf-8", "backslashreplace")
         if len(text) < 2 * len(data):  # otherwise it is binary or encrypted

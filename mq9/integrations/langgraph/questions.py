@@ -21,7 +21,7 @@ from langgraph.checkpoint.serde.types import ERROR, INTERRUPT, RESUME
 from langgraph.errors import GraphInterrupt
 from langgraph.types import Command, Interrupt
 
-from mq9 import TaskFailed
+from mq9 import TaskFailed, exact_json
 from mq9.adapters import (
     QUESTION_NOTE,
     AnswerUse,
@@ -108,7 +108,7 @@ class Questions(BaseCallbackHandler):
                 if not answer_rules(interrupt):
                     self._run.steps.on_answer("interrupt", value, note.use, _REMEDY)
                 await self._remember_refusal(note, value)
-                return Command(resume={interrupt.id: value})
+                return Command(resume={interrupt.id: exact_json.with_plain_floats(value)})
 
     async def _remember_refusal(self, note: _Note, value: Any) -> None:
         """Store a refusal in the note before any checkpoint has the value; see refusals.py."""

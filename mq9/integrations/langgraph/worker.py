@@ -28,7 +28,7 @@ from langgraph.graph.state import CompiledStateGraph
 from langgraph.pregel import Pregel
 from langgraph.types import StateSnapshot
 
-from mq9 import RunningTask
+from mq9 import RunningTask, exact_json
 from mq9.errors import error
 from mq9.integrations.agent_output import AgentOutput, Hold
 from mq9.integrations.durable.agent_run import AgentRun, Framework, open_run, split_options
@@ -102,6 +102,7 @@ def graph_worker(
     results = Results(graph, earlier_messages=earlier_messages)
 
     async def work(payload: Any, task: RunningTask) -> Any:
+        payload = exact_json.with_plain_floats(payload)  # A checkpoint can store no others.
         with given.copied() as context, graph_call(task, graph, payload) as call:
             return await work_with(_converted(graph, context), payload, task, call)
 

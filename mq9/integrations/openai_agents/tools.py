@@ -39,6 +39,7 @@ from pydantic_core import to_jsonable_python
 
 from mq9 import RetryLater, TaskFailed
 from mq9.errors import Mq9Error
+from mq9.exact_json import with_plain_floats
 from mq9.integrations.durable.agent_run import (
     REFUSAL,
     AgentRun,
@@ -217,7 +218,8 @@ def typed_json(value: Any) -> tuple[Any, str]:
 
 def _is_json(value: Any) -> bool:
     try:
-        return repr(json.loads(json.dumps(value, allow_nan=False))) == repr(value)
+        copy = json.loads(json.dumps(value, allow_nan=False))
+        return repr(copy) == repr(with_plain_floats(value))
     except (TypeError, ValueError):
         return False
 
