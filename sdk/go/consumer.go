@@ -708,6 +708,15 @@ func (c *Consumer) onReported(message *Message, isDropped bool) {
 	c.onRoom()
 }
 
+// onDeliveryPaused returns the prefetched messages, so that they do not start during the pause.
+func (c *Consumer) onDeliveryPaused() {
+	c.lock().Lock()
+	c.unhandled["release"] = append(c.unhandled["release"], c.inflight.clearBuffer()...)
+	c.lock().Unlock()
+	c.returnUnhandled(0)
+	c.onRoom()
+}
+
 // onLost: another worker has the message, or will get it, or its task has ended.
 func (c *Consumer) onLost(msgID int64, reason error) {
 	c.lock().Lock()

@@ -53,6 +53,8 @@ type RunningTask struct {
 
 	*taskState
 	step *stepScope // if the function of a step has got this value
+
+	isDeliveryPaused atomic.Bool // the latest reply has reported a pause of the mailbox
 }
 
 // taskWorker is what a run needs of its worker.

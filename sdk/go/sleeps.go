@@ -52,6 +52,9 @@ func (c *durableCall) sleep(end time.Time, due rowExtras) error {
 	_, err := c.perform(func() error {
 		dueMs, err := c.beginSleep(end, due)
 		if err == nil {
+			err = c.yieldToDeliveryPause(dueMs)
+		}
+		if err == nil {
 			err = c.sleepUntil(dueMs)
 		}
 		if err == nil {
@@ -82,6 +85,22 @@ func (c *durableCall) beginSleep(end time.Time, due rowExtras) (dueMs int64, err
 	value, err := run.store.value(c.ctx, stored) // the broker must not be able to shorten the sleep
 	remainingMs := value.EndMs - time.Now().UnixMilli()
 	return max(stored.DueMs, run.store.nowMs()+remainingMs-clockErrorMs), err
+}
+
+// yieldToDeliveryPause prolongs a wait until the run suspends, so that the paused mailbox holds the
+// task back. Beside other calls or a deadline, the wait could lose a race that it has won.
+func (c *durableCall) yieldToDeliveryPause(dueMs int64) error {
+	r, isAlone := c.run, false
+	if !r.task.isDeliveryPaused.Load() || c.isTimer || r.isDry {
+		return nil
+	}
+	r.locked(func() { isAlone = len(r.machine.open) == 1 })
+	if _, hasDeadline := c.ctx.Deadline(); hasDeadline || !isAlone {
+		return nil
+	}
+	c.stopLooking()
+	pause := func(ctx context.Context) error { return pauseFor(ctx, r.task.linger+suspendTime) }
+	return r.waits.wait(c.ctx, &branchWait{untilMs: dueMs, name: c.Name}, pause)
 }
 
 // sleepUntil returns when the clock of the broker has reached this time.

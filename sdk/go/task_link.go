@@ -87,6 +87,8 @@ type updateReply struct {
 	LastStep int64 `json:"last_step"`
 	NowMs    int64 `json:"now_ms"`
 	Journal  int64 `json:"journal"`
+
+	DeliveryPaused bool `json:"delivery_paused"`
 }
 
 func (t *RunningTask) sendUpdate(
@@ -96,6 +98,7 @@ func (t *RunningTask) sendUpdate(
 ) (reply updateReply, err error) {
 	headers["mq9-msg-id"] = t.client.ids.next()
 	err = t.command(ctx, 0, headers, body, &reply, "TASK.UPDATE")
+	t.isDeliveryPaused.Store(reply.DeliveryPaused)
 	return reply, err
 }
 

@@ -153,6 +153,11 @@ func (w *signalWait) take() error {
 		case signal != nil && signal.missingKey != nil:
 			return run.stopIfKeyIsMissing(signal.missingKey)
 		case signal != nil || isOver:
+			if signal != nil {
+				if err := w.yieldToDeliveryPause(run.store.nowMs()); err != nil {
+					return err
+				}
+			}
 			signal = orDefault(signal, &taskSignal{Number: noSignal, TimeMs: dueMs})
 			if err = w.inTurn(signal.TimeMs); err == nil && run.signals.take(signal) {
 				added := w.newRow(kindSignal, rowValue{})
@@ -224,6 +229,8 @@ func (r *taskRun) readSignalPage(
 		Signals []*taskSignal
 		More    bool
 		NowMs   int64 `json:"now_ms"`
+
+		DeliveryPaused bool `json:"delivery_paused"`
 	}
 	if err := r.task.read(
 		ctx,
@@ -235,6 +242,7 @@ func (r *taskRun) readSignalPage(
 		return false, err
 	}
 	r.store.onReply(reply.NowMs)
+	r.task.isDeliveryPaused.Store(reply.DeliveryPaused)
 	r.signals.add(r.task, reply.Signals)
 	return reply.More, nil
 }

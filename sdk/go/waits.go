@@ -20,6 +20,7 @@ const (
 	lingerTime = time.Second           // a worker waits so long for a task, because that is cheaper than a new run
 
 	questionTimeMax = 10 * time.Second // then the steps beside a question let the run end
+	suspendTime     = 10 * time.Second // after lingering, a run that only waits suspends within it
 )
 
 // ErrSuspended is the error of a call that ends the run: the task waits in the broker, and the function must return. Its result

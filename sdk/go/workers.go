@@ -176,6 +176,9 @@ func (w *workers) process(message *Message) (isReplaced bool) {
 		w.consumer.onReported(message, true)
 	}
 	span.end(task.failureOfRun(err))
+	if task.isDeliveryPaused.Load() {
+		consumer.onDeliveryPaused()
+	}
 	return task.isReplaced
 }
 

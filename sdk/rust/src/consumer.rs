@@ -704,6 +704,13 @@ impl Consumer {
         }
     }
 
+    /// Return the prefetched messages, so that they do not start during the pause.
+    pub async fn on_delivery_paused(&self) {
+        self.return_buffered();
+        self.return_unhandled(Duration::ZERO).await;
+        self.has_room.set();
+    }
+
     /// The broker knows the outcome of a message, so it needs no acknowledgement.
     pub fn on_reported(&self, message: &Message) {
         let msg_id = message.msg_id;

@@ -19,6 +19,9 @@ use crate::wire::{integer, milliseconds, unix_ms};
 const DAYS_MAX: u64 = 365; // the limit of the broker
 const CLOCK_ERROR_MS: i64 = 2000; // between two workers
 
+/// After lingering, a run that only waits suspends within this time.
+const SUSPEND_MAX: Duration = Duration::from_secs(10);
+
 impl RunningTask {
     /// Wait for a duration of up to a year: `task.sleep("follow-up", day).await?`
     ///
@@ -99,6 +102,9 @@ impl Sleep {
             .open_with_work(call, None, move |call| async move {
                 let start = call.wait_start(SLEEP);
                 let due_ms = call.begin_sleep(self.delay_ms, self.at_ms).await?;
+                if !self.is_timer {
+                    call.yield_to_delivery_pause(due_ms).await?;
+                }
                 call.sleep_until(due_ms, self.is_timer).await?;
                 call.in_turn(due_ms).await?;
                 if !self.is_timer {
@@ -147,6 +153,25 @@ impl Execution {
         } else {
             due_ms
         })
+    }
+
+    /// Prolong a wait until the run suspends, so that the paused mailbox holds the task back.
+    /// Beside other calls, the wait could lose a race that it has won.
+    pub async fn yield_to_delivery_pause(&self, due_ms: i64) -> Result<(), Error> {
+        let must_yield = self.run.link.is_delivery_paused() && !self.run.is_dry;
+        if !must_yield || self.run.state().dispatcher.slots.len() > 1 {
+            return Ok(());
+        }
+        let pause = async {
+            sleep(self.run.link.client().core.linger + SUSPEND_MAX).await;
+            Ok(())
+        };
+        let wait = Wait {
+            until_ms: due_ms,
+            name: self.record.began.name.clone(),
+            ..Wait::default()
+        };
+        Box::pin(self.wait(wait, pause)).await
     }
 
     /// Return when the clock of the broker has reached this time.

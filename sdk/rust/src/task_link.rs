@@ -73,6 +73,7 @@ pub(crate) struct Link {
     final_errors: Mutex<Vec<String>>, // the next attempt would get them too
     stopped: OnceLock<Stopped>,
     is_stopped: Event,
+    is_delivery_paused: AtomicBool,
     has_ended: AtomicBool, // the function has returned, or was dropped
 }
 
@@ -137,6 +138,7 @@ impl Link {
             final_errors: Mutex::default(),
             stopped: OnceLock::new(),
             is_stopped: Event::new(),
+            is_delivery_paused: AtomicBool::new(false),
             has_ended: AtomicBool::new(false),
         }
     }
@@ -201,6 +203,17 @@ impl Link {
     /// The function has returned, or was dropped.
     pub fn on_ended(&self) {
         self.has_ended.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the latest reply has reported a pause of the mailbox.
+    pub fn is_delivery_paused(&self) -> bool {
+        self.is_delivery_paused.load(Ordering::Relaxed)
+    }
+
+    /// Takes a reply of TASK.UPDATE or TASK.SIGNALS.
+    pub fn note_pause(&self, reply: &Value) {
+        let is_paused = reply["delivery_paused"] == true;
+        self.is_delivery_paused.store(is_paused, Ordering::Relaxed);
     }
 
     pub fn is_suspended(&self) -> bool {
@@ -606,11 +619,14 @@ impl Link {
                 Ok::<_, Error>(request)
             };
             let result = match &mut update {
-                Update::Task { name, fields, wait } => {
-                    client
-                        .send_command(request(name, fields, *wait, Headers::new())?, fields)
-                        .await
-                }
+                Update::Task { name, fields, wait } => client
+                    .send_command(request(name, fields, *wait, Headers::new())?, fields)
+                    .await
+                    .inspect(|reply| {
+                        if *name == "TASK.UPDATE" {
+                            self.note_pause(reply);
+                        }
+                    }),
                 Update::Read {
                     name,
                     task,
@@ -628,14 +644,13 @@ impl Link {
                         )
                         .await
                 }
-                Update::Stored { fields, objects } => {
-                    client
-                        .send_command(
-                            request("TASK.UPDATE", fields, Duration::ZERO, objects.clone())?,
-                            fields,
-                        )
-                        .await
-                }
+                Update::Stored { fields, objects } => client
+                    .send_command(
+                        request("TASK.UPDATE", fields, Duration::ZERO, objects.clone())?,
+                        fields,
+                    )
+                    .await
+                    .inspect(|reply| self.note_pause(reply)),
                 Update::Part(part, headers) => client
                     .put_part(&lease.mail_address, part, headers.clone(), Some(&self.task))
                     .await

@@ -321,6 +321,9 @@ async fn take_signal(
             due_ms,
         ) {
             (Some((reference, time_ms)), _) => {
+                if reference != NO_SIGNAL {
+                    call.yield_to_delivery_pause(run.store.now_ms()).await?;
+                }
                 call.in_turn(time_ms).await?;
                 if run.state().signals.take(name, reference) {
                     Span::record_wait(run, "signal", Some(name), start);
@@ -407,6 +410,7 @@ async fn read(run: &Run, after: i64, wait: Duration) -> Result<bool, Error> {
         .read("TASK.SIGNALS", &run.store.name, fields, wait)
         .await?;
     run.store.on_reply(&reply);
+    run.link.note_pause(&reply);
     let mut state = run.state();
     list(&reply["signals"])
         .iter()

@@ -276,6 +276,9 @@ impl Consumer {
         while let Some(message) = self.next().await {
             let link = Arc::new(Link::new(self.clone(), message));
             self.process(&link).await;
+            if link.is_delivery_paused() {
+                Box::pin(self.on_delivery_paused()).await;
+            }
             if *link.is_replaced.get_or_init(|| false) {
                 return self.add_workers(-1);
             }

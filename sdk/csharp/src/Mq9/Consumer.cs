@@ -747,6 +747,17 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
         }
     }
 
+    /// <summary>Returns the prefetched messages, so that none starts during the pause.</summary>
+    internal async Task OnDeliveryPausedAsync()
+    {
+        lock (Gate)
+        {
+            GiveUp(Outcome.Release, _inflight.ClearBuffer());
+        }
+        await ReturnUnhandledAsync(TimeSpan.Zero).ConfigureAwait(false);
+        _hasRoom.Set();
+    }
+
     /// <summary>Ends the consumer with an error that a retry cannot fix.</summary>
     private void OnFailure(Exception failure)
     {

@@ -159,6 +159,10 @@ internal sealed class Workers(Consumer consumer, WorkFunction function) : IWorkp
             await ReportAsync(task, result, failure).ConfigureAwait(false);
             task.Span?.Stop();
             (result as ResultFile)?.Close(Log);
+            if (task.Link.IsDeliveryPaused)
+            {
+                await consumer.OnDeliveryPausedAsync().ConfigureAwait(false);
+            }
             if (task.Link.LeavePlace()) // another worker has taken this place
             {
                 consumer.CountWorkers(-1);

@@ -193,6 +193,23 @@ internal sealed class OpenCall(Run run, Call call, Task result, CancellationToke
         return run.Waits.WaitAsync(wait, end => Task.Delay(age, end), cancellation);
     }
 
+    /// <summary>
+    /// Prolongs a wait until the run suspends, so that the paused mailbox holds the task back.
+    /// </summary>
+    /// <remarks>Beside other calls, the wait could lose a race that it has won.</remarks>
+    public Task YieldToDeliveryPauseAsync(long dueMs)
+    {
+        var mustYield = run.Link.IsDeliveryPaused && !run.IsCollecting && !IsTimer;
+        if (!mustYield || run.Dispatcher.OpenCalls.Count > 1)
+        {
+            return Task.CompletedTask;
+        }
+        BeginWaiting();
+        var wait = new Wait { UntilMs = dueMs, Name = call.Name };
+        var length = run.Link.Place.Linger + Waits.SuspendMax;
+        return run.Waits.WaitAsync(wait, end => Task.Delay(length, end), cancellation);
+    }
+
     /// <summary>Returns when the clock of the broker has reached this time.</summary>
     public async Task SleepUntilAsync(long dueMs)
     {

@@ -89,6 +89,7 @@ internal static class Sleeps
             var remainingMs = (await run.ValueAsync(row).ConfigureAwait(false)).EndMs - NowMs;
             dueMs = Math.Max(dueMs, run.Store.NowMs + remainingMs - ClockErrorMs);
         }
+        await opened.YieldToDeliveryPauseAsync(dueMs).ConfigureAwait(false);
         await opened.SleepUntilAsync(dueMs).ConfigureAwait(false);
         await opened.EndAtAsync(dueMs, run.IsCollecting ? null : Row.Calls()).ConfigureAwait(false);
         opened.TraceWait("sleep", name);

@@ -69,7 +69,8 @@ internal sealed record RunReply(
     bool SharedKeys,
     string? MailAddress,
     int? Journal,
-    bool? Successor
+    bool? Successor,
+    bool DeliveryPaused
 ) : Reply;
 
 /// <summary>The requests of one run about its task, with the fencing token. Their values are sealed if the task is.</summary>
@@ -107,6 +108,9 @@ internal sealed class TaskLink(IWorkplace place, Message message)
 
     /// <summary>The function has ended.</summary>
     public bool HasEnded { get; set; }
+
+    /// <summary>The latest reply has reported a pause of the mailbox.</summary>
+    public bool IsDeliveryPaused { get; set; }
 
     /// <summary>Why the run has stopped, if the worker lacks a key.</summary>
     public string? MissingKey { get; set; }
@@ -288,21 +292,23 @@ internal sealed class TaskLink(IWorkplace place, Message message)
     }
 
     /// <summary>Sends these fields as they are.</summary>
-    public Task<RunReply> SendUpdateAsync(
+    public async Task<RunReply> SendUpdateAsync(
         JsonObject body,
         Reference? stored,
         string? files,
         CancellationToken cancellation
-    ) =>
-        CommandAsync(
-            new("TASK.UPDATE", body)
-            {
-                MsgId = Client.Ids.Next(),
-                Object = stored,
-                Files = files,
-            },
-            cancellation
-        );
+    )
+    {
+        var command = new Command("TASK.UPDATE", body)
+        {
+            MsgId = Client.Ids.Next(),
+            Object = stored,
+            Files = files,
+        };
+        var reply = await CommandAsync(command, cancellation).ConfigureAwait(false);
+        IsDeliveryPaused = reply.DeliveryPaused;
+        return reply;
+    }
 
     /// <summary>The elements of <c>sends</c>.</summary>
     public async Task<JsonObject[]> EncodeAsync(IReadOnlyCollection<Outgoing> sends) =>

@@ -4,7 +4,12 @@ namespace Mq9.Runs;
 
 internal sealed record WireSignal(long Number, string? Name, JsonElement? Value, long TimeMs);
 
-internal sealed record SignalsReply(WireSignal[]? Signals, bool More, long NowMs) : Reply;
+internal sealed record SignalsReply(
+    WireSignal[]? Signals,
+    bool More,
+    long NowMs,
+    bool DeliveryPaused
+) : Reply;
 
 /// <summary>Gives the signals of a task to its function, each to one call. A row says which signal a call has got.</summary>
 internal sealed class TaskSignals(Run run)
@@ -101,6 +106,10 @@ internal sealed class TaskSignals(Run run)
                 : Find(number).TimeMs;
         try
         {
+            if (number != NoSignal)
+            {
+                await opened.YieldToDeliveryPauseAsync(run.Store.NowMs).ConfigureAwait(false);
+            }
             await opened
                 .EndAtAsync(timeMs, opened.Label.Row(Kind.Signal, reference: number))
                 .ConfigureAwait(false);
@@ -282,6 +291,7 @@ internal sealed class TaskSignals(Run run)
             )
             .ConfigureAwait(false);
         run.Store.OnReply(reply.NowMs);
+        run.Link.IsDeliveryPaused = reply.DeliveryPaused;
         lock (_gate)
         {
             foreach (var signal in (reply.Signals ?? []).Where(each => each.Number > _last))

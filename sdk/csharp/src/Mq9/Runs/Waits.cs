@@ -92,6 +92,7 @@ internal sealed class Waits(IEnding ending, Run run)
     public static readonly TimeSpan Settle = TimeSpan.FromMilliseconds(20); // enough to get from one step to the next
     public static readonly TimeSpan Linger = TimeSpan.FromSeconds(1); // a shorter wait costs less than a new run
     public static readonly TimeSpan BusyMax = TimeSpan.FromMinutes(1); // then a function probably waits in an invisible way
+    public static readonly TimeSpan SuspendMax = TimeSpan.FromSeconds(10); // after lingering
     public static readonly TimeSpan QuestionMax = TimeSpan.FromSeconds(10); // then the steps beside a question let the run end
     private static readonly TimeSpan BusyInAHurry = TimeSpan.FromSeconds(2); // somebody waits for a question, or for a test
 

@@ -676,6 +676,17 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         }
     }
 
+    /** Returns the prefetched messages, so that they do not start during the pause. */
+    void onDeliveryPaused() {
+        keeper.locked(() -> addUnhandled("release", inflight.clearBuffer()));
+        try {
+            returnUnhandled(Duration.ZERO);
+        } catch (CancellationException interrupt) {
+            // They stay unhandled, so the fetching thread returns them.
+        }
+        hasRoom.set();
+    }
+
     private static InflightMessages.Returned returned(Message message) {
         return new InflightMessages.Returned(message.fence(), message.msgId());
     }

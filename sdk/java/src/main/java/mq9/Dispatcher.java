@@ -137,6 +137,10 @@ final class Dispatcher {
                 });
     }
 
+    boolean hasSeveralOpenCalls() {
+        return open.size() > 1;
+    }
+
     /** {@code captured} has the values of release 0.7, so that both releases find the records. */
     private void describeUnseen(OpenCall opened) {
         Call call = opened.call;

@@ -232,6 +232,24 @@ final class OpenCall {
         run.waits.await(wait, Waits.withoutResult(() -> Event.sleep(age)));
     }
 
+    /**
+     * Prolongs a wait until the run suspends, so that the paused mailbox holds the task back.
+     *
+     * <p>Beside other calls, the wait could lose a race that it has won.
+     */
+    void yieldToDeliveryPause(long dueMs) {
+        boolean mustYield = run.link.isDeliveryPaused && !run.isCollecting && !isTimer();
+        if (!mustYield || dispatcher.hasSeveralOpenCalls()) {
+            return;
+        }
+        beginWaiting();
+        Wait wait = new Wait();
+        wait.untilMs = dueMs;
+        wait.name = call.name;
+        Duration length = run.link.place.linger().plus(Waits.SUSPEND_MAX);
+        run.waits.await(wait, Waits.withoutResult(() -> Event.sleep(length)));
+    }
+
     /** Returns when the clock of the broker has reached this time. */
     void sleepUntil(long dueMs) {
         Duration remaining = Duration.ofMillis(dueMs - run.store.nowMs());

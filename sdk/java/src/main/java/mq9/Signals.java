@@ -74,6 +74,9 @@ final class Signals {
     }
 
     private void end(OpenCall opened, long number) {
+        if (number != NO_SIGNAL) {
+            opened.yieldToDeliveryPause(run.store.nowMs());
+        }
         long deadlineMs = opened.rows().isEmpty() ? run.store.nowMs() : opened.lastRow().dueMs;
         opened.endAt(
                 number == NO_SIGNAL ? deadlineMs : signal(number).timeMs,
@@ -228,6 +231,7 @@ final class Signals {
                         run.store.name,
                         Map.of("after", after, "max_wait_ms", waitMs));
         run.store.onReply(reply);
+        run.link.isDeliveryPaused = reply.flag("delivery_paused");
         reply.list("signals").forEach(this::add);
         return reply.flag("more");
     }

@@ -87,6 +87,7 @@ final class Sleeps {
             long remainingMs = run.value(row).number("end_ms") - System.currentTimeMillis();
             dueMs = Math.max(dueMs, run.store.nowMs() + remainingMs - CLOCK_ERROR_MS);
         }
+        opened.yieldToDeliveryPause(dueMs);
         opened.sleepUntil(dueMs);
         opened.endAt(dueMs, run.isCollecting ? null : Row.calls());
         if (!run.isCollecting && !opened.isTimer()) {

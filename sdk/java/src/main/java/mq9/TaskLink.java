@@ -62,6 +62,9 @@ final class TaskLink {
     /** The request that suspends the task is on its way, or has succeeded. */
     volatile boolean isHandingOver;
 
+    /** The latest reply has reported a pause of the mailbox. */
+    volatile boolean isDeliveryPaused;
+
     private final Runnable onStop;
     private final Event stopped = new Event();
     private final AtomicReference<Mq9Exception> stopReason = new AtomicReference<>();
@@ -224,7 +227,9 @@ final class TaskLink {
     Fields sendUpdate(Map<String, Object> body, Map<String, String> extra) {
         Map<String, String> headers = new HashMap<>(extra);
         headers.put("mq9-msg-id", client.ids.next());
-        return command("TASK.UPDATE", body, headers);
+        Fields reply = command("TASK.UPDATE", body, headers);
+        isDeliveryPaused = reply.flag("delivery_paused");
+        return reply;
     }
 
     /**

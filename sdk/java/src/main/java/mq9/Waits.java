@@ -26,6 +26,8 @@ final class Waits {
             Duration.ofSeconds(1); // a shorter wait costs less than a new run
     static final Duration BUSY_MAX =
             Duration.ofMinutes(1); // a function that works for longer outside steps probably polls
+    static final Duration SUSPEND_MAX =
+            Duration.ofSeconds(10); // after lingering, a run that only waits suspends within it
     static final Duration QUESTION_MAX =
             Duration.ofSeconds(10); // then the steps beside a question let the run end
     private static final Duration BUSY_IN_A_HURRY =

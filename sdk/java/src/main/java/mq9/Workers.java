@@ -215,6 +215,9 @@ final class Workers {
             boolean isOwner = run.end();
             if (isOwner) {
                 finish(task, message);
+                if (task.link.isDeliveryPaused) {
+                    consumer.onDeliveryPaused();
+                }
             }
             return isOwner && !retire(task);
         } finally {
