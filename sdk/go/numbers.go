@@ -118,6 +118,9 @@ func (c floatConverter) convert(value reflect.Value) {
 			c.convert(part)
 		}
 	case reflect.Slice, reflect.Array:
+		if value.Type().Elem().Kind() == reflect.Uint8 {
+			return // the bytes of a file contain no float
+		}
 		for index := range value.Len() {
 			c.convert(value.Index(index))
 		}

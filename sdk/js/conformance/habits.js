@@ -30,6 +30,7 @@ assert.equal((await client.agentDiscover(undefined, { tags: tag })).total, 1);
 // A question without `await` gets a notice, and the loser of a race gets none.
 const refunds = await client.mailboxCreate();
 const refunder = client.work(refunds, async (mistake, task) => {
+  void task.progress("started"); // needs no `await`
   const approval = task.approve("Refund?");
   const payment = task.step("pay", () => "paid");
   return mistake ? approval && payment : Promise.race([approval, payment]);

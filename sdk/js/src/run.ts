@@ -175,14 +175,14 @@ export class Run {
    * The promise of a call as the function gets it. At the end of a durable run, it never settles: JavaScript has no error that
    * passes a `catch`, and an error in a branch that is not awaited yet would end the process.
    */
-  forFunction<T>(call: Promise<T>): Promise<T> {
+  forFunction<T>(call: Promise<T>, { needsAwait = true } = {}): Promise<T> {
     const result = call.catch((failure) => {
       if (!(failure instanceof Suspended && this.isDurable)) throw failure;
       this.waits.unpark();
       return new Promise<never>(() => {});
     });
     result.catch(() => {}); // the function need not wait for it
-    expectAwait(result);
+    if (needsAwait) expectAwait(result);
     return result;
   }
 

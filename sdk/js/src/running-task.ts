@@ -552,7 +552,7 @@ export class RunningTask {
     const running = noted();
     this.#calls.add(running);
     running.catch(() => {}).finally(() => this.#calls.delete(running));
-    return run.forFunction(running);
+    return run.forFunction(running, { needsAwait: name !== "progress" });
   }
 
   /** Run the synchronous part of a call. */
