@@ -184,8 +184,7 @@ begins.
     REMOVAL_NOTICES: meta nodes greet removed nodes. One of level 9 would take that for a peer.
     HISTORY_CENSUS: the meta leader can ask for the history of each slot, and waits for the reply.
     FULL_BROKERS: a running broker can be declared lost, which meta nodes of level 9 would refuse.
-11. The level of release 0.10.
-    KEPT_ERRORS: the head of a task refers to the notice of an error that never runs again. Brokers
+11. KEPT_ERRORS: the state of a task refers to the notice of an error that never runs again. Brokers
       of level 10 would drop these fields.
     REMOTE_STATES: the report for a peer has its time, a proxy records that its input has left, and
       a probe can ask for a report. Brokers of level 10 would drop these fields.
@@ -196,11 +195,11 @@ begins.
       delete it.
     RECORDED_REPLIES: a slot stores the reply to a change with a request id. Brokers of level 10
       would run a repeated change again, and never delete the row.
-   KAFKA_MEMBERS: a hand-over stores the members of Kafka groups, in rows that brokers of level 10
-     would never delete.
-   PATTERN_PAGES: a search by pattern has further pages. Brokers of level 10 would repeat the first.
-   MEMORY_SIZES: a replicated stream with `storage: memory` counts its bytes like one in memory.
-     Brokers of level 10 would subtract more for a message than was added.
+    KAFKA_MEMBERS: a hand-over stores the members of Kafka groups, in rows that brokers of level 10
+      would never delete.
+    PATTERN_PAGES: a search by pattern has further pages. Level 10 would repeat the first.
+    MEMORY_SIZES: a replicated stream with `storage: memory` counts its bytes like one in memory.
+      Brokers of level 10 would subtract more for a message than was added.
     DECLARATIONS: registrations and routed tasks record a temporary agent, and a broker checks the
       rights for an exclusion at another one. Brokers of level 10 know neither.
     QUESTION_SCHEMAS: a question stores the JSON Schema of its answer, which brokers of level 10

@@ -71,11 +71,12 @@ NOT_RUN: Final = {
         "security: Report a vulnerability",
         "upgrading",
         "upgrading: Steps by release",
-        "upgrading: From 0.8",
+        "upgrading: From 0.9",
     ),
     "It begins with another deployment or release than the aged cluster has.": (
         "cluster",
         "upgrading: A single server",
+        "upgrading: From 0.8",
         "upgrading: From 0.7",
     ),
     "It needs a container engine; see tests/containers.": (
