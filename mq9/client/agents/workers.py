@@ -162,7 +162,7 @@ class Workers:
                 return
             await self._process(worker, task)
             if task.link.is_delivery_paused and not self._parked.has(task):
-                self._consumer._on_delivery_paused()  # noqa: SLF001  # It is for this module.
+                self._consumer.on_delivery_paused()
             if self._parked.forget(task):
                 self._function.add_workers(-1)
                 return
@@ -215,7 +215,7 @@ class Workers:
         The worker of the run stays inside the function, so a new one takes its place.
         """
         if task.link.is_delivery_paused:
-            self._consumer._on_delivery_paused()  # noqa: SLF001  # It is for this module.
+            self._consumer.on_delivery_paused()
         if self._consumer.is_draining or task not in self._running or self._client.cached_runs < 1:
             return None
         worker, message = self._running[task]

@@ -847,7 +847,7 @@ class Consumer:
         if fence and fence != message.fence:
             Call(self._reading.loop, self._release([(fence, message.msg_id)]))
 
-    def _on_delivery_paused(self) -> None:
+    def on_delivery_paused(self) -> None:
         """Return the prefetched messages, so that they do not start during the pause."""
         if buffered := self._inflight.clear_buffer():
             Call(self._reading.loop, self._release(buffered))
