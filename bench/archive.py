@@ -21,7 +21,7 @@ from typing import Final
 
 from bench.broker import cpu_s
 from bench.hardware import print_hardware
-from mq9.limits import ARCHIVE_ROUND_S
+from mq9.common.config.limits import ARCHIVE_ROUND_S
 from tests.support.raw import RawClient, publication
 from tests.support.server import ServerProcess
 

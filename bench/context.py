@@ -33,7 +33,7 @@ from typing import Any, NamedTuple
 from bench.hardware import print_hardware
 from broker_node.registry.embedder import make_embedder
 from broker_node.registry.relevance import embed
-from mq9.settings import Settings
+from mq9.common.config.settings import Settings
 from mq9.testing.broker import InProcessBroker, header_block
 from mq9.testing.clock import ManualClock
 

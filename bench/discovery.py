@@ -24,7 +24,7 @@ from typing import Any
 from bench.hardware import print_hardware
 from bench.local_registry import LocalRegistry
 from bench.spread_registry import SpreadRegistry
-from mq9.settings import Settings
+from mq9.common.config.settings import Settings
 
 DATA = Path(__file__).parent / "data" / "discovery"
 COLLECTIONS = ("metatool", "metatool-multi", "livemcp")

@@ -27,8 +27,8 @@ from broker_node.registry.embedder import Embedder
 from broker_node.registry.embedding import Vectors, unit
 from mq9.access.policy import Policy
 from mq9.access.principal import Identity, Principal
-from mq9.clock import SystemClock
-from mq9.settings import Settings
+from mq9.common.base.clock import SystemClock
+from mq9.common.config.settings import Settings
 
 VISIBLE = 100
 SCORE_ERROR = 0.003  # a large index has one byte for each dimension

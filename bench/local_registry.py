@@ -17,9 +17,9 @@ from broker_node.registry.visibility import PUBLIC, Visibility
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.memory_store import MemoryStore
-from mq9.clock import Clock, SystemClock
+from mq9.common.base.clock import Clock, SystemClock
+from mq9.common.config.settings import Settings
 from mq9.errors import Mq9Error
-from mq9.settings import Settings
 
 MakeEmbedder = Callable[[Settings, Clock], Embedder | None]
 

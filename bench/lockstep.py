@@ -32,8 +32,8 @@ from typing import Final, NamedTuple
 
 from bench.hardware import print_hardware
 from bench.lockstep_cluster import LockstepCluster, Socket
-from mq9.garbage import COLLECTOR
-from mq9.limits import SLOTS
+from mq9.common.config.limits import SLOTS
+from mq9.common.process.garbage import COLLECTOR
 
 MAILBOXES: Final = 1000
 WORKERS: Final = 30

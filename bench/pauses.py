@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 
 from bench.hardware import print_hardware
-from mq9.garbage import Collector, count_blocks
+from mq9.common.process.garbage import Collector, count_blocks
 from mq9.testing.broker import InProcessBroker
 
 

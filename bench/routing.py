@@ -40,9 +40,9 @@ from broker_node.registry.fit.query import CONFIDENCE_DEFAULT, Fit, FitQuery
 from broker_node.registry.records import EXCLUDED, REVOKED, Exclusion
 from mq9.access.tenants import NO_TENANT
 from mq9.client.tasks.status import TaskFailed
-from mq9.clock import SystemClock
+from mq9.common.base.clock import SystemClock
+from mq9.common.config.settings import Settings
 from mq9.integrations.chat_judge import ChatJudge
-from mq9.settings import Settings
 
 THRESHOLDS: Final = (0.3, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9)
 LOWEST_THRESHOLD: Final = 0.01  # 0 would select the order of DISCOVER

@@ -35,12 +35,12 @@ from broker_node.cluster.membership.broker_session import BrokerSession
 from broker_node.cluster.membership.hand_overs import ASK_S, NEXT_S
 from broker_node.mailbox.reports.lag_reporter import LagReporter
 from broker_node.storage.memory_store import MemoryStore
-from mq9.cli import cluster_files, local_cluster
-from mq9.cli.cluster_files import ClusterFiles
-from mq9.clock import SystemClock
+from mq9.cli.clusters import cluster_files, local_cluster
+from mq9.cli.clusters.cluster_files import ClusterFiles
+from mq9.common.base.clock import SystemClock
+from mq9.common.config.settings import Settings
 from mq9.errors import Mq9Error
 from mq9.meta.shards import shards_in
-from mq9.settings import Settings
 from mq9.v1 import meta_pb2 as meta
 
 REPLICAS: Final = 3

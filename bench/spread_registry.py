@@ -17,8 +17,8 @@ from broker_node.registry.jobs import EmbedJob, QueryVectors
 from broker_node.registry.requests import parse_discover
 from broker_node.registry.shard import RegistryShard, ShardRanking, merge, merge_frequencies
 from broker_node.storage.layout import slot_of
+from mq9.common.config.settings import Settings
 from mq9.errors import Mq9Error
-from mq9.settings import Settings
 
 
 class SpreadRegistry:

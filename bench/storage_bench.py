@@ -27,7 +27,7 @@ from broker_node.storage.interface import Batch, Store, Table
 from broker_node.storage.layout import message_key
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.memory_store import MemoryStore
-from mq9.clock import SystemClock
+from mq9.common.base.clock import SystemClock
 from mq9.errors import Mq9Error
 from mq9.protocol.message import StoredMessage
 

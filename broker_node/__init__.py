@@ -1,7 +1,7 @@
 """The broker: one process that stores mailboxes and serves NATS clients, alone or in a cluster."""
 
-from mq9 import grpc_engine
-from mq9.module_aliases import install_aliases
+from mq9.common.base.module_aliases import install_aliases
+from mq9.common.process import grpc_engine
 
 grpc_engine.set_up()
 

@@ -16,11 +16,11 @@ from broker_node.cluster.membership.server_data import MergeWorkers, cannot_merg
 from broker_node.process.growing_server import GrowingServer
 from broker_node.process.ready import ready_line
 from broker_node.registry import model_runtime
-from mq9 import logs, program
 from mq9.access import local_servers, operator_key
-from mq9.clock import SystemClock
-from mq9.file_systems import warn_if_remote
-from mq9.settings import FIELDS, Settings, resolve
+from mq9.common.base.clock import SystemClock
+from mq9.common.config.settings import FIELDS, Settings, resolve
+from mq9.common.files.file_systems import warn_if_remote
+from mq9.common.process import logs, program
 
 
 def run(settings: Settings, merge_workers: MergeWorkers = cannot_merge) -> int:

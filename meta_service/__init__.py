@@ -8,6 +8,6 @@ is committed, state.py applies its rule (rules.py), and watch_cache.py passes th
 brokers. duties.py proposes the commands that the leader needs by itself.
 """
 
-from mq9 import grpc_engine
+from mq9.common.process import grpc_engine
 
 grpc_engine.set_up()

@@ -8,10 +8,11 @@ from pathlib import Path
 
 from meta_service.server import Server
 from meta_service.settings import FIELDS, MetaSettings, resolve
-from mq9 import __version__, logs, program
-from mq9.clock import SystemClock
-from mq9.file_systems import warn_if_remote
-from mq9.settings import host_port
+from mq9 import __version__
+from mq9.common.base.clock import SystemClock
+from mq9.common.config.settings import host_port
+from mq9.common.files.file_systems import warn_if_remote
+from mq9.common.process import logs, program
 
 
 def run(settings: MetaSettings) -> int:

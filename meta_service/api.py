@@ -28,10 +28,16 @@ from meta_service.sessions import Sessions
 from meta_service.settings import Member, parse_nodes
 from meta_service.watch_cache import WatchCache
 from meta_service.witnesses import HeartbeatWaiters
-from mq9 import limits
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.config import limits
+from mq9.common.config.features import (
+    COPY_RATE,
+    REPLICA_REBUILDS,
+    SHARDS,
+    STORED_VIEWS,
+    WITHOUT_STORAGE,
+)
 from mq9.errors import Mq9Error, error
-from mq9.features import COPY_RATE, REPLICA_REBUILDS, SHARDS, STORED_VIEWS, WITHOUT_STORAGE
 from mq9.meta.rpc import CODE_KEY, LEADER_KEY, MEMBERS_KEY, RPCS, SERVICE, serialize
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb

@@ -34,7 +34,7 @@ from meta_service.jobs import Jobs
 from meta_service.replica_rebuilds import ReplicaRebuilds
 from meta_service.shapes import reshapes
 from meta_service.targets import can_take_replicas
-from mq9.backoff import pause_after
+from mq9.common.base.backoff import pause_after
 from mq9.meta.jobs import stalled_text
 from mq9.meta.shard_plan import ShardPlan, follows_plan
 from mq9.meta.shards import shard_of

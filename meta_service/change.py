@@ -14,8 +14,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from mq9.features import STORED_VIEWS
-from mq9.limits import META_RUNS_MAX
+from mq9.common.config.features import STORED_VIEWS
+from mq9.common.config.limits import META_RUNS_MAX
 from mq9.meta.shards import shard_of, shards_in
 from mq9.meta.versions import runs_of
 from mq9.v1 import meta_pb2 as meta
@@ -96,7 +96,7 @@ class Change:
         return self.config_after or self.before.config
 
     def has_feature(self, level: int) -> bool:
-        """Whether the cluster has reached a level of mq9/features.py, with the changes so far."""
+        """Whether the cluster has reached a feature level, with the changes so far."""
         return self._peek_config().feature_level >= level
 
     def version(self) -> meta.ViewVersion:

@@ -7,7 +7,8 @@ answers two questions:
 - **What is the real time?** What most machines show: the median of the clocks of the data brokers
   and, if their number is even, of this node. So one wrong clock changes nothing. The clocks of
   brokers without data are only compared with it.
-- **What is the broker time?** (see mq9/clock.py) It must continue after each change of the leader.
+- **What is the broker time?** (see mq9/common/base/clock.py) It must continue after each change of
+  the leader.
   The brokers remember it: the first heartbeat of a broker that knows it is enough for a new leader.
 
 After a restart of all machines, the time that brokers have saved is old, and only their clocks tell
@@ -23,7 +24,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from mq9.clock import Clock, SystemClock
+from mq9.common.base.clock import Clock, SystemClock
 from mq9.v1 import meta_pb2 as meta
 
 log = logging.getLogger(__name__)

@@ -10,7 +10,7 @@ from pysyncobj.version import VERSION as PYSYNCOBJ_VERSION
 
 from meta_service.frames import Message
 from meta_service.snapshot import ReceivedSnapshot
-from mq9 import limits
+from mq9.common.config import limits
 
 SUPPORTED_VERSION: Final = "0.3.17"
 if PYSYNCOBJ_VERSION != SUPPORTED_VERSION:

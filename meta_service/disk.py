@@ -46,9 +46,9 @@ from meta_service.integrity import (
     unseal,
     weight,
 )
-from mq9 import limits
-from mq9.backups import check_no_backup
-from mq9.disk import LMDB_LOCK_FILE, META_NODE_LOCK_FILE, allocate_lmdb_lock, sync_file
+from mq9.common.config import limits
+from mq9.common.files.backups import check_no_backup
+from mq9.common.files.disk import LMDB_LOCK_FILE, META_NODE_LOCK_FILE, allocate_lmdb_lock, sync_file
 from mq9.errors import Mq9Error, error
 from mq9.lmdb_format.lmdb_file import DATA_FILE, Ballast
 
@@ -236,7 +236,7 @@ class Disk:
             txn.commit()
             if sys.platform == "darwin" and self._sync:
                 # LMDB writes the page that makes the transaction valid without F_FULLFSYNC
-                # (mq9/disk.py)
+                # (mq9/common/files/disk.py)
                 self._env.sync(True)
             self._file = self._path.stat()
             self._count_commits()

@@ -27,8 +27,8 @@ from meta_service.sessions import Sessions
 from meta_service.targets import PlanCache
 from meta_service.upgrades import plan_raise
 from meta_service.watch_cache import WatchCache
-from mq9.clock import Clock
-from mq9.features import REPLICA_REBUILDS
+from mq9.common.base.clock import Clock
+from mq9.common.config.features import REPLICA_REBUILDS
 from mq9.meta.shard_plan import ShardPlan
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb

@@ -18,7 +18,7 @@ from __future__ import annotations
 from typing import Final
 
 from meta_service.change import Change, Refused, holders, start_epoch_by_data
-from mq9.features import VERIFIED_REPLICAS, WITHHELD_POSITIONS
+from mq9.common.config.features import VERIFIED_REPLICAS, WITHHELD_POSITIONS
 from mq9.meta.shards import shard_of
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb

@@ -58,10 +58,16 @@ from meta_service.state import State, StateUpdate
 from meta_service.succession import Successors
 from meta_service.transport import Address, Identity, NodeInfo, Transport
 from meta_service.waiting import waiting_text
-from mq9 import __version__, limits
-from mq9.address_book import AddressBook
+from mq9 import __version__
+from mq9.common.config import limits
+from mq9.common.config.features import (
+    FEATURE_LEVEL,
+    MEMBER_COMMANDS,
+    REMOVAL_NOTICES,
+    REPLICA_REBUILDS,
+)
+from mq9.common.net.address_book import AddressBook
 from mq9.errors import Mq9Error, error
-from mq9.features import FEATURE_LEVEL, MEMBER_COMMANDS, REMOVAL_NOTICES, REPLICA_REBUILDS
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
 

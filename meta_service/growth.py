@@ -19,7 +19,7 @@ from meta_service.engine import Engine, NotLeader, OutcomeUnknown
 from meta_service.sessions import Sessions
 from meta_service.settings import MetaSettings
 from meta_service.watch_cache import WatchCache
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
 from mq9.errors import Mq9Error
 from mq9.meta.data_brokers import planned_places
 from mq9.v1 import meta_pb2 as meta

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from meta_service.comparison import Position
 from meta_service.journal import LmdbJournal
-from mq9 import limits
+from mq9.common.config import limits
 
 
 class Sample(NamedTuple):

@@ -14,9 +14,9 @@ from meta_service.members import Members, describe, is_majority
 from meta_service.members_file import Names
 from meta_service.roster import Roster
 from meta_service.settings import Member, check_addresses_differ
-from mq9 import limits
+from mq9.common.config import limits
+from mq9.common.config.settings import is_local
 from mq9.errors import Mq9Error, error
-from mq9.settings import is_local
 
 
 @dataclass(frozen=True, slots=True)

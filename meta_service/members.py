@@ -37,7 +37,7 @@ from meta_service.members_file import (
 )
 from meta_service.roster import Roster
 from meta_service.settings import Member
-from mq9 import limits
+from mq9.common.config import limits
 from mq9.errors import error
 
 log = logging.getLogger(__name__)

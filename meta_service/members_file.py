@@ -16,7 +16,7 @@ import msgspec
 
 from meta_service.integrity import seal, unseal
 from meta_service.roster import Roster
-from mq9.disk import sync_file
+from mq9.common.files.disk import sync_file
 from mq9.errors import Mq9Error
 
 log = logging.getLogger(__name__)

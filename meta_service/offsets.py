@@ -14,7 +14,7 @@ import struct
 from collections.abc import Iterable, Iterator, Mapping
 
 from meta_service.disk import OFFSETS, Disk, Snapshot
-from mq9 import limits
+from mq9.common.config import limits
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
 

@@ -53,7 +53,7 @@ from meta_service.members_file import Names
 from meta_service.roster import Roster
 from meta_service.rounds import Rounds
 from meta_service.snapshot import Snapshots
-from mq9 import limits
+from mq9.common.config import limits
 from mq9.errors import error
 
 log = logging.getLogger(__name__)

@@ -13,7 +13,7 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from meta_service.change import View
-from mq9.features import HISTORY_CENSUS, REPLICA_REBUILDS
+from mq9.common.config.features import HISTORY_CENSUS, REPLICA_REBUILDS
 from mq9.meta.placement import Place, places_of, zone_of
 from mq9.meta.shard_plan import ShardPlan
 from mq9.meta.shards import shard_of

@@ -15,8 +15,8 @@ from typing import Final
 
 from meta_service.change import View
 from meta_service.replacements import UNCOUNTED, Replacements, lost_brokers
-from mq9.features import FULL_BROKERS, HISTORY_CENSUS, REPLICA_REBUILDS
-from mq9.limits import REBUILD_MISSING_FRACTION
+from mq9.common.config.features import FULL_BROKERS, HISTORY_CENSUS, REPLICA_REBUILDS
+from mq9.common.config.limits import REBUILD_MISSING_FRACTION
 from mq9.meta.data_brokers import data_brokers
 from mq9.meta.missing_brokers import BLOCKED, DONE, OFF, RUNNING, WAITING
 from mq9.meta.shard_plan import ShardPlan

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 
 from meta_service.change import Change, Refused
-from mq9.features import SHARDS
+from mq9.common.config.features import SHARDS
 from mq9.meta.shards import origin_of, shard_of
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb

@@ -19,10 +19,10 @@ from meta_service.members_file import (
     write_members,
 )
 from meta_service.settings import Member, MetaSettings, parse_members
-from mq9 import editions
-from mq9.address_book import is_ip_address
-from mq9.backups import check_no_backup
-from mq9.settings import WILDCARDS, is_local
+from mq9.common.config import editions
+from mq9.common.config.settings import WILDCARDS, is_local
+from mq9.common.files.backups import check_no_backup
+from mq9.common.net.address_book import is_ip_address
 
 log = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ import msgspec
 
 from meta_service.comparison import Position
 from meta_service.settings import Member
-from mq9 import limits
+from mq9.common.config import limits
 
 
 class Roster(msgspec.Struct, frozen=True):

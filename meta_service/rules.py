@@ -26,8 +26,14 @@ from collections.abc import Container, Iterable
 
 from meta_service.change import Change, Refused, holders, start_epoch, start_epoch_by_data
 from meta_service.replacements import leaving_replicas, lost_brokers
-from mq9 import limits
-from mq9.features import COPY_RATE, MOVES_KEEP_COPIES, REPLICA_REBUILDS, SHARDS, VERIFIED_REPLICAS
+from mq9.common.config import limits
+from mq9.common.config.features import (
+    COPY_RATE,
+    MOVES_KEEP_COPIES,
+    REPLICA_REBUILDS,
+    SHARDS,
+    VERIFIED_REPLICAS,
+)
 from mq9.meta.shards import shard_of
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb

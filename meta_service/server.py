@@ -33,13 +33,13 @@ from meta_service.token_check import TokenCheck
 from meta_service.transport import Identity
 from meta_service.waiting import WaitLog
 from meta_service.watch_cache import WatchCache
-from mq9.certificates import READ_S, ClusterTls, Files, Renewed, cluster_tls
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.config.settings import host_port
+from mq9.common.net.certificates import READ_S, ClusterTls, Files, Renewed, cluster_tls
+from mq9.common.net.rotation import accepted_values
+from mq9.common.process.program import naming_port_user
 from mq9.errors import error
 from mq9.meta.rpc import SERVER_OPTIONS
-from mq9.program import naming_port_user
-from mq9.rotation import accepted_values
-from mq9.settings import host_port
 
 if TYPE_CHECKING:
     from mq9.monitor.http import MonitorServer
@@ -212,7 +212,7 @@ async def _log_waits(engine: Engine) -> None:
 
 async def _watch(certificates: Renewed[ClusterTls]) -> None:
     """Load new files, also without new connections, and warn before a certificate ends."""
-    from mq9.certificate_ends import EndWarnings  # noqa: PLC0415  # only TLS needs its library
+    from mq9.common.net.certificate_ends import EndWarnings  # noqa: PLC0415  # only TLS needs its library
 
     warnings = EndWarnings(certificates)
     while True:

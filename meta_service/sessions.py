@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from meta_service.balancer import Balancer
-from mq9.limits import CLOCK_RATES
+from mq9.common.config.limits import CLOCK_RATES
 from mq9.v1 import meta_pb2 as meta
 
 # So many brokers must report a suspect. In a smaller cluster, all other brokers must.

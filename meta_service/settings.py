@@ -1,6 +1,7 @@
 """Every setting of a meta node, and the syntax of member addresses.
 
-mq9/settings.py reads the settings. The names of the environment variables begin with MQ9_META_.
+mq9/common/config/settings.py reads the settings. The names of the environment variables begin with
+MQ9_META_.
 """
 
 from __future__ import annotations
@@ -10,10 +11,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from mq9 import limits
-from mq9.errors import error
-from mq9.rotation import has_alternate
-from mq9.settings import (
+from mq9.common.config import limits
+from mq9.common.config.settings import (
     WILDCARDS,
     Ranges,
     check_alternates,
@@ -23,7 +22,9 @@ from mq9.settings import (
     require,
     setting,
 )
-from mq9.text_files import without_line_break
+from mq9.common.files.text_files import without_line_break
+from mq9.common.net.rotation import has_alternate
+from mq9.errors import error
 
 ENV_PREFIX: Final = "MQ9_META_"
 API_PORT: Final = 9323
@@ -169,7 +170,7 @@ _RANGES: Ranges = {
 
 
 def resolve(flags: Mapping[str, Any], environ: Mapping[str, str], config: str = "") -> MetaSettings:
-    """Load and check the settings of a meta node: see `mq9.settings.load`."""
+    """Load and check the settings of a meta node: see `mq9.common.config.settings.load`."""
     settings = load(MetaSettings, ENV_PREFIX, _RANGES, flags, environ, config)
     # The secret keeps its line break: all nodes read the same text, and older nodes use all of it.
     settings = dataclasses.replace(settings, token=without_line_break(settings.token))

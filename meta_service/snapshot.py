@@ -19,7 +19,7 @@ from meta_service.disk import JOURNAL, NODE, STATE_TABLES, Disk, Snapshot
 from meta_service.frames import LENGTH
 from meta_service.integrity import damage
 from meta_service.journal import INDEX, Entry, unpack_entry
-from mq9 import limits
+from mq9.common.config import limits
 from mq9.v1 import raft_pb2 as pb
 
 log = logging.getLogger(__name__)

@@ -26,9 +26,9 @@ from meta_service.disk import BROKERS, CLIENTS, CONFIG, NODE, SLOTS, STATE_TABLE
 from meta_service.integrity import LEVEL_KEY, MARK_VERSION
 from meta_service.journal import INDEX
 from meta_service.snapshot import APPLIED_KEY, ReceivedSnapshot
-from mq9 import limits
+from mq9.common.config import limits
+from mq9.common.config.features import DROPPED_OFFSETS, FEATURE_LEVEL, MARKED_DATA
 from mq9.errors import error
-from mq9.features import DROPPED_OFFSETS, FEATURE_LEVEL, MARKED_DATA
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 
 from meta_service.change import View
-from mq9.features import SHARDS
+from mq9.common.config.features import SHARDS
 from mq9.meta.data_brokers import planned_places
 from mq9.meta.placement import Place
 from mq9.meta.shard_plan import ShardPlan, Target, plan_shards

@@ -48,10 +48,10 @@ from meta_service.frames import (
 )
 from meta_service.histories import Sample
 from meta_service.roster import Roster, encode_roster
-from mq9 import limits
-from mq9.address_book import SAVE_S, AddressBook, Route
-from mq9.certificates import ClusterTls, Rejections, Renewed, names_host
-from mq9.dual_stack import server_address
+from mq9.common.config import limits
+from mq9.common.net.address_book import SAVE_S, AddressBook, Route
+from mq9.common.net.certificates import ClusterTls, Rejections, Renewed, names_host
+from mq9.common.net.dual_stack import server_address
 from mq9.v1 import raft_pb2 as pb
 
 log = logging.getLogger(__name__)
@@ -75,7 +75,7 @@ class Identity:
     cluster: str
     secret: bytes = b""
     certificates: Renewed[ClusterTls] | None = None
-    # Peers may connect with one of these instead of `secret`: see mq9/rotation.py.
+    # Peers may connect with one of these instead of `secret`: see mq9/common/net/rotation.py.
     alternate_secrets: tuple[bytes, ...] = ()
     tokens: tuple[str, ...] = ()  # that the API accepts: the cluster token, and its alternate
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from meta_service.change import View
-from mq9.features import RAISED_LEVELS
+from mq9.common.config.features import RAISED_LEVELS
 from mq9.meta.upgrade import level_of
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb

@@ -11,7 +11,7 @@ from collections.abc import Collection
 
 import anyio
 
-from mq9.limits import META_WITNESS_WAIT_S
+from mq9.common.config.limits import META_WITNESS_WAIT_S
 from mq9.v1 import meta_pb2 as meta
 
 

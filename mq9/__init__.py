@@ -15,6 +15,8 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
+from mq9.common.base.module_aliases import install_aliases
+
 if TYPE_CHECKING:
     from mq9.client.agents.agent import Agent
     from mq9.client.agents.functions import current_task
@@ -164,6 +166,7 @@ _MODULES: Final = (
     "mq9.client.requests.webhooks",
     "mq9.client.compat",
 )
+_older_module: Final = install_aliases(__name__)
 
 
 def __getattr__(name: str) -> Any:
@@ -172,7 +175,7 @@ def __getattr__(name: str) -> Any:
             if hasattr(module, name):
                 globals()[name] = getattr(module, name)
                 return globals()[name]
-    raise AttributeError(f"module 'mq9' has no attribute {name!r}")
+    return _older_module(name)
 
 
 def __dir__() -> list[str]:

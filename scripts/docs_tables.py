@@ -23,12 +23,13 @@ from broker_node.installed import COMMANDS
 from broker_node.monitor.metrics import BrokerCollector
 from broker_node.process.server import Server
 from meta_service.settings import FIELDS as META_FIELDS
-from mq9 import editions, errors, limits
-from mq9 import settings as settings_module
-from mq9.cli.parameters import ConnectionOption
+from mq9 import errors
+from mq9.cli.common.parameters import ConnectionOption
 from mq9.cli.root import app
-from mq9.clock import SystemClock
-from mq9.settings import FIELDS, Settings, env, flag
+from mq9.common.base.clock import SystemClock
+from mq9.common.config import editions, limits
+from mq9.common.config import settings as settings_module
+from mq9.common.config.settings import FIELDS, Settings, env, flag
 from scripts import helm_schema
 
 ROOT = Path(__file__).parents[1]
@@ -144,7 +145,7 @@ def _constants(source: str) -> dict[str, ast.expr]:
 
 
 def _limit_lines() -> Iterator[tuple[str, str, str, bool]]:
-    """(section, name, reason, whether users can meet it) of each constant in mq9/limits.py, in order."""
+    """(section, name, reason, whether users can meet it) of each constant in mq9/common/config/limits.py, in order."""
     section = ""
     source = Path(limits.__file__).read_text()
     names = _constants(source)

@@ -16,10 +16,10 @@ from typing import Any, Final
 
 from meta_service.settings import _RANGES as META_RANGES
 from meta_service.settings import FIELDS as META_FIELDS
-from mq9.editions import EDITIONS
-from mq9.listeners import LISTENERS, METRICS
-from mq9.settings import _RANGES as RANGES
-from mq9.settings import FIELDS, RANGE_DEFAULT, Ranges
+from mq9.common.config.editions import EDITIONS
+from mq9.common.config.listeners import LISTENERS, METRICS
+from mq9.common.config.settings import _RANGES as RANGES
+from mq9.common.config.settings import FIELDS, RANGE_DEFAULT, Ranges
 
 SCHEMA: Final = Path(__file__).parents[1] / "helm" / "mq9" / "values.schema.json"
 META_DEFAULTS: Final = SCHEMA.parent / "files" / "meta-defaults.json"

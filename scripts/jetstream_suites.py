@@ -34,9 +34,9 @@ from xml.etree import ElementTree as ET
 
 from broker_node.base.event_loop import new_event_loop
 from broker_node.process.server import Server
-from mq9 import logs, program
-from mq9.clock import SystemClock
-from mq9.settings import resolve
+from mq9.common.base.clock import SystemClock
+from mq9.common.config.settings import resolve
+from mq9.common.process import logs, program
 
 SERVERS: Final = ("nats-server", "mq9")
 IN_NAMESPACE: Final = "MQ9_SUITES_NAMESPACE"

@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from mq9 import __version__
-from mq9.features import FEATURE_LEVEL
+from mq9.common.config.features import FEATURE_LEVEL
 from mq9.v1 import raft_pb2
 
 ROOT: Final = Path(__file__).parents[1]
@@ -203,7 +203,8 @@ def updated(releases: list[Release], present: Release) -> list[Release]:
     if _numbers(present.version) > _numbers(last.version) or present.level < last.level:
         lines = "\n".join(sorted(new))
         raise Unmarked(
-            f"release {last.version} would open data with these forms: raise FEATURE_LEVEL in mq9/features.py\n{lines}"
+            f"release {last.version} would open data with these forms: "
+            f"raise FEATURE_LEVEL in mq9/common/config/features.py\n{lines}"
         )
     return [*earlier, last._replace(forms=last.forms | new)]
 

@@ -24,8 +24,8 @@ from broker_node.installed import COMMANDS
 from broker_node.registry.requests import DiscoverRequest
 from meta_service import settings as meta_settings
 from mq9 import errors
-from mq9 import settings as broker_settings
 from mq9.cli.root import app
+from mq9.common.config import settings as broker_settings
 from mq9.protocol import requests
 from scripts.docs_tables import leaves, metric_families
 

@@ -8,7 +8,7 @@ from itertools import count, islice, product
 from typing import Any, Final
 
 from bench.attacks.target import Attack, Target
-from mq9.limits import CONSUMER_WAITING_MAX, STREAM_CONSUMERS_MAX
+from mq9.common.config.limits import CONSUMER_WAITING_MAX, STREAM_CONSUMERS_MAX
 from tests.support.raw import RawClient, publication
 
 Frames = Callable[[], Iterable[bytes]]

@@ -8,7 +8,7 @@ from itertools import count
 from typing import Final
 
 from bench.attacks.target import Attack, Target
-from mq9.limits import (
+from mq9.common.config.limits import (
     DIRECT_SUBJECTS_MAX,
     STREAM_BATCH_MESSAGES_MAX,
     STREAM_SOURCES_MAX,

@@ -24,9 +24,9 @@ from bench.fleet.usage import Usage
 from bench.mq9_cluster import Mq9Cluster, is_placed
 from bench.systems import HOST
 from broker_node.registry.embedding_http import HttpEmbedding
-from mq9.cli.cluster_files import broker_names
-from mq9.clock import SystemClock
-from mq9.limits import DISK_RESERVE_BYTES
+from mq9.cli.clusters.cluster_files import broker_names
+from mq9.common.base.clock import SystemClock
+from mq9.common.config.limits import DISK_RESERVE_BYTES
 from tests.support.ports import free_ports
 from tests.support.process import Process
 

@@ -36,9 +36,9 @@ from broker_node.registry.vector_records import unpack_vectors, vectors_of
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Store, Table
 from broker_node.storage.lmdb_store import LmdbStore
-from mq9.clock import SystemClock
-from mq9.limits import SLOTS
-from mq9.settings import Settings
+from mq9.common.base.clock import SystemClock
+from mq9.common.config.limits import SLOTS
+from mq9.common.config.settings import Settings
 
 DIMENSIONS: Final = 384
 TIMEOUT_S: Final = 600.0
@@ -158,7 +158,7 @@ def main() -> None:
     cards, profile, model = options.cards, Profile(), RandomModel()
     if cards < SLOTS or options.rounds < 1:
         parser.error(f"the profile needs at least {SLOTS} cards and one round")
-    # A broker examines each new object only once (mq9/garbage.py), unlike Python's default.
+    # A broker examines each new object only once (mq9/common/process/garbage.py), unlike Python's default.
     gc.disable()
     kept = 2 * SLOTS // 3
     with tempfile.TemporaryDirectory(prefix="mq9-bench-") as name:

@@ -23,7 +23,7 @@ from broker_node.registry.vector_records import SpaceVectors, StoredTerms, Vecto
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import agent_key, slot_of
 from broker_node.storage.lmdb_store import LmdbStore
-from mq9.limits import DISK_RESERVE_BYTES, SLOTS
+from mq9.common.config.limits import DISK_RESERVE_BYTES, SLOTS
 
 Embed = Callable[[list[str]], Vectors]
 

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from bench.workloads import messages, tasks
 from bench.workloads.clusters import cluster_sends
 from bench.workloads.servers import Workload, run_on_server
-from mq9.limits import ACCOUNT_SHARE, WAITERS_PER_MAILBOX_MAX
+from mq9.common.config.limits import ACCOUNT_SHARE, WAITERS_PER_MAILBOX_MAX
 
 _WAITERS_MAX: Final = int(ACCOUNT_SHARE * WAITERS_PER_MAILBOX_MAX)  # of one user
 

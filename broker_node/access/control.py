@@ -31,16 +31,16 @@ from mq9.access.policy import ANONYMOUS, OPERATOR, Policy
 from mq9.access.principal import NO_ACCOUNT, Author, Credentials, Identity, Principal
 from mq9.access.quotas import NO_QUOTA, Quota, Terms
 from mq9.access.tenants import ACCOUNT_PREFIX, GROUP_PREFIX, NO_TENANT, Names, first_word
-from mq9.bounds import internal_bound
-from mq9.clock import Clock
-from mq9.disk import sync_file
+from mq9.common.base.clock import Clock
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.peers import ClusterNames
+from mq9.common.config.settings import Settings
+from mq9.common.files.disk import sync_file
+from mq9.common.files.text_files import decode_text, read_text
 from mq9.errors import RETRY_AFTER, Mq9Error, error
-from mq9.peers import ClusterNames
 from mq9.policy.checks import Action, Check, Checks, Finding, violation
 from mq9.policy.readers import Reader
 from mq9.protocol.priority import NAMES
-from mq9.settings import Settings
-from mq9.text_files import decode_text, read_text
 
 if TYPE_CHECKING:
     from broker_node.access.oauth import TokenVerifier

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from mq9.clock import Clock
-from mq9.limits import REFEREE_QUEUE_MAX
+from mq9.common.base.clock import Clock
+from mq9.common.config.limits import REFEREE_QUEUE_MAX
 
 _RETRY_S_MAX: Final = 60  # A refused task that has not asked again by then has given up.
 

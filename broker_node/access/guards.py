@@ -18,14 +18,14 @@ from broker_node.base.callbacks import Done
 from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from mq9.access.principal import OPERATOR_NAME, Author
-from mq9.bounds import internal_bound
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.base.shares import Shares
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import GUARD_QUEUE_BYTES_MAX, REFEREE_QUEUE_MAX
 from mq9.errors import NotLoaded, error
-from mq9.limits import GUARD_QUEUE_BYTES_MAX, REFEREE_QUEUE_MAX
 from mq9.policy.checks import Guard
 from mq9.protocol.guard import VERDICTS
 from mq9.protocol.judge import Outcome
-from mq9.shares import Shares
 
 # The sender of the questions. No user can have this name, and no line applies to it.
 ASKER: Final = Author("$guard", frozenset(), "")

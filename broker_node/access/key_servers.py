@@ -17,15 +17,15 @@ import anyio
 
 from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import Cancellable, LoopHooks
-from mq9.errors import error
-from mq9.limits import (
+from mq9.common.base.shares import Shares
+from mq9.common.config.limits import (
     ISSUER_KEYS_REFRESH_S,
     ISSUER_KEYS_RETRY_S,
     SIGNER_KEYS_PAUSE_S,
     SIGNER_KEYS_WAIT_S,
     SIGNER_KEYS_WAITING_MAX,
 )
-from mq9.shares import Shares
+from mq9.errors import error
 
 if TYPE_CHECKING:
     from mq9.access.public_keys import PublicKey

@@ -23,10 +23,8 @@ from jwt.types import Options
 
 from mq9.access.principal import Identity, Principal, is_name
 from mq9.access.public_keys import TOKEN_ALGORITHMS, PublicKey, keys_in_set
-from mq9.clock import Clock
-from mq9.errors import error
-from mq9.json_depth import shallow
-from mq9.limits import (
+from mq9.common.base.clock import Clock
+from mq9.common.config.limits import (
     ACCESS_TOKEN_SKEW_S,
     ACCESS_TOKENS_REMEMBERED_MAX,
     ISSUER_KEYS_BYTES_MAX,
@@ -34,8 +32,10 @@ from mq9.limits import (
     ISSUER_KEYS_RETRY_S,
     ISSUER_KEYS_TIMEOUT_S,
 )
-from mq9.settings import Settings, is_local
-from mq9.text_files import read_bytes, utf8
+from mq9.common.config.settings import Settings, is_local
+from mq9.common.files.json_depth import shallow
+from mq9.common.files.text_files import read_bytes, utf8
+from mq9.errors import error
 
 log = logging.getLogger("mq9.access")
 

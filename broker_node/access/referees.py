@@ -17,9 +17,9 @@ from typing import Any, Final, NamedTuple, Protocol
 from broker_node.base.coroutines import Runner
 from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import Cancellable, LoopHooks
-from mq9.clock import Clock
-from mq9.errors import CapacityError, Mq9Error
-from mq9.limits import (
+from mq9.common.base.clock import Clock
+from mq9.common.base.shares import Shares, TurnQueue
+from mq9.common.config.limits import (
     JUDGE_MISSES_MAX,
     JUDGE_QUESTIONS_MAX,
     JUDGE_TASK_TTL_S,
@@ -28,9 +28,9 @@ from mq9.limits import (
     REFEREE_QUEUE_MAX,
     REFEREE_WORK_S_MAX,
 )
+from mq9.errors import CapacityError, Mq9Error
 from mq9.protocol.judge import Outcome
 from mq9.protocol.model_status import ModelState, ModelStatus
-from mq9.shares import Shares, TurnQueue
 
 log = logging.getLogger("mq9.referees")
 

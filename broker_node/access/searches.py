@@ -27,11 +27,11 @@ from broker_node.base.callbacks import Done
 from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.registry.worker import Worker
-from mq9.bounds import internal_bound
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.base.shares import Shares, TurnQueue
+from mq9.common.config.bounds import internal_bound
 from mq9.errors import Mq9Error, NotLoaded, error
 from mq9.policy.readers import Budget, OverBudget
-from mq9.shares import Shares, TurnQueue
 
 T = TypeVar("T")
 

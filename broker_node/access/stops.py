@@ -25,8 +25,8 @@ from typing import Final, NamedTuple
 from broker_node.access.control import AccessControl, Need
 from broker_node.base.timers import RUN_MAX, Timer, TimerHeap
 from mq9.access.principal import Author
-from mq9.bounds import internal_bound
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.config.bounds import internal_bound
 from mq9.protocol.address import HIDDEN
 
 log = logging.getLogger("mq9.access")

@@ -20,7 +20,7 @@ import numpy as np
 
 from broker_node.registry.embedding import Vectors
 from broker_node.registry.multilingual import LocalModel
-from mq9.limits import TOPIC_SENTENCES_MAX
+from mq9.common.config.limits import TOPIC_SENTENCES_MAX
 from mq9.policy.examples import Examples
 from mq9.policy.readers import Reader, read_here
 from mq9.policy.sentences import first_sentences

@@ -5,7 +5,7 @@ from __future__ import annotations
 from secrets import token_bytes
 from typing import Any, NamedTuple
 
-from mq9.limits import WATCH_CHANGES_MAX
+from mq9.common.config.limits import WATCH_CHANGES_MAX
 
 
 class Change(NamedTuple):

@@ -28,8 +28,8 @@ from zoneinfo import ZoneInfo
 from cronsim import CronSimError
 
 from broker_node.base.cron_calendar import YEARS, Calendar, is_extended
+from mq9.common.config.limits import CRON_CHARS_MAX
 from mq9.errors import Mq9Error, error
-from mq9.limits import CRON_CHARS_MAX
 
 _SHORTHANDS: Final = {
     "@YEARLY": "0 0 1 1 *",

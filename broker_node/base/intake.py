@@ -27,8 +27,8 @@ from typing import Final
 
 from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
-from mq9.clock import Clock
-from mq9.limits import (
+from mq9.common.base.clock import Clock
+from mq9.common.config.limits import (
     INTAKE_BYTES_MAX,
     INTAKE_BYTES_MIN,
     INTAKE_DELAY_S,

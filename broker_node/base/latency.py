@@ -27,8 +27,8 @@ from typing import Final, NamedTuple
 
 from broker_node.base.counters import Durations
 from broker_node.base.loop_hooks import Cancellable, LoopHooks
-from mq9 import limits
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.config import limits
 
 log = logging.getLogger("mq9.slow")
 

@@ -6,7 +6,8 @@ longer than SCANS_S (docs/design/core.md#taking-turns). A scan that yields `NotL
 when those archived messages are in memory.
 
 Users take turns, and so do the connections of each user, so many scans of one user hardly delay
-those of others. Each user also has a share of the places for unfinished scans (mq9/shares.py).
+those of others. Each user also has a share of the places for unfinished scans
+(mq9/common/base/shares.py).
 
 The *owner* of a scan is the id of its connection.
 """
@@ -20,10 +21,10 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from broker_node.base.holdings import holds
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.base.shares import Shares
+from mq9.common.config.limits import SCAN_ROWS, SCANS_MAX, SCANS_PER_CONNECTION_MAX, SCANS_S
 from mq9.errors import Mq9Error, NotLoaded, error
-from mq9.limits import SCAN_ROWS, SCANS_MAX, SCANS_PER_CONNECTION_MAX, SCANS_S
-from mq9.shares import Shares
 
 Scan = Generator[int | NotLoaded, None, None]
 Fail = Callable[[Mq9Error], None]

@@ -13,7 +13,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
 from mq9.errors import UnavailableError, error
 
 log = logging.getLogger("mq9.server")

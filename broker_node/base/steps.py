@@ -12,9 +12,9 @@ from math import inf
 
 from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
-from mq9.clock import Clock
-from mq9.limits import SCANS_S
-from mq9.shares import Shares, TurnQueue
+from mq9.common.base.clock import Clock
+from mq9.common.base.shares import Shares, TurnQueue
+from mq9.common.config.limits import SCANS_S
 
 log = logging.getLogger("mq9.steps")
 

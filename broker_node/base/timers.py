@@ -17,9 +17,9 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from broker_node.base.loop_hooks import LoopHooks
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.config.limits import TURN_S
 from mq9.errors import StorageError
-from mq9.limits import TURN_S
 
 log = logging.getLogger("mq9.timers")
 

@@ -14,9 +14,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, NamedTuple, Protocol, cast
 
-from mq9.clock import Clock
-from mq9.dual_stack import unmapped
-from mq9.proxy_header import Peer, has_signature, parse_header
+from mq9.common.base.clock import Clock
+from mq9.common.net.dual_stack import unmapped
+from mq9.common.net.proxy_header import Peer, has_signature, parse_header
 
 log = logging.getLogger("mq9.clients")
 

@@ -14,7 +14,7 @@ from enum import Enum, auto
 from typing import Final
 from urllib.parse import quote_from_bytes
 
-from mq9 import editions
+from mq9.common.config import editions
 from mq9.protocol.broker_headers import OF_PLACES, SOURCE
 from mq9.protocol.headers import CONVERTED_SPACE, lines
 

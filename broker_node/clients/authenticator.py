@@ -22,10 +22,10 @@ from broker_node.clients.connect import ConnectOptions
 from mq9.access.passwords import PasswordCheck
 from mq9.access.policy import ANONYMOUS, OPERATOR
 from mq9.access.principal import Credentials, Identity
-from mq9.limits import AUTH_ERROR_INTERVAL_S, AUTH_ERROR_NETWORKS_MAX
-from mq9.rotation import has_alternate
-from mq9.settings import Settings
-from mq9.text_files import bare_token, without_line_break
+from mq9.common.config.limits import AUTH_ERROR_INTERVAL_S, AUTH_ERROR_NETWORKS_MAX
+from mq9.common.config.settings import Settings
+from mq9.common.files.text_files import bare_token, without_line_break
+from mq9.common.net.rotation import has_alternate
 
 log = logging.getLogger(__name__)
 

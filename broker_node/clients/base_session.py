@@ -42,8 +42,8 @@ from broker_node.pubsub.sublist import Subscription
 from mq9.access.operator_key import PROOF_PREFIX, Binding
 from mq9.access.passwords import PasswordCheck
 from mq9.access.principal import NO_ACCOUNT, NO_ACTOR, Actor, Identity, Principal
-from mq9.limits import SUBSCRIPTION_TOKENS_MAX
-from mq9.shares import network_of
+from mq9.common.base.shares import network_of
+from mq9.common.config.limits import SUBSCRIPTION_TOKENS_MAX
 
 if TYPE_CHECKING:
     from broker_node.clients.host import SessionBroker, SessionHost

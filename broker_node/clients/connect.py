@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from mq9.json_depth import shallow
+from mq9.common.files.json_depth import shallow
 from mq9.nats.frames import PARSER_ERROR, ProtocolError
 
 

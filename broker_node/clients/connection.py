@@ -41,11 +41,11 @@ from typing import Any, Final, Protocol, cast
 from broker_node.base.counters import Traffic
 from broker_node.clients.arrival import Arrival
 from broker_node.clients.flusher import Flusher
-from mq9 import limits
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.config import limits
+from mq9.common.config.settings import Settings
+from mq9.common.net.proxy_header import plain_address
 from mq9.nats import encoder
-from mq9.proxy_header import plain_address
-from mq9.settings import Settings
 
 log = logging.getLogger("mq9.clients")
 

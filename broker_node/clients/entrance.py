@@ -15,8 +15,8 @@ from broker_node.clients.arrival import NO_HEADER, TLS_HELLO, Arrival, peek_with
 from broker_node.clients.early_greeting import Greeter, greet
 from broker_node.clients.manager import ConnectionManager
 from broker_node.clients.prelude import Prelude
-from mq9.networks import Networks
-from mq9.proxy_header import Header, may_be_header, parse_header, plain_address
+from mq9.common.net.networks import Networks
+from mq9.common.net.proxy_header import Header, may_be_header, parse_header, plain_address
 
 _NO_TLS: Final = "the client begins with TLS, but the broker has no --tls-cert"
 _NO_TLS_FIRST: Final = "the client begins with TLS, but the broker has no --tls-first"

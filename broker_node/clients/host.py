@@ -23,8 +23,8 @@ from broker_node.pubsub.router import CoreRouter
 from broker_node.pubsub.sublist import Subscription
 from broker_node.storage.commit import GroupCommit
 from mq9.access.principal import Principal
+from mq9.common.base.shares import Shares
 from mq9.nats.frames import Publish
-from mq9.shares import Shares
 
 if TYPE_CHECKING:
     from broker_node.clients.base_session import AnySession

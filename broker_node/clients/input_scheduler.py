@@ -16,8 +16,8 @@ from typing import Protocol
 
 from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
-from mq9.limits import ACCOUNT_TURN_S
-from mq9.shares import Shares
+from mq9.common.base.shares import Shares
+from mq9.common.config.limits import ACCOUNT_TURN_S
 
 
 class TurnTaker(Protocol):

@@ -16,7 +16,7 @@ from typing import Final, TypeVar
 from broker_node.clients.base_session import AnySession
 from broker_node.clients.graceful_close import IDLE_S, REPLY_S, WAIT_S, GracefulClose
 from broker_node.clients.manager import ConnectionManager
-from mq9.settings import FIELDS, Settings
+from mq9.common.config.settings import FIELDS, Settings
 
 log = logging.getLogger("mq9.clients")
 T = TypeVar("T")

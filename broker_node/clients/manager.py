@@ -35,11 +35,11 @@ from broker_node.clients.input_scheduler import InputScheduler
 from broker_node.clients.session import Session
 from broker_node.clients.tally import RequestTally
 from broker_node.mailbox.quota_use import ResourceUse
-from mq9 import limits
 from mq9.access.principal import NO_ACCOUNT, Actor, Principal
-from mq9.clock import Clock
-from mq9.settings import Settings
-from mq9.shares import Shares
+from mq9.common.base.clock import Clock
+from mq9.common.base.shares import Shares
+from mq9.common.config import limits
+from mq9.common.config.settings import Settings
 
 log = logging.getLogger("mq9.clients")
 

@@ -27,8 +27,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from broker_node.base.loops import read_mixed, read_publications
-from mq9.bounds import internal_bound
-from mq9.limits import CONNECT_BYTES_MAX, CONTROL_LINE_BYTES_MAX, HEADERS_BYTES_MAX
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import CONNECT_BYTES_MAX, CONTROL_LINE_BYTES_MAX, HEADERS_BYTES_MAX
 from mq9.nats.frames import (
     CONNECT_FIRST,
     CONTROL_LINE_TOO_LONG,

@@ -16,7 +16,7 @@ from broker_node.pubsub.sublist import Subscription
 from mq9.access.policy import ANONYMOUS
 from mq9.access.principal import Identity
 from mq9.access.tenants import tenant_of_inbox
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
 from mq9.nats import encoder
 from mq9.nats.frames import Publish
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import ssl
 
-from mq9.certificates import Contents, Files, Renewed
+from mq9.common.config.settings import Settings
+from mq9.common.net.certificates import Contents, Files, Renewed
 from mq9.errors import error
-from mq9.settings import Settings
 
 
 def server_certificates(settings: Settings) -> Renewed[ssl.SSLContext] | None:

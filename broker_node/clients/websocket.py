@@ -29,9 +29,9 @@ from websockets.version import tag as websockets_version
 
 from broker_node.clients.connection import Connection
 from broker_node.clients.manager import ConnectionManager
-from mq9.limits import TURN_S, WEBSOCKET_FRAME_BYTES_MAX
-from mq9.settings import Settings, is_listed_origin, is_own_host, split_list, url_host
-from mq9.shares import network_of
+from mq9.common.base.shares import network_of
+from mq9.common.config.limits import TURN_S, WEBSOCKET_FRAME_BYTES_MAX
+from mq9.common.config.settings import Settings, is_listed_origin, is_own_host, split_list, url_host
 
 log = logging.getLogger("mq9.websocket")
 

@@ -48,8 +48,7 @@ from broker_node.storage.pause import BackupPauses
 from mq9.access.grants import has_name_prefix
 from mq9.access.lines import read_line
 from mq9.access.tenants import EXACT
-from mq9.errors import Mq9Error, error
-from mq9.features import (
+from mq9.common.config.features import (
     ACCESS_DOCUMENT,
     CONTENT_POLICY,
     EXACT_NAMES,
@@ -59,9 +58,10 @@ from mq9.features import (
     TENANTS,
     TOPICS,
 )
+from mq9.common.config.settings import WILDCARDS, check_cluster, host_port
+from mq9.common.files.text_files import lines_of
+from mq9.errors import Mq9Error, error
 from mq9.policy.checks import Checks
-from mq9.settings import WILDCARDS, check_cluster, host_port
-from mq9.text_files import lines_of
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1.peer_pb2 import ENOUGH_ROOM, PeerBatch, PeerHello, Standing
 

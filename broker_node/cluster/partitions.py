@@ -20,8 +20,8 @@ from broker_node.mailbox.writing.mixed_sends import MixedSends
 from broker_node.partitions.partition import Partition
 from broker_node.registry.clients import OnMailboxOwner
 from broker_node.storage.commit import Commit
+from mq9.common.process.garbage import COLLECTOR
 from mq9.errors import Mq9Error, StorageError
-from mq9.garbage import COLLECTOR
 
 if TYPE_CHECKING:
     from broker_node.cluster.view import ClusterView
@@ -181,7 +181,8 @@ class ServedPartitions:
         """Free the mailboxes of a closed partition, some in each turn of the event loop.
 
         The parts of a partition refer to each other, so only a full garbage collection frees them,
-        which a large broker postpones (mq9/garbage.py). The mailboxes are most of their memory.
+        which a large broker postpones (mq9/common/process/garbage.py). The mailboxes are most of
+        their memory.
         """
         partition = closed()
         if partition is not None and partition.free_some():

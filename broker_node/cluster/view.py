@@ -68,7 +68,7 @@ class ClusterView(Protocol):
 
     @property
     def feature_level(self) -> int:
-        """The feature level of the cluster, see mq9/features.py."""
+        """The feature level of the cluster, see mq9/common/config/features.py."""
 
     @property
     def staged_bytes(self) -> int:

@@ -22,15 +22,15 @@ from broker_node.partitions.partition import Partition
 from broker_node.pubsub.client import Client
 from mq9.access.policy import Policy, describe_change
 from mq9.access.principal import NO_ACTOR, Actor
-from mq9.clock import Clock
-from mq9.limits import (
+from mq9.common.base.clock import Clock
+from mq9.common.base.shares import network_of
+from mq9.common.config.limits import (
     AUDIT_EVENTS_PER_ROW,
     AUDIT_NETWORKS_MAX,
     AUDIT_REFUSALS_PER_MINUTE_MAX,
     GENERATED_ADDRESS_CHARS,
 )
 from mq9.protocol.address import HIDDEN, hide_owner_tokens
-from mq9.shares import network_of
 
 OMITTED: Final = "OMITTED"  # The command in the event that counts omitted refusals.
 _MINUTE_S: Final = 60.0

@@ -35,8 +35,12 @@ from broker_node.mailbox.writing.screening import (
     topic_question,
 )
 from broker_node.storage.object_rows import ObjectLink
-from mq9.features import TASK_LABELS
-from mq9.limits import PAYLOAD_BYTES_HARD_MAX, POLICY_SEARCH_BYTES_MAX, SESSION_RESULT_BYTES_MAX
+from mq9.common.config.features import TASK_LABELS
+from mq9.common.config.limits import (
+    PAYLOAD_BYTES_HARD_MAX,
+    POLICY_SEARCH_BYTES_MAX,
+    SESSION_RESULT_BYTES_MAX,
+)
 from mq9.nats.frames import Publish
 from mq9.policy.checks import Action, Check, Checks, Finding, is_sealed_value, violation
 from mq9.policy.marks import tags_for

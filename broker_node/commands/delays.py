@@ -8,9 +8,9 @@ from typing import Final
 import msgspec
 
 from broker_node.commands.request import Request, id_in
-from mq9.clock import shown_ms, stored_ms
+from mq9.common.base.clock import shown_ms, stored_ms
+from mq9.common.config.limits import DELAY_S_MAX
 from mq9.errors import error
-from mq9.limits import DELAY_S_MAX
 from mq9.protocol.duration import milliseconds
 from mq9.protocol.replies import success
 from mq9.protocol.requests import decode, milliseconds_since

@@ -9,9 +9,9 @@ import msgspec
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Definition
 from broker_node.mailbox.writing.dead_letters import needs_of
-from mq9 import limits
+from mq9.common.config import limits
+from mq9.common.config.features import ATTEMPT_LIMITS, FAIR_KEYS, TASK_LABELS
 from mq9.errors import error
-from mq9.features import ATTEMPT_LIMITS, FAIR_KEYS, TASK_LABELS
 from mq9.protocol.address import check_address, public_address
 from mq9.protocol.duration import milliseconds
 from mq9.protocol.requests import DeliveryOptions

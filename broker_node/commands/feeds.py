@@ -17,8 +17,8 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.group_store import FetchParams
 from broker_node.registry.clients import DISCONNECTED
 from broker_node.storage.layout import TIERS
+from mq9.common.config.limits import ACK_WAIT_MS_MAX
 from mq9.errors import Mq9Error
-from mq9.limits import ACK_WAIT_MS_MAX
 from mq9.protocol.message import Fetched, StoredMessage, shifted
 
 FEED_PREFIX: Final = b"$mq9.MQTT."  # It takes the place of `$mq9.AI.`.

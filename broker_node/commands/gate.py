@@ -35,8 +35,8 @@ from broker_node.mailbox.writing.admission import check_item, check_send, needs_
 from broker_node.pubsub.client import Client
 from broker_node.registry.requests import RESTRICTED, parse_agent
 from mq9.access.grants import Decision
+from mq9.common.config.features import RESTRICTED_FIELDS, ROUTING
 from mq9.errors import RETRY_AFTER, Forbidden, Mq9Error, error
-from mq9.features import RESTRICTED_FIELDS, ROUTING
 from mq9.protocol.address import public_address, split_token
 from mq9.protocol.agent_names import hashed_address
 from mq9.protocol.priority import NAMES, WORDS, tier_of

@@ -24,8 +24,12 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.joined_parts import NO_LABEL, Label
 from broker_node.mailbox.tasks.output import Hold, Output, Part
 from broker_node.mailbox.writing.screening import lines_for
+from mq9.common.config.limits import (
+    OUTPUT_HELD_PARTS_MAX,
+    OUTPUT_PARTS_BYTES_MAX,
+    SENTENCE_CHARS_MAX,
+)
 from mq9.errors import Forbidden, NotLoaded, UnavailableError
-from mq9.limits import OUTPUT_HELD_PARTS_MAX, OUTPUT_PARTS_BYTES_MAX, SENTENCE_CHARS_MAX
 from mq9.policy.checks import Check
 from mq9.policy.sentences import unfinished_chars
 

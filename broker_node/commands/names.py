@@ -25,7 +25,7 @@ from broker_node.registry.agents import order_at
 from broker_node.registry.clients import MailboxOwner
 from broker_node.registry.records import Hold
 from broker_node.registry.registry import Registry
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
 from mq9.errors import Mq9Error
 from mq9.protocol.agent_names import clean_name, hashed_address
 

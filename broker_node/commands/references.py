@@ -29,10 +29,10 @@ from broker_node.mailbox.writing.screening import begin_reading
 from broker_node.mailbox.writing.transfers import ObjectInquiry, ObjectReply
 from broker_node.storage.object_rows import ObjectLink, object_digest
 from mq9.access.principal import OPERATOR_NAME
+from mq9.common.config.features import OBJECTS, SNAPSHOT_OBJECTS, SUBTASKS
+from mq9.common.config.limits import OBJECT_PARTS_MAX, TASK_FILES_MAX, TASK_SNAPSHOT_BYTES_MAX
+from mq9.common.files.json_depth import shallow
 from mq9.errors import Mq9Error, error
-from mq9.features import OBJECTS, SNAPSHOT_OBJECTS, SUBTASKS
-from mq9.json_depth import shallow
-from mq9.limits import OBJECT_PARTS_MAX, TASK_FILES_MAX, TASK_SNAPSHOT_BYTES_MAX
 from mq9.policy.checks import is_sealed_message, is_sealed_value
 from mq9.policy.references import references_in
 from mq9.protocol.headers import files_in, lines, object_in

@@ -15,9 +15,9 @@ from broker_node.registry.roster import label_in
 from mq9.access.policy import ANONYMOUS
 from mq9.access.principal import OPERATOR_NAME
 from mq9.access.tenants import NO_TENANT, Names, first_word
+from mq9.common.config.features import DECLARATIONS, REROUTING, TENANT_ADDRESSES
+from mq9.common.config.limits import AGENT_LEASE_CHARS_MAX, AGENT_LEASE_CHARS_MIN
 from mq9.errors import Mq9Error, error
-from mq9.features import DECLARATIONS, REROUTING, TENANT_ADDRESSES
-from mq9.limits import AGENT_LEASE_CHARS_MAX, AGENT_LEASE_CHARS_MIN
 from mq9.protocol.agent_names import LEASE_HEADER, TEMPORARY_HEADER
 from mq9.protocol.headers import value
 

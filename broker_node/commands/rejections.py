@@ -10,6 +10,7 @@ from broker_node.commands.request import Permission, RequestBurst, Route, id_own
 from broker_node.mailbox.model import Mailbox
 from broker_node.partitions.partition import Partition
 from broker_node.pubsub.client import Client
+from mq9.common.config.limits import INTAKE_MESSAGE_BYTES
 from mq9.errors import (
     CapacityError,
     Forbidden,
@@ -19,7 +20,6 @@ from mq9.errors import (
     StorageError,
     UnavailableError,
 )
-from mq9.limits import INTAKE_MESSAGE_BYTES
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import plain_idempotency_id
 

@@ -46,14 +46,15 @@ from broker_node.storage.layout import owner_of_ids
 from broker_node.v1.directory import PublicDirectory
 from mq9.access.principal import NO_ACCOUNT, Actor, Author, Principal
 from mq9.access.tenants import NO_TENANT, Names
-from mq9.clock import Clock
-from mq9.errors import Mq9Error, UnavailableError, error
-from mq9.limits import (
+from mq9.common.base.clock import Clock
+from mq9.common.config.limits import (
     HEADERS_BYTES_MAX,
     INTAKE_MESSAGE_BYTES,
     MSG_ID_HEADER_BYTES_MAX,
     REQUEST_ID_BYTES_MIN,
 )
+from mq9.common.config.settings import Settings
+from mq9.errors import Mq9Error, UnavailableError, error
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import parse_send_headers, value
 from mq9.protocol.message import Fetched
@@ -61,7 +62,6 @@ from mq9.protocol.options import NO_OPTIONS
 from mq9.protocol.priority import WORDS
 from mq9.protocol.replies import OK, stream_parts
 from mq9.protocol.request_ids import REQUEST_ID
-from mq9.settings import Settings
 
 # This prefix keeps the idempotency ids of other requests apart from those of messages.
 _REQUEST_ID_PREFIX: Final = b"\1"

@@ -11,9 +11,9 @@ from functools import partial
 from broker_node.commands.request import Request, id_owner
 from broker_node.commands.request_slots import slot_hash_for
 from broker_node.mailbox.recorded_replies import new_execution
+from mq9.common.config.features import RECORDED_REPLIES
+from mq9.common.config.limits import FORWARD_RETRY_S, FORWARD_WAIT_S
 from mq9.errors import error
-from mq9.features import RECORDED_REPLIES
-from mq9.limits import FORWARD_RETRY_S, FORWARD_WAIT_S
 from mq9.protocol.headers import with_lines, without
 from mq9.protocol.request_ids import REQUEST_ID, new_request_id
 

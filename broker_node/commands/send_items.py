@@ -7,8 +7,8 @@ import binascii
 import re
 from typing import Final
 
+from mq9.common.config.limits import HEADERS_BYTES_MAX
 from mq9.errors import error
-from mq9.limits import HEADERS_BYTES_MAX
 from mq9.protocol.headers import converted_line, with_lines
 from mq9.protocol.replies import BASE64, TEXT
 from mq9.protocol.requests import SendItem

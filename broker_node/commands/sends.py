@@ -38,8 +38,8 @@ from broker_node.mailbox.writing.admission import (
     prepare,
 )
 from broker_node.mailbox.writing.sends import without_delay
+from mq9.common.config.limits import SENDS_MAX, TASK_FILES_MAX
 from mq9.errors import Mq9Error, error
-from mq9.limits import SENDS_MAX, TASK_FILES_MAX
 from mq9.protocol.address import new_secret, split_token
 from mq9.protocol.headers import with_task
 from mq9.protocol.requests import SendItem, decode

@@ -9,8 +9,8 @@ from broker_node.base.subjects import FROM_PEER
 from broker_node.commands.request import Request, id_in, id_owner
 from broker_node.mailbox.tasks.labels import identity_of, tasks_of_all_users
 from broker_node.storage.layout import has_owner
+from mq9.common.config.features import TASK_LABELS
 from mq9.errors import error
-from mq9.features import TASK_LABELS
 from mq9.protocol.options import is_task_id
 
 _ROWS_MAX: Final = 256  # The search for another user's task reads this many rows of one msg_id.

@@ -26,9 +26,13 @@ from broker_node.commands.routing.need import TENANT, is_for_capability
 from broker_node.pubsub.client import Client
 from broker_node.registry.requests import URI_PREFIX, address_in_card
 from mq9.access.tenants import Names, inbox_prefix
+from mq9.common.config.limits import (
+    AGENT_RECORD_BYTES_MAX,
+    GENERATED_ADDRESS_CHARS,
+    HEADERS_BYTES_MAX,
+)
+from mq9.common.files.json_depth import shallow
 from mq9.errors import Mq9Error
-from mq9.json_depth import shallow
-from mq9.limits import AGENT_RECORD_BYTES_MAX, GENERATED_ADDRESS_CHARS, HEADERS_BYTES_MAX
 from mq9.nats.frames import Publish
 from mq9.protocol.address import check_address, new_secret
 from mq9.protocol.agent_names import REPLACES_HEADER

@@ -22,13 +22,13 @@ from broker_node.base.scans import Scan, ScanQueue
 from broker_node.commands.cursors import decode_cursor, encode_cursor
 from broker_node.commands.gate import authorize
 from broker_node.commands.request import Broker, Request
-from mq9.bounds import internal_bound
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.base.shares import Shares
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import FETCH_WAIT_MS_MAX, WATCH_PAGE_ITEMS, WATCHERS_MAX
 from mq9.errors import Mq9Error, error
-from mq9.limits import FETCH_WAIT_MS_MAX, WATCH_PAGE_ITEMS, WATCHERS_MAX
 from mq9.protocol.replies import success
 from mq9.protocol.requests import bounded, decode
-from mq9.shares import Shares
 
 # A request examines this many before others have their turn.
 _CHANGES_PER_STEP: Final = internal_bound("commands.watches.changes_per_step", 1000)

@@ -23,8 +23,8 @@ from broker_node.mailbox.reading.fetch_batch import Credit, Window
 from broker_node.mailbox.reading.group_store import FetchParams
 from broker_node.partitions.partition import Partition
 from broker_node.pubsub.client import Client
+from mq9.common.config.features import OPEN_WINDOWS, WINDOWS
 from mq9.errors import Mq9Error, error
-from mq9.features import OPEN_WINDOWS, WINDOWS
 from mq9.protocol.message import Fetched, shifted
 from mq9.protocol.replies import OK
 from mq9.protocol.requests import format_fence

@@ -16,7 +16,7 @@ from broker_node.clients.manager import ConnectionManager
 from broker_node.clients.prelude import take_socket
 from broker_node.clients.session_access import SessionAccess
 from broker_node.clients.tls_first import TlsFirst
-from mq9.proxy_header import may_be_header
+from mq9.common.net.proxy_header import may_be_header
 
 __all__ = [
     "Arrival", "BaseSession", "ConnectOptions", "Connection", "ConnectionManager", "GracefulClose",

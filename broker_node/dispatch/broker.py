@@ -102,11 +102,10 @@ from broker_node.storage.s3_archive import S3Objects
 from broker_node.storage.timekeeper import open_timekeeper
 from broker_node.v1.directory import PublicDirectory
 from mq9.access.principal import Author
-from mq9.bounds import internal_bound
-from mq9.clock import Clock
-from mq9.errors import Mq9Error, NotLoaded, error
-from mq9.features import AGENT_INSTANCES, AGENT_LEASES, HELD_NAMES, SUCCESSORS
-from mq9.limits import (
+from mq9.common.base.clock import Clock
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.features import AGENT_INSTANCES, AGENT_LEASES, HELD_NAMES, SUCCESSORS
+from mq9.common.config.limits import (
     HEADERS_BYTES_MAX,
     INTAKE_MESSAGE_BYTES,
     MAILBOX_MEMORY_SHARE,
@@ -114,9 +113,10 @@ from mq9.limits import (
     SLOTS,
     STAGED_BYTES_MAX,
 )
+from mq9.common.config.settings import Settings
+from mq9.errors import Mq9Error, NotLoaded, error
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import plain_idempotency_id, without_context
-from mq9.settings import Settings
 
 log = logging.getLogger("mq9.broker")
 
@@ -635,7 +635,7 @@ class Broker:
 
     @property
     def feature_level(self) -> int:
-        """The newest features that all brokers of the cluster support (mq9/features.py)."""
+        """The newest feature level that all brokers of the cluster support."""
         return self.cluster.feature_level
 
     def route(self, subject: bytes) -> Route:

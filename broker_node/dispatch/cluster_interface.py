@@ -27,7 +27,7 @@ class Cluster(AllBrokers, Protocol):
 
     @property
     def feature_level(self) -> int:
-        """The newest features that all brokers support (mq9/features.py)."""
+        """The newest features that all brokers support (mq9/common/config/features.py)."""
 
     @property
     def staged_bytes(self) -> int:

@@ -20,7 +20,7 @@ from broker_node.storage import backup_room
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Store, StoreStat
 from broker_node.storage.lmdb_store import LmdbStore
-from mq9.features import SHARED_AUDIT
+from mq9.common.config.features import SHARED_AUDIT
 
 log = logging.getLogger("mq9.broker")
 

@@ -8,7 +8,7 @@ from broker_node.access.referees import Referee, RefereeLink, Role
 from broker_node.commands.request import Broker
 from broker_node.commands.routing.imported_cards import fit_among_served
 from broker_node.registry.fit.query import FitQuery, OnFit
-from mq9.features import JUDGE
+from mq9.common.config.features import JUDGE
 from mq9.protocol.agent_names import clean_name
 
 

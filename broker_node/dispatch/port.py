@@ -45,12 +45,12 @@ from broker_node.pubsub.publisher import PublishOptions
 from broker_node.pubsub.sublist import Receiver, Subscription
 from broker_node.registry.clients import Presence
 from mq9.access.principal import Actor, Identity
+from mq9.common.base.shares import network_of
+from mq9.common.config.limits import AMQP_HEADERS_BYTES_MAX, HEADERS_BYTES_MAX
 from mq9.errors import Mq9Error, error, from_reply
-from mq9.limits import AMQP_HEADERS_BYTES_MAX, HEADERS_BYTES_MAX
 from mq9.nats.frames import Publish
 from mq9.protocol.address import hide_owner_tokens
 from mq9.protocol.message import Fetched
-from mq9.shares import network_of
 
 if TYPE_CHECKING:
     from broker_node.dispatch.broker import Broker

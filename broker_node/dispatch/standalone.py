@@ -30,8 +30,8 @@ from broker_node.registry.watching import AgentQuery, OnAgentItems, read_agents
 from broker_node.storage.commit import GroupCommit, when_all_settled
 from broker_node.storage.interface import Store
 from broker_node.v1.directory import PublicDirectory
+from mq9.common.config.features import FEATURE_LEVEL
 from mq9.errors import Mq9Error, StorageError
-from mq9.features import FEATURE_LEVEL
 from mq9.nats.frames import Publish
 
 

@@ -8,7 +8,7 @@ this client. The empty account is not counted. The numbers exist at three levels
     `QuotaUse` (quota_use.py)  the sums over the whole cluster
 
 An account with a quota is limited by that. One without a quota gets a share of what the other
-accounts leave (mq9/shares.py).
+accounts leave (mq9/common/base/shares.py).
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from broker_node.storage.layout import account_key, shard_range
 from broker_node.storage.records import seal, unseal
 from mq9.access.principal import Principal
 from mq9.access.quotas import Terms
+from mq9.common.base.shares import Shares, share_of_one
 from mq9.errors import StorageError, error
-from mq9.shares import Shares, share_of_one
 
 log = logging.getLogger("mq9.quotas")
 

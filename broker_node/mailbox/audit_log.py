@@ -45,10 +45,10 @@ from broker_node.storage.layout import (
 )
 from broker_node.storage.records import seal, unseal
 from mq9.access.principal import NO_ACTOR, Actor
-from mq9.clock import shown_ms, stored_ms
+from mq9.common.base.clock import shown_ms, stored_ms
+from mq9.common.config.features import AUDIT, SHARED_AUDIT
+from mq9.common.config.limits import AUDIT_EVENTS_PER_ROW, AUDIT_WAIT_MS, GENERATED_ADDRESS_CHARS
 from mq9.errors import Mq9Error, StorageError
-from mq9.features import AUDIT, SHARED_AUDIT
-from mq9.limits import AUDIT_EVENTS_PER_ROW, AUDIT_WAIT_MS, GENERATED_ADDRESS_CHARS
 from mq9.nats.frames import Sent
 from mq9.protocol.message import Fetched
 from mq9.protocol.task_names import task_digest

@@ -38,7 +38,7 @@ from broker_node.mailbox.writing.deletion_log import DeletionLog
 from broker_node.storage.commit import Commit
 from broker_node.storage.interface import StoreStat
 from broker_node.storage.trimming import kept_bytes
-from mq9.limits import (
+from mq9.common.config.limits import (
     DISK_ALERT_FRACTION,
     DISK_HARD_FLOOR_FRACTION,
     DISK_STEP_BYTES,

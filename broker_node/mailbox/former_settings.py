@@ -25,7 +25,7 @@ from broker_node.registry.clients import MailboxOwner
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, StepRow, name_in_pin_key, pin_key, slot_of
 from broker_node.storage.records import seal, unseal
-from mq9.features import REROUTING
+from mq9.common.config.features import REROUTING
 
 if TYPE_CHECKING:
     from broker_node.mailbox.mailboxes import Mailboxes

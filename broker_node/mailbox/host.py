@@ -23,9 +23,9 @@ from broker_node.mailbox.tasks.live_outputs import LiveOutputs
 from broker_node.registry.clients import OnMailboxOwner
 from broker_node.storage.archive import ArchiveReader, ObjectStore
 from broker_node.storage.memory_store import MemoryStore
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.config.settings import Settings
 from mq9.errors import Mq9Error, StorageError
-from mq9.settings import Settings
 
 
 class PartitionOwner(Protocol):
@@ -33,7 +33,7 @@ class PartitionOwner(Protocol):
 
     @property
     def feature_level(self) -> int:
-        """The feature level of the cluster, see mq9/features.py."""
+        """The feature level of the cluster, see mq9/common/config/features.py."""
 
     @property
     def holders(self) -> Holders | None:

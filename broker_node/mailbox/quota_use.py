@@ -18,7 +18,7 @@ import msgspec
 
 from mq9.access.principal import Principal
 from mq9.access.quotas import NO_QUOTA, Quota, Terms
-from mq9.limits import QUOTA_REPORT_PARTS, TRIM_FRACTION
+from mq9.common.config.limits import QUOTA_REPORT_PARTS, TRIM_FRACTION
 
 Measure = Literal["connections", "mailboxes", "bytes"]  # the fields of `Quota`
 

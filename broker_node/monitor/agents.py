@@ -17,11 +17,11 @@ from aiohttp import web
 
 from broker_node.clients.single_request import WRONG_CREDENTIALS, send_request
 from broker_node.monitor.console import credentials_of, peer_of, refusal
+from mq9.common.config.settings import url_host
+from mq9.common.files.json_depth import shallow
 from mq9.errors import CapacityError, Forbidden, Mq9Error, RequestError, error
-from mq9.json_depth import shallow
 from mq9.monitor.http import json_page
 from mq9.protocol.agent_names import address_of
-from mq9.settings import url_host
 
 if TYPE_CHECKING:
     from broker_node.monitor.pages import Server

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Final
 from broker_node.monitor import pages
 from broker_node.monitor.history import POINTS, SPANS_S, History
 from broker_node.monitor.pages import Page, Query, Server, completed
+from mq9.common.config.limits import MONITOR_PEER_WAIT_S, MONITOR_REQUEST_S, MONITOR_SAMPLE_S
 from mq9.errors import Mq9Error
-from mq9.limits import MONITOR_PEER_WAIT_S, MONITOR_REQUEST_S, MONITOR_SAMPLE_S
 from mq9.monitor.queries import BadQuery, is_set
 
 if TYPE_CHECKING:

@@ -19,10 +19,10 @@ from urllib.parse import urlsplit
 from aiohttp import web
 
 from broker_node.clients.single_request import access_of
-from mq9.dual_stack import unmapped
+from mq9.common.config.settings import is_local
+from mq9.common.net.dual_stack import unmapped
 from mq9.errors import Mq9Error, UnavailableError, error
 from mq9.monitor.http import json_page, page_with_status
-from mq9.settings import is_local
 
 if TYPE_CHECKING:
     from broker_node.clients.manager import ConnectionManager

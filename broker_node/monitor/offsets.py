@@ -19,8 +19,8 @@ from broker_node.monitor.pages import Page, Query, Server, completed, page_numbe
 from broker_node.storage.interface import Store, Table
 from broker_node.storage.layout import SEQUENCE_BITS, mailbox_key, mailbox_range, pack_u64
 from broker_node.storage.records import unpack_state, unseal
+from mq9.common.config.limits import GROUPS_PER_MAILBOX_MAX, MONITOR_PAGE_MAX
 from mq9.errors import StorageError
-from mq9.limits import GROUPS_PER_MAILBOX_MAX, MONITOR_PAGE_MAX
 from mq9.meta.offsets import (
     MAILBOXES_PER_LOOKUP,
     SLOTS_PER_READ,

@@ -30,9 +30,10 @@ from broker_node.mailbox.reports.lag_reporter import Backlog, largest_counts, to
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import shard_range
 from broker_node.storage.records import MailboxState, unpack_state
-from mq9 import __version__, limits
+from mq9 import __version__
+from mq9.common.config import limits
+from mq9.common.config.features import FEATURE_LEVEL
 from mq9.errors import StorageError
-from mq9.features import FEATURE_LEVEL
 from mq9.monitor.queries import IN_SYNC, BadQuery, is_set
 from mq9.protocol.address import HIDDEN
 
@@ -45,8 +46,8 @@ if TYPE_CHECKING:
     from broker_node.monitor.server_extension import ServerExtension
     from broker_node.partitions.partition import Partition
     from broker_node.pubsub.sublist import Subscription
-    from mq9.clock import Clock
-    from mq9.settings import Settings
+    from mq9.common.base.clock import Clock
+    from mq9.common.config.settings import Settings
 
 Page = dict[str, Any]
 Query = Mapping[str, str]

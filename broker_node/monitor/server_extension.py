@@ -13,7 +13,7 @@ from typing import ClassVar, NamedTuple, Protocol
 from broker_node.clients.base_session import AnySession
 from broker_node.dispatch.extension import Extension
 from broker_node.monitor.pages import Page, Query, Server
-from mq9.settings import Settings
+from mq9.common.config.settings import Settings
 
 
 class ServerHost(Server, Protocol):

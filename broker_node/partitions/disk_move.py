@@ -26,9 +26,9 @@ from broker_node.storage.layout import (
     unpack_expiry_key,
 )
 from broker_node.storage.records import moved, seal
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import STREAM_STEP_BYTES
 from mq9.errors import Mq9Error, error
-from mq9.limits import STREAM_STEP_BYTES
 
 _STEP_ROWS: Final = internal_bound("partitions.disk_move.step_rows", 1024)
 # The tables of a stream and its readers that have the id of the mailbox only in their keys.

@@ -71,9 +71,9 @@ from broker_node.storage.layout import slot_of
 from broker_node.storage.object_rows import ObjectLink
 from broker_node.v1.push_dispatcher import Position, PushDispatcher, PushSubscription
 from broker_node.v1.wire import new_push_subscription
+from mq9.common.config.features import ACCOUNTS, ARCHIVE, FORWARDED_RUNS, OWNER_TOKENS, TASKS
+from mq9.common.config.limits import PUSH_RETRY_S, SLOTS
 from mq9.errors import Mq9Error, NotLoaded, StorageError, error
-from mq9.features import ACCOUNTS, ARCHIVE, FORWARDED_RUNS, OWNER_TOKENS, TASKS
-from mq9.limits import PUSH_RETRY_S, SLOTS
 from mq9.protocol.message import Fetched, StoredMessage
 
 

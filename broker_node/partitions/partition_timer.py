@@ -12,7 +12,7 @@ from functools import partial
 from broker_node.base.loop_hooks import Cancellable
 from broker_node.base.timers import TimerHeap
 from broker_node.mailbox.host import PartitionHost
-from mq9.limits import FORWARD_RETRY_S
+from mq9.common.config.limits import FORWARD_RETRY_S
 
 
 class PartitionTimer:

@@ -16,8 +16,8 @@ from broker_node.storage.interface import Table
 from broker_node.storage.layout import mailbox_key
 from mq9.access.principal import Author
 from mq9.access.tenants import GROUP_PREFIX
-from mq9.bounds import internal_bound
-from mq9.limits import SLOTS
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import SLOTS
 
 # keys that one read of the store returns
 _CHUNK: Final = internal_bound("partitions.tenant_state.chunk", 64)

@@ -12,9 +12,9 @@ import socket
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from mq9.dual_stack import server_address
-from mq9.limits import ACCEPT_BACKLOG
-from mq9.program import naming_port_user
+from mq9.common.config.limits import ACCEPT_BACKLOG
+from mq9.common.net.dual_stack import server_address
+from mq9.common.process.program import naming_port_user
 
 log = logging.getLogger("mq9.server")
 

@@ -18,9 +18,9 @@ from broker_node.base.loop_hooks import LoopHooks
 from broker_node.cluster.membership import server_data
 from broker_node.dispatch.broker import Broker
 from broker_node.process.server import Server
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.config.settings import Settings, check_cluster
 from mq9.errors import Mq9Error
-from mq9.settings import Settings, check_cluster
 
 if TYPE_CHECKING:
     from broker_node.cluster.membership.first_broker import Growth

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from broker_node.installed import EXTENSIONS
 from broker_node.monitor.server_extension import ServerExtension, url_address
 from mq9 import __version__
-from mq9.settings import Settings
+from mq9.common.config.settings import Settings
 
 if TYPE_CHECKING:
     from broker_node.process.server import Server

@@ -55,11 +55,8 @@ from broker_node.monitor.server_extension import ServerExtension
 from broker_node.process.client_ports import ClientPort, ClientPorts
 from broker_node.storage.directory import write_reserve
 from mq9.access.operator_key import save_monitor
-from mq9.certificates import Renewed
-from mq9.clock import Clock
-from mq9.errors import Mq9Error
-from mq9.garbage import COLLECTOR
-from mq9.limits import (
+from mq9.common.base.clock import Clock
+from mq9.common.config.limits import (
     BUFFER_MEMORY_SHARE,
     CONNECTION_BYTES,
     CONNECTIONS_ANY_MEMORY,
@@ -67,15 +64,18 @@ from mq9.limits import (
     PEER_DESCRIPTORS_SHARE,
     TLS_CONNECTION_BYTES,
 )
-from mq9.networks import parse_networks
-from mq9.program import naming_port_user
-from mq9.settings import Settings, flag
+from mq9.common.config.settings import Settings, flag
+from mq9.common.net.certificates import Renewed
+from mq9.common.net.networks import parse_networks
+from mq9.common.process.garbage import COLLECTOR
+from mq9.common.process.program import naming_port_user
+from mq9.errors import Mq9Error
 
 if TYPE_CHECKING:
     from broker_node.cluster.node import ClusterNode
     from broker_node.cluster.routing.connection_moves import ConnectionMoves
     from broker_node.monitor.http import MetricsServer
-    from mq9.certificate_ends import EndWarnings
+    from mq9.common.net.certificate_ends import EndWarnings
     from mq9.monitor.http import MonitorServer
 
 log = logging.getLogger("mq9.server")
@@ -506,7 +506,7 @@ class Server:
         certificates = self._all_certificates()
         if certificates:
             # Most brokers do not need the library that reads certificates.
-            from mq9.certificate_ends import EndWarnings  # noqa: PLC0415  # see above
+            from mq9.common.net.certificate_ends import EndWarnings  # noqa: PLC0415  # see above
 
             self._end_warnings = EndWarnings(*certificates)
 

@@ -23,8 +23,8 @@ from typing import Final, NamedTuple
 from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.pubsub.sublist import Receiver, Subscription
-from mq9.clock import Clock
-from mq9.limits import FANOUT_WAITING_BYTES_MAX, TURN_S
+from mq9.common.base.clock import Clock
+from mq9.common.config.limits import FANOUT_WAITING_BYTES_MAX, TURN_S
 from mq9.nats.frames import Publish
 
 AT_ONCE_MAX: Final = 256  # subscribers that get a message without a look at the clock

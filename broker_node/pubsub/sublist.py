@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final, Protocol, runtime_checkable
 
-from mq9.limits import ROUTE_CACHE_ENTRIES_MAX, ROUTE_CACHE_KEY_BYTES_MAX
+from mq9.common.config.limits import ROUTE_CACHE_ENTRIES_MAX, ROUTE_CACHE_KEY_BYTES_MAX
 from mq9.nats.frames import Publish
 from mq9.nats.subjects import has_wildcard, is_valid_publication
 

@@ -37,9 +37,9 @@ from broker_node.registry.roster import HEARTBEATS_MISSED_MAX, SILENT_MS, Roster
 from broker_node.registry.roster import UNAVAILABLE as UNAVAILABLE  # noqa: PLC0414  # with the other statuses
 from broker_node.registry.visibility import Rule, Visibility
 from mq9.access.principal import OPERATOR_NAME
-from mq9.bounds import internal_bound
-from mq9.limits import AGENT_GONE_S, AGENT_RECONNECT_S, EXPIRED_CARDS_MAX
-from mq9.shares import Shares
+from mq9.common.base.shares import Shares
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import AGENT_GONE_S, AGENT_RECONNECT_S, EXPIRED_CARDS_MAX
 
 ONLINE: Final = "online"
 # the agent may have crashed, or only read its mail once a day; DISCOVER offers it

@@ -33,9 +33,9 @@ from broker_node.registry.jobs import (
 from broker_node.registry.records import checksum_of
 from broker_node.registry.worker import Worker
 from broker_node.storage.interface import Store
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.config.settings import Settings
 from mq9.protocol.model_status import ModelStatus
-from mq9.settings import Settings
 
 if TYPE_CHECKING:
     from broker_node.registry.embedder import Embedder

@@ -31,9 +31,9 @@ from broker_node.registry.replies import AgentView, discover_reply
 from broker_node.registry.requests import DiscoverParams
 from broker_node.registry.rows import read_registration, read_report, read_version
 from broker_node.storage.interface import Store
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.base.shares import share_of_one
 from mq9.errors import Mq9Error, error
-from mq9.shares import share_of_one
 
 # searches that wait for the ranking thread; the broker rejects further ones
 SEARCHES_WAITING_MAX: Final = 1000

@@ -29,10 +29,10 @@ from broker_node.registry.embedding import (
 )
 from broker_node.registry.embedding_http import HttpEmbedding
 from broker_node.registry.multilingual import LocalModel
-from mq9.backoff import next_pause
-from mq9.clock import Clock
+from mq9.common.base.backoff import next_pause
+from mq9.common.base.clock import Clock
+from mq9.common.config.settings import Settings
 from mq9.protocol.model_status import ModelState, ModelStatus
-from mq9.settings import Settings
 
 log = logging.getLogger("mq9.registry")
 

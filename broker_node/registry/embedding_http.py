@@ -15,10 +15,10 @@ import msgspec
 import numpy as np
 
 from broker_node.registry.embedding import EmbeddingFailed, NotReady, Vectors, unit
-from mq9.clock import Clock
-from mq9.json_depth import shallow
-from mq9.model_health import Cause, ServiceError, ServiceHealth
-from mq9.model_service import ModelService
+from mq9.common.base.clock import Clock
+from mq9.common.files.json_depth import shallow
+from mq9.common.net.model_health import Cause, ServiceError, ServiceHealth
+from mq9.common.net.model_service import ModelService
 
 # 64 vectors of 4,096 dimensions take about 6 MB as decimal text
 RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024

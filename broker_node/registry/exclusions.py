@@ -12,8 +12,8 @@ from broker_node.base.callbacks import Done
 from broker_node.registry.commits import Commit
 from broker_node.registry.records import Exclusion, exclusion_key, pack
 from broker_node.storage.interface import Table
+from mq9.common.base.shares import Shares
 from mq9.errors import Mq9Error, error
-from mq9.shares import Shares
 
 
 class Exclusions:

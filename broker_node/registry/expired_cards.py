@@ -14,7 +14,7 @@ from dataclasses import replace
 from broker_node.registry.agents import OFFLINE, Agent
 from broker_node.registry.clients import DISCONNECTED
 from broker_node.registry.records import ACTIVE, REVOKED, Report
-from mq9.limits import EXPIRED_CARD_BYTES_MAX, EXPIRED_CARD_KEEP_S
+from mq9.common.config.limits import EXPIRED_CARD_BYTES_MAX, EXPIRED_CARD_KEEP_S
 
 
 def card_left_by(agent: Agent, now_ms: int) -> Agent | None:

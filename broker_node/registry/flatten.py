@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
-from mq9.json_depth import shallow
+from mq9.common.files.json_depth import shallow
 
 STRINGS_MAX: Final = 5_000  # strings examined in one body
 CHARS_MAX: Final = 128 * 1024  # total length of the searchable texts

@@ -16,10 +16,10 @@ from broker_node.registry.flatten import parse_object
 from broker_node.registry.records import Hold, Registration, hold_key, pack
 from broker_node.registry.requests import AgentBody
 from broker_node.storage.interface import Batch, Table
+from mq9.common.base.shares import Shares
+from mq9.common.config.limits import HELD_NAME_CHECK_S, HELD_NAMES_CHECKED_PER_TICK
 from mq9.errors import Mq9Error, error
-from mq9.limits import HELD_NAME_CHECK_S, HELD_NAMES_CHECKED_PER_TICK
 from mq9.protocol.agent_names import hashed_address
-from mq9.shares import Shares
 
 
 def is_owner(hold: Hold, body: AgentBody, client: Registrant) -> bool:

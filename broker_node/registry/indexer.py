@@ -40,7 +40,7 @@ from broker_node.registry.vector_records import (
     vectors_of,
 )
 from broker_node.storage.interface import Store
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 
 # texts embedded between two checks for new jobs: about a quarter of a second
 TEXTS_PER_STEP: Final = 64

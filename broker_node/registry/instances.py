@@ -38,8 +38,8 @@ from broker_node.registry.roster import (
 )
 from broker_node.registry.rows import is_repeated, read_instance, read_report, read_roster
 from broker_node.storage.interface import Store, Table
+from mq9.common.config.limits import AGENT_INSTANCES_MAX
 from mq9.errors import Mq9Error, error
-from mq9.limits import AGENT_INSTANCES_MAX
 
 
 class AgentChange(NamedTuple):

@@ -28,8 +28,8 @@ from broker_node.registry.pulses import GAP_MS_MIN, NEVER_MS, Lease, Pulse, Rene
 from broker_node.registry.records import PulseRow, Registration, Report, pulse_key
 from broker_node.registry.roster import HEARTBEATS_MISSED_MAX, instance_of
 from mq9.access.principal import Author
-from mq9.bounds import internal_bound
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.config.bounds import internal_bound
 from mq9.errors import Mq9Error
 
 _VISITS_PER_TURN: Final = internal_bound("registry.liveness.visits_per_turn", 200)

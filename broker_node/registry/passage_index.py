@@ -16,7 +16,7 @@ from broker_node.registry import relevance
 from broker_node.registry.embedding import Vectors
 from broker_node.registry.jobs import TextVectors
 from broker_node.registry.passage import Passage
-from mq9.limits import CONTEXT_VECTOR_BYTES_MAX
+from mq9.common.config.limits import CONTEXT_VECTOR_BYTES_MAX
 
 # The fields of `Passage`, in their order.
 _PASSAGE: Final = np.dtype(

@@ -10,7 +10,7 @@ from collections import deque
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from mq9.limits import RECLAIM_TICK_S
+from mq9.common.config.limits import RECLAIM_TICK_S
 
 RECONNECT_MS_MAX: Final = 10_000  # a client may have given up its connection during a pause
 # an agent that has been silent for more pauses gets no time for the oldest

@@ -93,11 +93,11 @@ from broker_node.registry.visibility import PUBLIC, Visibility
 from broker_node.storage.commit import when_all_settled
 from broker_node.storage.interface import Store, Table
 from broker_node.storage.layout import agent_key, slot_of
-from mq9 import limits
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.base.shares import Shares
+from mq9.common.config import limits
+from mq9.common.config.settings import Settings
 from mq9.errors import Mq9Error, StorageError, error
-from mq9.settings import Settings
-from mq9.shares import Shares
 
 if TYPE_CHECKING:
     from broker_node.registry.vector_records import VectorRecord

@@ -34,7 +34,7 @@ class AgentView:
     visibility: Visibility
     signer: str  # empty: not verified
     match: dict[str, Any] | None = None  # why the agent matches the query
-    shift_ms: int = 0  # for the times that clients see, see mq9/clock.py
+    shift_ms: int = 0  # for the times that clients see, see mq9/common/base/clock.py
 
     @property
     def body_bytes(self) -> int:

@@ -17,11 +17,11 @@ import msgspec
 from broker_node.registry.flatten import card_of, cards_of, tags_of
 from broker_node.registry.records import STATES
 from broker_node.registry.visibility import PUBLIC, Visibility
-from mq9 import limits
 from mq9.access.principal import is_name
 from mq9.access.tenants import NO_TENANT, Names
+from mq9.common.config import limits
+from mq9.common.files.json_depth import shallow
 from mq9.errors import RequestError, error
-from mq9.json_depth import shallow
 from mq9.protocol.address import check_address, check_public_address, check_token, hash_token
 from mq9.protocol.agent_names import address_of, hashed_address
 from mq9.protocol.requests import bounded, decode

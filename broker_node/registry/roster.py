@@ -13,7 +13,7 @@ import msgspec
 
 from broker_node.registry.clients import DISCONNECTED, Presence
 from broker_node.registry.records import InstanceRow, Registration, Report
-from mq9.limits import AGENT_INSTANCE_PLACE_S
+from mq9.common.config.limits import AGENT_INSTANCE_PLACE_S
 
 HEARTBEATS_MISSED_MAX: Final = 3  # one lost or late report must not make an agent unavailable
 # an agent without heartbeats that has disconnected is not `online` for longer after its last

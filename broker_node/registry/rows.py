@@ -46,8 +46,8 @@ from broker_node.registry.records import (
 from broker_node.registry.requests import AgentBody
 from broker_node.registry.roster import Instance, Roster
 from broker_node.storage.interface import Batch, Store, Table
-from mq9 import limits
-from mq9.bounds import internal_bound
+from mq9.common.config import limits
+from mq9.common.config.bounds import internal_bound
 from mq9.errors import StorageError, error
 
 log = logging.getLogger("mq9.registry")

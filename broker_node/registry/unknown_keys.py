@@ -11,9 +11,9 @@ from broker_node.registry.commits import CommitOf, log_failure
 from broker_node.registry.records import Registration, pack
 from broker_node.registry.rows import read_registration, size_of
 from broker_node.storage.interface import Store, Table
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.config.limits import CARDS_VERIFIED_PER_TICK
 from mq9.errors import Mq9Error
-from mq9.limits import CARDS_VERIFIED_PER_TICK
 
 Proofs = tuple[str, ...]  # see access/trust.py
 

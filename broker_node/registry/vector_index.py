@@ -22,7 +22,7 @@ import numpy.typing as npt
 from broker_node.registry.embedding import Vectors
 from broker_node.registry.vector_graph import VectorGraph
 from broker_node.registry.vector_rows import ROWS_MIN, VectorRows, grown
-from mq9.extras import install_command
+from mq9.common.base.extras import install_command
 
 log = logging.getLogger("mq9.registry")
 

@@ -12,8 +12,8 @@ from broker_node.registry.registry import Registry
 from broker_node.registry.replies import full_item
 from broker_node.registry.requests import parse_discover
 from broker_node.registry.visibility import Visibility
+from mq9.common.config.limits import WATCH_PAGE_BYTES, WATCH_PAGE_ITEMS
 from mq9.errors import Mq9Error
-from mq9.limits import WATCH_PAGE_BYTES, WATCH_PAGE_ITEMS
 
 
 class AgentQuery(msgspec.Struct, array_like=True, frozen=True):

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
-from mq9.shares import TurnQueue
+from mq9.common.base.shares import TurnQueue
 
 log = logging.getLogger("mq9.registry")
 

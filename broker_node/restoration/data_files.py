@@ -18,9 +18,9 @@ from broker_node.storage.interface import Batch, Row, Table
 from broker_node.storage.layout import FORMAT_KEY
 from broker_node.storage.lmdb_tables import existing_tables, open_tables, write_rows
 from broker_node.storage.records import seal, unseal
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import MAP_BYTES_INITIAL, SLOTS
 from mq9.errors import error
-from mq9.limits import MAP_BYTES_INITIAL, SLOTS
 
 _BATCH_BYTES: Final = 16 * 1024 * 1024  # of one transaction
 _BATCH_ROWS: Final = internal_bound("restoration.data_files.batch_rows", 50_000)

@@ -20,9 +20,9 @@ from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import pack_u64
 from broker_node.storage.lmdb_tables import existing_tables, read_commit_row, write_rows
 from broker_node.storage.records import seal, unpack_state, unseal
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import MAP_BYTES_INITIAL
 from mq9.errors import error
-from mq9.limits import MAP_BYTES_INITIAL
 
 # in one transaction
 _STEP_MAILBOXES: Final = internal_bound("restoration.marks.step_mailboxes", 10_000)

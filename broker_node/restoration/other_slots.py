@@ -42,8 +42,8 @@ from broker_node.storage.layout import (
 from broker_node.storage.object_rows import ObjectRow, decode_head
 from broker_node.storage.records import moved, seal, unseal
 from broker_node.storage.timekeeper import TIME_KEY
+from mq9.common.config.limits import SLOTS
 from mq9.errors import error
-from mq9.limits import SLOTS
 
 _BY_NAME: Final = (Table.MAILBOX, Table.AGENT, Table.AGENT_VECTOR)
 _UNCHANGED: Final = (Table.ACCOUNT, Table.AUDIT, Table.TRANSFER)

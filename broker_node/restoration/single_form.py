@@ -51,7 +51,7 @@ from broker_node.storage.layout import (
 )
 from broker_node.storage.records import moved, unseal
 from broker_node.storage.timekeeper import TIME_KEY
-from mq9.limits import SLOTS
+from mq9.common.config.limits import SLOTS
 
 _COMBINED: Final = (Table.ACCOUNT, Table.AUDIT, Table.IDS, Table.TRANSFER)
 _accounts: Final = msgspec.msgpack.Decoder(AccountRow)

@@ -30,9 +30,9 @@ from broker_node.storage.interface import Row, Store, Table
 from broker_node.storage.layout import TIERS, archive_content_key, tier_range, unpack_message_key
 from broker_node.storage.missing_objects import MissingObject, MissingObjects
 from broker_node.storage.records import VERSION, seal, unpack_message, unseal
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import ARCHIVE_CACHE_BYTES, ARCHIVE_CONTENT_BYTES_MAX
 from mq9.errors import Mq9Error, NotLoaded, StorageError, UnavailableError, error
-from mq9.limits import ARCHIVE_CACHE_BYTES, ARCHIVE_CONTENT_BYTES_MAX
 
 log = logging.getLogger("mq9.archive")
 

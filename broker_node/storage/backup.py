@@ -26,16 +26,17 @@ from broker_node.storage.directory import make_directory, sync_directory
 from broker_node.storage.format import read_format
 from broker_node.storage.held_data import HeldData
 from broker_node.storage.verify import verify_directory
-from mq9 import __version__, s3
-from mq9.backups import MANIFEST, STATUS, File
-from mq9.disk import sync_file
+from mq9 import __version__
+from mq9.common.base.extras import install_command
+from mq9.common.config.features import FEATURE_LEVEL
+from mq9.common.files.backups import MANIFEST, STATUS, File
+from mq9.common.files.disk import sync_file
+from mq9.common.files.file_systems import OF_FILE_SYSTEM, own_entries
+from mq9.common.files.text_files import read_bytes
+from mq9.common.net import s3
+from mq9.common.net.s3_client import code_of
 from mq9.errors import Forbidden, Mq9Error, error
-from mq9.extras import install_command
-from mq9.features import FEATURE_LEVEL
-from mq9.file_systems import OF_FILE_SYSTEM, own_entries
 from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file
-from mq9.s3_client import code_of
-from mq9.text_files import read_bytes
 
 # The version of the manifest; `restore` rejects newer ones. Data without a feature level still gets
 # version 1, so that the release that wrote the data can restore it.

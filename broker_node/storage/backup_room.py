@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from mq9.limits import DISK_WATERMARK_FRACTION
+from mq9.common.config.limits import DISK_WATERMARK_FRACTION
 
 ROOM_FILE: Final = "mq9.backup-room"
 _DOUBLINGS_MAX: Final = 2  # History keeps half of the capacity.

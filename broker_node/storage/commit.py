@@ -41,8 +41,8 @@ from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.holdings import holds
 from broker_node.base.latency import Cause, Latency
 from broker_node.storage.interface import Batch, Store
-from mq9 import limits
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.config import limits
 from mq9.errors import Mq9Error, error
 
 log = logging.getLogger("mq9.storage")

@@ -38,8 +38,8 @@ from pathlib import Path
 from typing import Final, NamedTuple, TextIO
 from zlib import crc32
 
-from mq9.backups import check_no_backup
-from mq9.disk import sync_data, sync_file
+from mq9.common.files.backups import check_no_backup
+from mq9.common.files.disk import sync_data, sync_file
 from mq9.errors import Mq9Error, error
 
 log = logging.getLogger("mq9.storage")

@@ -1,7 +1,7 @@
 """Downloads of archived messages: which object the broker reads next, and who waits for it.
 
 All requests that need an object share its download. Each user has a share of the places, and users
-take turns, so that one user hardly delays the others (mq9/shares.py).
+take turns, so that one user hardly delays the others (mq9/common/base/shares.py).
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from broker_node.base.holdings import holds
+from mq9.common.base.shares import Shares, TurnQueue
+from mq9.common.config.limits import ARCHIVE_DOWNLOADS_MAX, ARCHIVE_DOWNLOADS_WAITING_MAX
 from mq9.errors import Mq9Error, error
-from mq9.limits import ARCHIVE_DOWNLOADS_MAX, ARCHIVE_DOWNLOADS_WAITING_MAX
-from mq9.shares import Shares, TurnQueue
 
 if TYPE_CHECKING:
     from broker_node.storage.archive import Block, ObjectStore

@@ -15,9 +15,9 @@ import msgspec
 from broker_node.storage import records
 from broker_node.storage.interface import TABLE_COUNT, Table
 from broker_node.storage.layout import FORMAT_KEY
+from mq9.common.config.features import FEATURE_LEVEL
+from mq9.common.config.limits import SLOTS
 from mq9.errors import error
-from mq9.features import FEATURE_LEVEL
-from mq9.limits import SLOTS
 from mq9.lmdb_format.lmdb_file import MetaPages, check_file
 from mq9.lmdb_format.pages import PageReader
 

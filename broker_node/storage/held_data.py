@@ -31,10 +31,10 @@ from broker_node.storage.recent import RecentChanges
 from broker_node.storage.recovery import add_commits, read_commits, recover
 from broker_node.storage.row_checks import RowChecker
 from broker_node.storage.trimming import allocated_bytes
-from mq9.backups import is_backup
-from mq9.disk import META_NODE_LOCK_FILE
+from mq9.common.config.limits import BALLAST_BYTES
+from mq9.common.files.backups import is_backup
+from mq9.common.files.disk import META_NODE_LOCK_FILE
 from mq9.errors import StorageError, error
-from mq9.limits import BALLAST_BYTES
 from mq9.lmdb_format.lmdb_file import (
     DATA_FILE,
     META_PAGES,

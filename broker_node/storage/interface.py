@@ -17,8 +17,8 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Protocol
 
+from mq9.common.config.limits import DISK_WATERMARK_FRACTION
 from mq9.errors import error
-from mq9.limits import DISK_WATERMARK_FRACTION
 
 
 class Table(IntEnum):

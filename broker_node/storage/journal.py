@@ -47,8 +47,8 @@ import msgspec
 
 from broker_node.storage.directory import sync_directory
 from broker_node.storage.interface import Batch, Changes
-from mq9.disk import allocate, begin_sync, sync_data
-from mq9.limits import CHECKPOINT_BYTES, JOURNAL_BYTES
+from mq9.common.config.limits import CHECKPOINT_BYTES, JOURNAL_BYTES
+from mq9.common.files.disk import allocate, begin_sync, sync_data
 from mq9.lmdb_format.lmdb_file import DATA_FILE, read_meta_pages
 
 JOURNAL_FILE: Final = "journal"

@@ -26,8 +26,8 @@ from typing import Final
 from zlib import crc32
 
 from broker_node.storage.interface import Table
+from mq9.common.config.limits import SLOTS
 from mq9.errors import error
-from mq9.limits import SLOTS
 
 TIERS: Final = 4  # critical, urgent, normal, low
 SEQUENCE_BITS: Final = 48

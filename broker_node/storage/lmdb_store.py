@@ -76,7 +76,7 @@ from broker_node.storage.recent import RecentChanges
 from broker_node.storage.recovery import complete_data_file
 from broker_node.storage.spread_write import SpreadWrite
 from broker_node.storage.trimming import Trimmer
-from mq9 import limits
+from mq9.common.config import limits
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.lmdb_format.lmdb_file import DATA_FILE, DISK_FULL_ERRNOS, Ballast, check_file
 

@@ -15,9 +15,9 @@ from broker_node.storage import layout, records
 from broker_node.storage.directory import sync_directory
 from broker_node.storage.format import COMMIT_KEY, FORMAT, FORMAT_ROW, Format
 from broker_node.storage.interface import Batch, Row, Table
-from mq9.disk import LMDB_LOCK_FILE, allocate_lmdb_lock
+from mq9.common.config.limits import SLOTS
+from mq9.common.files.disk import LMDB_LOCK_FILE, allocate_lmdb_lock
 from mq9.errors import Mq9Error, error
-from mq9.limits import SLOTS
 from mq9.lmdb_format.lmdb_file import DATA_FILE
 
 _NEW_DIRECTORY: Final = "new"  # a new data file is created in this folder

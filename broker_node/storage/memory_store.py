@@ -1,7 +1,7 @@
 """A store without a disk, for `--storage memory` and for tests. Its data is lost at exit.
 
 The stores of a broker share one budget. Each row has a payer, a `_Charge`, so that the memory can
-be counted by account (mq9/shares.py).
+be counted by account (mq9/common/base/shares.py).
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from sortedcontainers import SortedDict
 from broker_node.storage.format import FORMAT_ROW, KEY_BYTES_MAX
 from broker_node.storage.interface import Batch, Row, StoreStat, Table
 from broker_node.storage.layout import FORMAT_KEY, ID_POSITIONS, sequence_key, shard_range
+from mq9.common.base.shares import Shares
 from mq9.errors import error
-from mq9.shares import Shares
 
 # The memory of a row in addition to its key and value: the objects, and their places in the table.
 _ROW_BYTES: Final = 200

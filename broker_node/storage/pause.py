@@ -23,8 +23,8 @@ from typing import Final
 
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.lmdb_store import LmdbStore
-from mq9.clock import Clock
-from mq9.limits import BACKUP_PAUSE_S_MAX
+from mq9.common.base.clock import Clock
+from mq9.common.config.limits import BACKUP_PAUSE_S_MAX
 
 log = logging.getLogger("mq9.storage")
 

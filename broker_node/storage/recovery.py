@@ -32,9 +32,9 @@ from broker_node.storage.lmdb_tables import (
 )
 from broker_node.storage.loss import examine
 from broker_node.storage.start_checks import check_small_file, verify_after_crash
-from mq9.disk import LMDB_LOCK_FILE
+from mq9.common.config.limits import MAP_BYTES_INITIAL
+from mq9.common.files.disk import LMDB_LOCK_FILE
 from mq9.errors import Mq9Error
-from mq9.limits import MAP_BYTES_INITIAL
 from mq9.lmdb_format.lmdb_file import DATA_FILE, write_meta_pages
 
 log = logging.getLogger("mq9.storage")

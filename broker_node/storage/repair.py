@@ -43,9 +43,9 @@ from broker_node.storage.loss import examine
 from broker_node.storage.receipts import RECEIPTS_FILE
 from broker_node.storage.recovery import repeat_commits
 from broker_node.storage.verify import VerificationReport, verify_directory
-from mq9.disk import LMDB_LOCK_FILE, sync_file
+from mq9.common.config.limits import DISK_RESERVE_BYTES, LOST_IDS_MAX, MAP_BYTES_INITIAL
+from mq9.common.files.disk import LMDB_LOCK_FILE, sync_file
 from mq9.errors import StorageError, error
-from mq9.limits import DISK_RESERVE_BYTES, LOST_IDS_MAX, MAP_BYTES_INITIAL
 from mq9.lmdb_format.lmdb_file import DATA_FILE, write_meta_pages
 
 # The kinds of findings with which the rest of a data file can be read.

@@ -18,13 +18,24 @@ from threading import Thread
 from typing import Final
 
 from broker_node.base.holdings import holds
-from mq9 import s3
-from mq9.backoff import next_pause
-from mq9.clock import Clock
+from mq9.common.base.backoff import next_pause
+from mq9.common.base.clock import Clock
+from mq9.common.base.extras import install_command
+from mq9.common.config.limits import (
+    ARCHIVE_DOWNLOADS_MAX,
+    ARCHIVE_RETRY_S_MAX,
+    ARCHIVE_UPLOADS_WAITING_MAX,
+)
+from mq9.common.net import s3
+from mq9.common.net.s3_client import (
+    Patience,
+    S3Client,
+    code_of,
+    is_about_credentials,
+    is_transient,
+    status_of,
+)
 from mq9.errors import Mq9Error, error
-from mq9.extras import install_command
-from mq9.limits import ARCHIVE_DOWNLOADS_MAX, ARCHIVE_RETRY_S_MAX, ARCHIVE_UPLOADS_WAITING_MAX
-from mq9.s3_client import Patience, S3Client, code_of, is_about_credentials, is_transient, status_of
 
 log = logging.getLogger("mq9.archive")
 

@@ -23,7 +23,7 @@ from typing import Any, Final
 from boto3.exceptions import Boto3Error
 from botocore.exceptions import BotoCoreError, ClientError, IncompleteReadError
 
-from mq9.s3_client import Patience, S3Client, TransferError, code_of, status_of
+from mq9.common.net.s3_client import Patience, S3Client, TransferError, code_of, status_of
 
 _RANGE_BYTES: Final = 8 << 20  # as in boto3
 _RANGES_MAX: Final = 8  # that are requested or in memory at the same time

@@ -14,7 +14,7 @@ from broker_node.storage.findings import Finding
 from broker_node.storage.loss import advice
 from broker_node.storage.verify import verify_directory
 from broker_node.storage.verify_child import check_directory
-from mq9 import limits
+from mq9.common.config import limits
 from mq9.errors import error
 from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file
 

@@ -2,7 +2,8 @@
 
 The row `time` in the table META connects the broker time with the time since the machine has
 booted. So the next process knows how long the broker was stopped, even if the clock of the machine
-was changed meanwhile. mq9/clock.py describes the times, and docs/design/core.md#time the reasons.
+was changed meanwhile. mq9/common/base/clock.py describes the times, and docs/design/core.md#time
+the reasons.
 """
 
 from __future__ import annotations
@@ -15,9 +16,9 @@ from uuid import UUID
 
 from broker_node.storage.interface import Batch, Store, Table
 from broker_node.storage.records import seal, unseal
-from mq9.clock import SMALL_MS, Clock, SystemClock
+from mq9.common.base.clock import SMALL_MS, Clock, SystemClock
+from mq9.common.config.settings import Settings
 from mq9.errors import StorageError
-from mq9.settings import Settings
 
 log = logging.getLogger("mq9.clock")
 

@@ -30,9 +30,9 @@ from broker_node.storage.interface import StoreStat
 from broker_node.storage.journal import unfinished_checkpoint
 from broker_node.storage.lmdb_tables import open_environment, open_failure
 from broker_node.storage.recovery import recover
-from mq9.disk import allocate, punch_hole
+from mq9.common.config.limits import DISK_STEP_BYTES
+from mq9.common.files.disk import allocate, punch_hole
 from mq9.errors import Mq9Error, error
-from mq9.limits import DISK_STEP_BYTES
 from mq9.lmdb_format.free_list import FreeList
 from mq9.lmdb_format.lmdb_file import DATA_FILE
 

@@ -31,8 +31,8 @@ from broker_node.base.change_log import Change, ChangeLog
 from broker_node.base.holdings import holds
 from broker_node.base.subjects import PUBLIC_LIST
 from broker_node.mailbox.reports.listing import Listed, Page
+from mq9.common.config.limits import PUBLIC_ANNOUNCED_MAX
 from mq9.errors import Mq9Error
-from mq9.limits import PUBLIC_ANNOUNCED_MAX
 
 if TYPE_CHECKING:
     from broker_node.pubsub.client import Client

@@ -75,8 +75,8 @@ from broker_node.pubsub.client import Client
 from broker_node.storage.layout import TIERS
 from broker_node.storage.receipts import PushReceipts
 from broker_node.v1.subscribers import Subscribers
+from mq9.common.config.limits import PUSH_RETRY_S, PUSH_WINDOW_BYTES, PUSH_WINDOW_MESSAGES
 from mq9.errors import Mq9Error, NotLoaded
-from mq9.limits import PUSH_RETRY_S, PUSH_WINDOW_BYTES, PUSH_WINDOW_MESSAGES
 from mq9.protocol.message import Fetched
 
 ALL_TIERS: Final = (1 << TIERS) - 1

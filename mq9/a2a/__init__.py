@@ -8,7 +8,7 @@ wire.py        requests and reply events as messages
 
 from importlib.util import find_spec
 
-from mq9.extras import install_command
+from mq9.common.base.extras import install_command
 
 if find_spec("a2a") is None:
     raise ModuleNotFoundError(f"mq9.a2a needs the A2A SDK: `{install_command('a2a')}`", name="a2a")

@@ -25,8 +25,8 @@ from typing import Any, Final, NamedTuple
 
 from mq9.access.principal import OPERATOR_NAME, Principal, is_name
 from mq9.access.tenants import GROUP_PREFIX
+from mq9.common.config.limits import GRANT_CHARS_MAX, GRANTS_MAX
 from mq9.errors import error
-from mq9.limits import GRANT_CHARS_MAX, GRANTS_MAX
 from mq9.nats.subjects import has_wildcard, is_valid_subscription
 
 OPERATIONS: Final = ("send", "receive", "manage", "publish", "subscribe")

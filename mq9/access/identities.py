@@ -26,13 +26,13 @@ from mq9.access import certificates, nkeys, passwords
 from mq9.access.lines import Line, lines_of_kind
 from mq9.access.passwords import PasswordCheck
 from mq9.access.principal import Credentials, Identity, Principal, is_name
-from mq9.errors import error
-from mq9.limits import (
+from mq9.common.config.limits import (
     ACCESS_TOKEN_CHARS_MAX,
     IDENTITIES_MAX,
     IDENTITY_CHARS_MAX,
     PASSWORD_CHARS_MAX,
 )
+from mq9.errors import error
 
 API_KEY_PREFIX: Final = "mq9_"
 _LINE: Final = re.compile(

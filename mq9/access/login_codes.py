@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from mq9.limits import LOGIN_CODE_S
+from mq9.common.config.limits import LOGIN_CODE_S
 
 PREFIX: Final = "mq9code_"
 # Brokers that accept codes create this file. Those up to release 0.9 need the key in the link.

@@ -10,8 +10,8 @@ import re
 from pathlib import Path
 from typing import Any, Final
 
+from mq9.common.files.text_files import lines_of, read_text
 from mq9.errors import Mq9Error, error
-from mq9.text_files import lines_of, read_text
 
 Map = dict[str, Any]  # with keys in lower case where nats-server ignores the case
 

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from mq9.json_depth import shallow
+from mq9.common.files.json_depth import shallow
 
 
 class _Claims(msgspec.Struct):

@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from mq9.access import login_codes
-from mq9.backups import check_no_backup
-from mq9.limits import SECRET_FILE_BYTES_MAX
-from mq9.settings import WILDCARDS
-from mq9.text_files import read_bytes
+from mq9.common.config.limits import SECRET_FILE_BYTES_MAX
+from mq9.common.config.settings import WILDCARDS
+from mq9.common.files.backups import check_no_backup
+from mq9.common.files.text_files import read_bytes
 
 FILE: Final = "operator.key"
 MONITOR_FILE: Final = "monitor.url"

@@ -31,14 +31,14 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from mq9.access.principal import Identity
-from mq9.errors import error
-from mq9.limits import (
+from mq9.common.config.limits import (
     PASSWORD_CHARS_MAX,
     PASSWORD_CHECKS_MAX,
     PASSWORD_CHECKS_WAITING_MAX,
     PASSWORD_HASH_KIB,
     PASSWORD_HASH_PASSES,
 )
+from mq9.errors import error
 
 log = logging.getLogger("mq9.access")
 

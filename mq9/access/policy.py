@@ -27,11 +27,11 @@ from mq9.access.principal import OPERATOR_NAME, Identity, Principal
 from mq9.access.quotas import Quotas
 from mq9.access.signers import Signers
 from mq9.access.tenants import Names, names_in
+from mq9.common.config.limits import ACCESS_DOCUMENT_BYTES_MAX
+from mq9.common.files.text_files import lines_of
 from mq9.errors import Mq9Error, error
-from mq9.limits import ACCESS_DOCUMENT_BYTES_MAX
 from mq9.policy.checks import Checks
 from mq9.protocol.address import hide_owner_tokens
-from mq9.text_files import lines_of
 
 # A client with the credentials in the settings of the broker. It may do everything, so that it can
 # write the document.

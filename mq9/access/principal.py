@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from mq9.limits import PRINCIPAL_CHARS_MAX
+from mq9.common.config.limits import PRINCIPAL_CHARS_MAX
 
 # words with a meaning at the begin of a line
 _RESERVED: Final = frozenset(("anyone", "user", "limit"))

@@ -13,8 +13,8 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from jwt.algorithms import ECAlgorithm, OKPAlgorithm, RSAAlgorithm, get_default_algorithms
 
-from mq9.json_depth import shallow
-from mq9.text_files import utf8
+from mq9.common.files.json_depth import shallow
+from mq9.common.files.text_files import utf8
 
 Algorithms = dict[tuple[Any, Any], tuple[str, ...]]
 

@@ -15,10 +15,10 @@ from urllib.parse import unquote, urlsplit
 
 from mq9.access.lines import Line, lines_of_kind
 from mq9.access.principal import is_name
-from mq9.limits import GRANT_CHARS_MAX, SIGNER_LINES_MAX
+from mq9.common.config.limits import GRANT_CHARS_MAX, SIGNER_LINES_MAX
+from mq9.common.config.settings import is_local
 from mq9.nats.subjects import matches_tokens
 from mq9.policy.checks import tokens_of
-from mq9.settings import is_local
 
 if TYPE_CHECKING:
     from mq9.access.public_keys import PublicKey

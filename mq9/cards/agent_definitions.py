@@ -25,7 +25,7 @@ import msgspec
 
 from mq9.cards.documents import Part, name_of, read
 from mq9.cards.public_fields import PUBLIC, has_settings, public
-from mq9.json_depth import REPLY_DEPTH_MAX, shallow
+from mq9.common.files.json_depth import REPLY_DEPTH_MAX, shallow
 from mq9.protocol.agent_names import clean_name
 
 # Fields that contain agents, fields that contain such a field, and the lists of documents that are

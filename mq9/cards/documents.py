@@ -15,8 +15,8 @@ from itertools import pairwise
 from pathlib import PurePosixPath
 from typing import Any, Final, NamedTuple
 
-from mq9.json_depth import REPLY_DEPTH_MAX, shallow
-from mq9.text_files import lines_of
+from mq9.common.files.json_depth import REPLY_DEPTH_MAX, shallow
+from mq9.common.files.text_files import lines_of
 
 ENDINGS: Final = (
     ".json",

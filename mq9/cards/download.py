@@ -23,9 +23,9 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 from urllib.parse import urljoin, urlsplit
 
-from mq9 import networks
 from mq9.cards.documents import ENDINGS
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.net import networks
 from mq9.errors import error
 
 # A2A 0.3 and later; 0.2

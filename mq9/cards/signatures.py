@@ -26,13 +26,13 @@ from mq9.access.public_keys import PublicKey, keys_in_line, source_of
 from mq9.cards.addresses import mailboxes_of, names_of
 from mq9.cards.canonical import ADDED_FIELDS, canonical, forms_to_sign, signed_forms
 from mq9.cards.security import security_of
-from mq9.json_depth import shallow
-from mq9.limits import (
+from mq9.common.config.limits import (
     CARD_SIGNATURES_MAX,
     CARD_VERIFICATIONS_MAX,
     SIGNED_CARD_BYTES_MAX,
     SIGNED_CARD_VALUES_MAX,
 )
+from mq9.common.files.json_depth import shallow
 from mq9.protocol.agent_names import clean_name
 
 UNCOVERED: Final = (

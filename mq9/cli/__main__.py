@@ -7,9 +7,10 @@ import os
 import signal
 import sys
 
-from mq9 import __version__, process_one
-from mq9.cli.secrets import restart_without_secrets
-from mq9.service_links import remove_service_links
+from mq9 import __version__
+from mq9.cli.common.secrets import restart_without_secrets
+from mq9.common.process import process_one
+from mq9.common.process.service_links import remove_service_links
 
 SERVERS = ("server", "broker", "meta")
 OWN_PACKAGES = ("mq9", "broker_node", "meta_service")
@@ -46,7 +47,7 @@ def main() -> None:
         # Windows lacks modules of the standard library that servers need, such as fcntl.
         if os.name == "nt" and (starts_server or package in sys.stdlib_module_names):
             sys.exit(f"error: {NEEDS_UNIX}")
-        from mq9.extras import install_command  # noqa: PLC0415  # only this error needs it
+        from mq9.common.base.extras import install_command  # noqa: PLC0415  # only this error needs it
 
         extra = EXTRAS.get(package, "server")
         sys.exit(

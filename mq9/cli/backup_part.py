@@ -37,9 +37,9 @@ from meta_service.members_file import (
 )
 from meta_service.stored_state import read_state
 from mq9.cli.backup_moment import REPLY
+from mq9.common.config.limits import BACKUP_PAUSE_S_MAX
+from mq9.common.config.settings import RESTORED_ACCESS_FILE
 from mq9.errors import error
-from mq9.limits import BACKUP_PAUSE_S_MAX
-from mq9.settings import RESTORED_ACCESS_FILE
 
 # The methods of `LocalPart` that a backup can call by their names, also from another release.
 _STEPS: Final = (

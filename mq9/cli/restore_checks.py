@@ -14,7 +14,7 @@ from broker_node.restoration.slot_copies import NO_COPY, BrokerDisk, Copy
 from broker_node.storage.backup import STOPPED, Manifest
 from meta_service.change import View, holders
 from meta_service.elections import order
-from mq9.cli import output
+from mq9.cli.common import output
 from mq9.errors import error
 from mq9.meta.shards import origin_of, shard_of, shards_in
 

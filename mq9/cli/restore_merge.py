@@ -27,15 +27,15 @@ from broker_node.storage.backup import Backup, Manifest, find_backups
 from broker_node.storage.backup_progress import BackupProgress
 from broker_node.storage.directory import PARTIAL_FILE, make_directory, sync_directory
 from meta_service.stored_state import StoredState, read_state
-from mq9.cli import output
+from mq9.cli.common import output
 from mq9.cli.restore_checks import check_moments, find_losses
-from mq9.disk import sync_file
+from mq9.common.config.limits import SLOTS
+from mq9.common.config.settings import RESTORED_ACCESS_FILE
+from mq9.common.files.disk import sync_file
+from mq9.common.files.file_systems import own_entries
+from mq9.common.files.text_files import read_text
 from mq9.errors import Mq9Error, error
-from mq9.file_systems import own_entries
-from mq9.limits import SLOTS
 from mq9.lmdb_format.lmdb_file import DATA_FILE
-from mq9.settings import RESTORED_ACCESS_FILE
-from mq9.text_files import read_text
 
 _ACCESS_NOTE: Final = "access.path"  # It tells a cluster that takes this data where the users are.
 _RESULTS: Final = (DATA_FILE, RESTORED_ACCESS_FILE, _ACCESS_NOTE)

@@ -15,55 +15,75 @@ from typing import Final
 import click
 from click.shell_completion import get_completion_class
 
-from mq9 import __version__, editions
-from mq9.cli.command import Session
-from mq9.cli.connection import context_option
-from mq9.cli.parameters import connection_options
+from mq9 import __version__
+from mq9.cli.common.command import Session
+from mq9.cli.common.connection import context_option
+from mq9.cli.common.parameters import connection_options
+from mq9.common.config import editions
 from mq9.errors import Mq9Error
 
 # The sections of `--help`, the most used first. Each one maps a noun to the module of mq9.cli whose
 # group `app` contains it.
 SECTIONS: Final = {
-    "Start here": {"server": "server", "work": "work", "task": "task", "console": "console"},
-    "Mailboxes and messages": {
-        "mailbox": "mailbox",
-        "send": "send",
-        "fetch": "fetch",
-        "watch": "watch",
-        "query": "fetch",
-        "ack": "ack",
-        "delete": "ack",
-        "dlq": "dlq",
-        "schedule": "schedule",
-        "delayed": "delayed",
-        "webhook": "webhook",
+    "Start here": {
+        "server": "servers.server",
+        "work": "tasks.work",
+        "task": "tasks.task",
+        "console": "diagnosis.console",
     },
-    "Agents": {"agent": "agent", "mcp": "coding_agent", "inbox": "coding_agent", "a2a": "a2a"},
+    "Mailboxes and messages": {
+        "mailbox": "mailboxes.mailbox",
+        "send": "messages.send",
+        "fetch": "messages.fetch",
+        "watch": "messages.watch",
+        "query": "messages.fetch",
+        "ack": "messages.ack",
+        "delete": "messages.ack",
+        "dlq": "mailboxes.dlq",
+        "schedule": "messages.schedule",
+        "delayed": "messages.delayed",
+        "webhook": "mailboxes.webhook",
+    },
+    "Agents": {
+        "agent": "agents.agent",
+        "mcp": "agents.coding_agent",
+        "inbox": "agents.coding_agent",
+        "a2a": "agents.a2a",
+    },
     "Access": {
-        "context": "context",
-        "user": "access",
-        "grant": "access",
-        "policy": "policy",
-        "key": "key",
-        "audit": "audit",
-        "tenant": "tenant",
+        "context": "security.context",
+        "user": "security.access",
+        "grant": "security.access",
+        "policy": "security.policy",
+        "key": "security.key",
+        "audit": "security.audit",
+        "tenant": "security.tenant",
     },
     "Diagnosis": {
-        "top": "top",
-        "check": "check",
-        "errors": "errors",
-        "bench": "bench",
-        "version": "version",
+        "top": "diagnosis.top",
+        "check": "diagnosis.check",
+        "errors": "diagnosis.errors",
+        "bench": "diagnosis.bench",
+        "version": "diagnosis.version",
     },
-    "Clusters": {"cluster": "cluster", "broker": "server", "meta": "server", "peers": "peers"},
+    "Clusters": {
+        "cluster": "clusters.cluster",
+        "broker": "servers.server",
+        "meta": "servers.server",
+        "peers": "clusters.peers",
+    },
     "Data directories": {
-        "backup": "backup",
-        "restore": "backup",
-        "verify": "verify",
-        "repair": "verify",
-        "trim": "trim",
+        "backup": "directories.backup",
+        "restore": "directories.backup",
+        "verify": "directories.verify",
+        "repair": "directories.verify",
+        "trim": "directories.trim",
     },
-    "JetStream and MQTT": {"stream": "jetstream", "bucket": "jetstream", "mqtt": "mqtt"},
+    "JetStream and MQTT": {
+        "stream": "protocols.jetstream",
+        "bucket": "protocols.jetstream",
+        "mqtt": "protocols.mqtt",
+    },
 }
 MODULES: Final = {noun: module for section in SECTIONS.values() for noun, module in section.items()}
 STARTUP_FILES: Final = {"bash": ".bashrc", "zsh": ".zshrc", "fish": ".config/fish/config.fish"}

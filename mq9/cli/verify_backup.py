@@ -13,10 +13,10 @@ from broker_node.storage.findings import Finding
 from broker_node.storage.format import meta_rows
 from broker_node.storage.verify import VerificationReport, verify_directory
 from meta_service.integrity import TABLE_NAMES, read_tables
-from mq9.backups import MANIFEST, backup_of, is_backup, parts_in
+from mq9.common.files.backups import MANIFEST, backup_of, is_backup, parts_in
+from mq9.common.files.text_files import read_bytes, reading
 from mq9.errors import Mq9Error, error
 from mq9.lmdb_format.lmdb_file import DATA_FILE
-from mq9.text_files import read_bytes, reading
 
 
 def verify_backups(directory: Path) -> VerificationReport | None:

@@ -6,7 +6,7 @@ Applications import its names from `mq9`. ARCHITECTURE.md has its layers, and th
 from importlib import import_module
 from typing import Any, Final
 
-from mq9.module_aliases import install_aliases
+from mq9.common.base.module_aliases import install_aliases
 
 # The published SDK defines these names in its module `mq9.client`.
 _PUBLISHED: Final = ("Consumer", "Message", "Mq9Client", "Mq9Error", "Priority")

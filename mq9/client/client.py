@@ -13,7 +13,6 @@ from collections.abc import AsyncIterator, Callable, Generator, Iterable, Mappin
 from functools import partial
 from typing import Any, Final, NoReturn, Self, Unpack
 
-from mq9 import editions, exact_json
 from mq9.client.agents.agent import Agent, AgentOptions
 from mq9.client.agents.functions import ONE_AT_A_TIME, Function
 from mq9.client.agents.host import AgentHost
@@ -45,6 +44,8 @@ from mq9.client.tasks.task_group import GroupSender, TaskGroup
 from mq9.client.transport.connection import DEFAULT_URL, ConnectOptions, server_list
 from mq9.client.transport.environment import with_environment
 from mq9.client.transport.monitoring.health import Health
+from mq9.common.config import editions
+from mq9.common.files import exact_json
 from mq9.errors import error
 from mq9.protocol.address import is_pattern
 

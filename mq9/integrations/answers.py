@@ -7,8 +7,8 @@ from typing import Any
 
 import msgspec
 
-from mq9 import exact_json
 from mq9.client.tasks.task_records import Question
+from mq9.common.files import exact_json
 from mq9.protocol.consent import consent_in
 
 

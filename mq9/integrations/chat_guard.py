@@ -6,11 +6,11 @@ import logging
 from typing import Final
 
 from mq9.client.durable.sync_running_task import SyncRunningTask
+from mq9.common.config.limits import GUARD_PIECE_CHARS, JUDGE_TASK_TTL_S
+from mq9.common.net.model_health import ServiceError
 from mq9.integrations.chat_model import ChatModel, Patience, Prompt
 from mq9.integrations.chat_replies import word_of
 from mq9.integrations.chat_task import ChatTask, stated_timeout_s
-from mq9.limits import GUARD_PIECE_CHARS, JUDGE_TASK_TTL_S
-from mq9.model_health import ServiceError
 from mq9.policy.texts import readings_of
 from mq9.protocol.guard import ALLOW, PROBE_TEXT, GuardedMessage
 

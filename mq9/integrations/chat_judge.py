@@ -9,10 +9,10 @@ import logging
 from typing import Final
 
 from mq9.client.durable.sync_running_task import SyncRunningTask
+from mq9.common.config.limits import JUDGE_TASK_TTL_S
+from mq9.common.net.model_health import ServiceError
 from mq9.integrations.chat_model import ChatModel, Patience, Prompt
 from mq9.integrations.chat_task import ChatTask, stated_timeout_s
-from mq9.limits import JUDGE_TASK_TTL_S
-from mq9.model_health import ServiceError
 from mq9.protocol.judge import NONE, AgentCard, CloseCall
 
 log = logging.getLogger("mq9.judge")

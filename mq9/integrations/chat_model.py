@@ -14,18 +14,18 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from mq9.backoff import pause_after
 from mq9.client.tasks.status import TaskFailed
-from mq9.clock import SystemClock
-from mq9.integrations.chat_replies import FILTERED, text_of, verdict_in
-from mq9.limits import (
+from mq9.common.base.backoff import pause_after
+from mq9.common.base.clock import SystemClock
+from mq9.common.config.limits import (
     JUDGE_REPLY_BYTES_MAX,
     JUDGE_TASK_TTL_S,
     REFEREE_RATE_LIMIT_S_MAX,
     REFEREE_WORK_S_MAX,
 )
-from mq9.model_health import Cause, ServiceError, ServiceHealth
-from mq9.model_service import ModelService
+from mq9.common.net.model_health import Cause, ServiceError, ServiceHealth
+from mq9.common.net.model_service import ModelService
+from mq9.integrations.chat_replies import FILTERED, text_of, verdict_in
 
 QUICK_SHARE: Final = 1 / 3  # of the timeout: a quicker task costs no probe and no report
 

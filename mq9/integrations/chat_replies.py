@@ -10,8 +10,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from mq9.json_depth import shallow
-from mq9.model_health import ServiceError
+from mq9.common.files.json_depth import shallow
+from mq9.common.net.model_health import ServiceError
 
 FILTERED: Final = "content_filter"  # Azure's code for a prompt, and the end of a filtered reply
 

@@ -14,9 +14,9 @@ from queue import Empty, SimpleQueue
 from typing import Final
 
 from mq9.client.durable.sync_running_task import SyncRunningTask
+from mq9.common.config.limits import GUARD_PIECES_AT_ONCE, JUDGE_TASK_TTL_S
 from mq9.errors import Forbidden
 from mq9.integrations.chat_model import QUICK_SHARE, ChatModel, Patience, Prompt
-from mq9.limits import GUARD_PIECES_AT_ONCE, JUDGE_TASK_TTL_S
 from mq9.protocol.model_status import TIMEOUT_HEADER, ModelReport, ModelState, ModelStatus
 
 _CHECKS_PER_TIMEOUT: Final = 20

@@ -16,13 +16,13 @@ from mq9.client.consumers.consumer import GROUP_DEFAULT
 from mq9.client.consumers.leases import Lease, LeaseKeeper
 from mq9.client.data.message import MailboxInfo, Message
 from mq9.client.data.missing_keys import must_wait, waiting_ack
-from mq9.errors import Mq9Error
-from mq9.limits import (
+from mq9.common.config.limits import (
     ACK_WAIT_MS_DEFAULT,
     FETCH_BYTES_MAX,
     FETCH_WAIT_MS_MAX,
     UNACKED_PER_GROUP_MAX,
 )
+from mq9.errors import Mq9Error
 
 log = logging.getLogger("mq9.integrations")
 

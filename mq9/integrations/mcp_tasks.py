@@ -31,6 +31,7 @@ from mcp.shared.inbound import MCP_NAME_HEADER, decode_header_value
 
 from mq9.client.tasks.task import Task, TaskStatus
 from mq9.client.tasks.task_records import Question
+from mq9.common.config.limits import QUESTION_FORM_BYTES_MAX, TASK_EVENTS_MAX, TASK_KEEP_S_DEFAULT
 from mq9.errors import NotFound, RequestError, TaskEnded
 from mq9.integrations.answers import answer_in
 from mq9.integrations.tools import (
@@ -40,7 +41,6 @@ from mq9.integrations.tools import (
     ToolFailed,
     shown,
 )
-from mq9.limits import QUESTION_FORM_BYTES_MAX, TASK_EVENTS_MAX, TASK_KEEP_S_DEFAULT
 from mq9.protocol.task_states import ASKING, ENDED
 
 EXTENSION: Final = "io.modelcontextprotocol/tasks"

@@ -33,10 +33,10 @@ from mq9.client.data.wire import SendOptions, listed_tags, send_item
 from mq9.client.requests.agent_addresses import resolve
 from mq9.client.tasks.task import ASKING, ENDED, Task, TaskEvent
 from mq9.client.tasks.task_records import Question
+from mq9.common.config.limits import QUESTION_FORM_BYTES_MAX, TASK_EVENT_BYTES_MAX
 from mq9.errors import Forbidden, Mq9Error, NotFound, RequestError, UnavailableError
 from mq9.integrations.answers import answer_in
 from mq9.integrations.inbox import Inbox, UnreadCount
-from mq9.limits import QUESTION_FORM_BYTES_MAX, TASK_EVENT_BYTES_MAX
 from mq9.protocol.address import public_address
 from mq9.protocol.reason import short_reason
 

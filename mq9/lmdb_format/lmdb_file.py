@@ -17,7 +17,7 @@ import struct
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from mq9.disk import allocate, sync_data
+from mq9.common.files.disk import allocate, sync_data
 from mq9.errors import error
 
 DATA_FILE: Final = "data.mdb"

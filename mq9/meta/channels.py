@@ -7,11 +7,11 @@ from urllib.parse import quote
 
 import grpc
 
-from mq9.address_book import Route
-from mq9.limits import META_CONNECT_S_MAX, META_CONNECT_S_MIN
+from mq9.common.config.limits import META_CONNECT_S_MAX, META_CONNECT_S_MIN
+from mq9.common.files.text_files import without_line_break
+from mq9.common.net.address_book import Route
 from mq9.meta.nodes import Attempt
 from mq9.meta.rpc import CHANNEL_OPTIONS, CLUSTER_KEY, CODE_KEY, OTHER_CLUSTER
-from mq9.text_files import without_line_break
 
 
 def channel_target(

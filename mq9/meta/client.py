@@ -22,10 +22,10 @@ from typing import Any, Final, Self, TypeVar, cast
 
 import grpc
 
-from mq9.address_book import Route
-from mq9.certificates import ClusterTls, Renewed
+from mq9.common.config.limits import META_REPORT_WAIT_S
+from mq9.common.net.address_book import Route
+from mq9.common.net.certificates import ClusterTls, Renewed
 from mq9.errors import CODES, Mq9Error, error, from_reply
-from mq9.limits import META_REPORT_WAIT_S
 from mq9.meta.channels import channel_target, is_refusal, is_reply, request_metadata, trailing
 from mq9.meta.nodes import Attempt, Destination, LeaderSearch, MetaNodes
 from mq9.meta.rpc import CODE_KEY, LEADER_KEY, MEMBERS_KEY, OTHER_CLUSTER, RPCS, SERVICE, serialize

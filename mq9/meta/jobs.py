@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from mq9.limits import JOB_STALLED_S
+from mq9.common.config.limits import JOB_STALLED_S
 from mq9.meta.shards import describe_shard
 from mq9.v1 import meta_pb2 as meta
 

@@ -24,8 +24,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from mq9.address_book import AddressBook, Route, host_of, is_ip_address
-from mq9.cache_file import CacheFile
+from mq9.common.files.cache_file import CacheFile
+from mq9.common.net.address_book import AddressBook, Route, host_of, is_ip_address
 
 MEMBERS_FILE: Final = "meta-members.json"  # in the data directory of a broker
 

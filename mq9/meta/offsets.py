@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 from mq9.meta.client import MetaClient
 from mq9.protocol.address import HIDDEN
 from mq9.protocol.priority import NAMES

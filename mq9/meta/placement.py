@@ -17,7 +17,7 @@ from functools import lru_cache
 from hashlib import shake_256
 from typing import NamedTuple
 
-from mq9.limits import META_BROKERS_MAX, META_SLOTS_MAX
+from mq9.common.config.limits import META_BROKERS_MAX, META_SLOTS_MAX
 from mq9.v1 import meta_pb2 as meta
 
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from google.protobuf.message import Message
 
-from mq9.limits import META_HELLO_TIMEOUT_S
+from mq9.common.config.limits import META_HELLO_TIMEOUT_S
 from mq9.v1 import meta_pb2 as meta
 
 SERVICE: Final = "mq9.v1.Meta"

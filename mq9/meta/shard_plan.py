@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from itertools import islice, pairwise
 from typing import Final, NamedTuple
 
-from mq9.features import SHARDS
+from mq9.common.config.features import SHARDS
 from mq9.meta.placement import Place, leader_shares, replica_shares, target, zone_of
 from mq9.meta.shards import shard_of, shards_in
 from mq9.v1 import meta_pb2 as meta

@@ -18,11 +18,11 @@ from aiohttp import web
 from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import choose_encoder
 
-from mq9.dual_stack import server_address
-from mq9.limits import MONITOR_CONNECTIONS_MAX, MONITOR_REQUEST_S
+from mq9.common.config.limits import MONITOR_CONNECTIONS_MAX, MONITOR_REQUEST_S
+from mq9.common.config.settings import ENV_PREFIX, is_own_host, split_list, url_host
+from mq9.common.net.dual_stack import server_address
+from mq9.common.net.proxy_header import Header, parse_header
 from mq9.monitor.queries import BadQuery
-from mq9.proxy_header import Header, parse_header
-from mq9.settings import ENV_PREFIX, is_own_host, split_list, url_host
 
 log = logging.getLogger("mq9.monitor")
 

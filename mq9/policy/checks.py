@@ -22,8 +22,7 @@ from typing import Final, NamedTuple
 
 from mq9.access.lines import Line, lines_of_kind
 from mq9.access.principal import is_name
-from mq9.errors import Mq9Error, error
-from mq9.limits import (
+from mq9.common.config.limits import (
     CHECK_LINES_MAX,
     EXAMPLES_MAX,
     GRANT_CHARS_MAX,
@@ -34,8 +33,9 @@ from mq9.limits import (
     SENTENCE_CHARS_MAX,
     TOPIC_SENTENCES_MAX,
 )
+from mq9.common.config.peers import ClusterNames
+from mq9.errors import Mq9Error, error
 from mq9.nats.subjects import is_valid_subscription, matches_tokens
-from mq9.peers import ClusterNames
 from mq9.policy.detectors import Coverage, Detector, check_pattern
 from mq9.policy.examples import Examples
 from mq9.policy.kinds import FILE_KINDS, TEXT_KINDS

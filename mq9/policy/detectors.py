@@ -12,7 +12,7 @@ from functools import cached_property, lru_cache
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from mq9.limits import (
+from mq9.common.config.limits import (
     CHECK_LINES_MAX,
     PATTERN_HELD_CHARS_MAX,
     PATTERN_INSTRUCTIONS_MAX,

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from mq9.limits import OWNER_TOKEN_CHARS_MAX, OWNER_TOKEN_CHARS_MIN
+from mq9.common.config.limits import OWNER_TOKEN_CHARS_MAX, OWNER_TOKEN_CHARS_MIN
 from mq9.policy.cards import CARD
 from mq9.policy.forms import SPACE, Candidate, Form, TextKind
 from mq9.policy.personal import PHONE, SSN

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from mq9.common.config.limits import TAGS_MAX
 from mq9.errors import error
-from mq9.limits import TAGS_MAX
 from mq9.policy.checks import Finding, describe
 from mq9.protocol.headers import dead_letter_header, with_lines, without
 

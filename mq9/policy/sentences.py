@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
-from mq9.limits import SENTENCE_CHARS_MAX, TOPIC_SENTENCES_MAX
+from mq9.common.config.limits import SENTENCE_CHARS_MAX, TOPIC_SENTENCES_MAX
 from mq9.policy.texts import as_text, attachments_of, is_json_container, json_strings, shown
 
 _SENTENCE_END: Final = re.compile(r"""[.!?…]["')]?\s|[。\uff01\uff1f\n\r]""")

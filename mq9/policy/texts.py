@@ -20,11 +20,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from mq9.json_depth import shallow
-from mq9.limits import GUARD_CHARS_MAX, INJECTION_CHARS_MAX, POLICY_SEARCH_BYTES_MAX
+from mq9.common.config.limits import GUARD_CHARS_MAX, INJECTION_CHARS_MAX, POLICY_SEARCH_BYTES_MAX
+from mq9.common.files.json_depth import shallow
+from mq9.common.files.text_files import utf8
 from mq9.policy.attachments import Attachment, attachments_in
 from mq9.policy.readers import spend
-from mq9.text_files import utf8
 
 _begins_as_json: Final = re.compile(rb'\s{0,64}[\[{"]').match
 _has_percent_escape: Final = re.compile(rb"%[0-9A-Fa-f]{2}").search

@@ -15,14 +15,14 @@ import re
 import secrets
 from typing import Final
 
-from mq9.errors import error
-from mq9.limits import (
+from mq9.common.config.limits import (
     ADDRESS_BYTES_MAX,
     ADDRESS_BYTES_MAX_EXTENDED,
     GENERATED_ADDRESS_CHARS,
     OWNER_TOKEN_CHARS_MAX,
     OWNER_TOKEN_CHARS_MIN,
 )
+from mq9.errors import error
 
 HIDDEN: Final = "(hidden)"  # replaces an address that the reader must not know
 

@@ -21,7 +21,7 @@ import re
 import unicodedata
 from typing import Final
 
-from mq9.limits import ADDRESS_BYTES_MAX
+from mq9.common.config.limits import ADDRESS_BYTES_MAX
 
 READABLE_CHARS_MAX: Final = 64
 HASH_CHARS: Final = 8

@@ -6,8 +6,8 @@ import re
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from mq9.common.config.limits import ACK_WAIT_MS_MIN, DELAY_S_MAX, MAX_DELIVER_MAX, RETRY_DELAYS_MAX
 from mq9.errors import error
-from mq9.limits import ACK_WAIT_MS_MIN, DELAY_S_MAX, MAX_DELIVER_MAX, RETRY_DELAYS_MAX
 from mq9.protocol.duration import header_milliseconds
 
 ATTEMPT_HEADERS: Final = frozenset((b"mq9-attempt-timeout", b"mq9-max-deliver", b"mq9-retry-delay"))

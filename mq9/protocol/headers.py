@@ -23,9 +23,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from mq9.bounds import internal_bound
-from mq9.errors import Mq9Error, error
-from mq9.limits import (
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import (
     CONTEXT_BYTES_MAX,
     CONTEXT_BYTES_MIN,
     HEADERS_BYTES_MAX,
@@ -33,6 +32,7 @@ from mq9.limits import (
     MSG_ID_HEADER_BYTES_MAX,
     START_WITHIN_S_DEFAULT,
 )
+from mq9.errors import Mq9Error, error
 from mq9.protocol import broker_headers
 from mq9.protocol.address import hash_token, split_token
 from mq9.protocol.options import (

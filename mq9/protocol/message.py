@@ -37,7 +37,7 @@ class Fetched(NamedTuple):
 def shifted(messages: list[Fetched], shift_ms: int) -> list[Fetched]:
     """The messages with the times that clients see.
 
-    `shift_ms` is real time minus broker time, see mq9/clock.py.
+    `shift_ms` is real time minus broker time, see mq9/common/base/clock.py.
     """
     if not shift_ms:
         return messages

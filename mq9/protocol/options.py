@@ -17,9 +17,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from mq9 import features
-from mq9.errors import Mq9Error, error
-from mq9.limits import (
+from mq9.common.config import features
+from mq9.common.config.limits import (
     ALTERNATIVES_MAX,
     DELAY_S_MAX,
     FAIR_KEY_BYTES_MAX,
@@ -30,6 +29,7 @@ from mq9.limits import (
     TAGS_MAX,
     TTL_S_MAX,
 )
+from mq9.errors import Mq9Error, error
 from mq9.protocol.address import split_token
 from mq9.protocol.attempts import ATTEMPT_HEADERS, NO_ATTEMPTS, Attempts, parse_attempts
 from mq9.protocol.duration import header_milliseconds

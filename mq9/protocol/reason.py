@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from mq9.limits import REASON_BYTES_MAX
+from mq9.common.config.limits import REASON_BYTES_MAX
 
 
 def short_reason(text: str, bytes_max: int = REASON_BYTES_MAX) -> str:

@@ -13,10 +13,10 @@ from typing import Annotated, Any, Final, Literal, TypeVar
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from mq9 import limits
+from mq9.common.config import limits
+from mq9.common.files.exact_json import verbatim
+from mq9.common.files.json_depth import shallow
 from mq9.errors import error
-from mq9.exact_json import verbatim
-from mq9.json_depth import shallow
 from mq9.protocol.usage import StepUsage
 
 _FENCE: Final = re.compile(r"[0-9a-f]{1,16}")

@@ -8,7 +8,7 @@ from typing import Any, Final, TypedDict
 
 from mq9.client.data.times import Duration, seconds
 from mq9.client.data.wire import check_options
-from mq9.exact_json import LongFloat
+from mq9.common.files.exact_json import LongFloat
 from mq9.protocol.duration import milliseconds
 
 _TYPES: Final[dict[str, tuple[type, ...]]] = {

@@ -24,9 +24,9 @@ from broker_node.installed import FullBroker
 from mq9.client.data.times import Duration, seconds
 from mq9.client.tasks.sync_task import SyncTask
 from mq9.client.tasks.task import Task
-from mq9.clock import Clock, SystemClock
-from mq9.extras import install_command
-from mq9.settings import Settings
+from mq9.common.base.clock import Clock, SystemClock
+from mq9.common.base.extras import install_command
+from mq9.common.config.settings import Settings
 from mq9.testing.clock import ManualClock
 from mq9.testing.rest import wait_for_rest
 

@@ -13,7 +13,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from mq9 import exact_json
 from mq9.client.data.reference import FILES, OBJECT
 from mq9.client.data.values import decode_payload, encode_json
 from mq9.client.data.wire import encode_message
@@ -21,6 +20,7 @@ from mq9.client.replay.journal import FORMAT, SIGNAL, SLEEP, STEP, SUBTASK, WAIT
 from mq9.client.requests.agent_addresses import looks_like_address
 from mq9.client.runs.snapshots import RECORD
 from mq9.client.tasks.task import ENDED
+from mq9.common.files import exact_json
 from mq9.errors import error
 from mq9.protocol.agent_names import address_of
 from mq9.protocol.routing import CAPABILITY

@@ -10,7 +10,6 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
-from mq9 import exact_json
 from mq9.client.agents.functions import Function
 from mq9.client.agents.workers import Workers
 from mq9.client.client import Client
@@ -22,6 +21,7 @@ from mq9.client.durable.running_task import FINISH_S, RunningTask
 from mq9.client.requests.objects import ObjectStore
 from mq9.client.transport.connection import Connection
 from mq9.client.transport.retry import Attempts
+from mq9.common.files import exact_json
 from mq9.errors import Mq9Error, error
 from mq9.testing.replay_oracle import ReplayOracle
 from mq9.testing.script import ScriptError

@@ -10,7 +10,7 @@ from uuid import uuid4
 
 import pytest
 
-from mq9.limits import GROUP_NAME_BYTES_MAX
+from mq9.common.config.limits import GROUP_NAME_BYTES_MAX
 from sdk.conformance.broker import NO_MESSAGES, ScriptedBroker, scripted_broker
 from sdk.conformance.driver import DEADLINE_S, Driver, DriverError
 from sdk.conformance.tap import Tap

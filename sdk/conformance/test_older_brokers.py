@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from mq9.features import FEATURE_LEVEL, JOURNALS
+from mq9.common.config.features import FEATURE_LEVEL, JOURNALS
 from mq9.testing.server import MemoryServer
 from sdk.conformance.driver import Driver, DriverError
 from sdk.conformance.stepping import begin_step, clocked, model, new_box, run_step, until

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import mq9
-from mq9.limits import FETCH_BYTES_MAX
+from mq9.common.config.limits import FETCH_BYTES_MAX
 from sdk.conformance.broker import ScriptedBroker
 from sdk.conformance.driver import Driver
 from sdk.conformance.scripted_calls import broker

@@ -25,7 +25,7 @@ from typing import Any
 import pytest
 
 import mq9
-from mq9.exact_json import decode
+from mq9.common.files.exact_json import decode
 from sdk.conformance.document_programs import command_for, source
 from sdk.conformance.generated_values import (
     EDGES,

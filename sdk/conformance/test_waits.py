@@ -9,7 +9,7 @@ from typing import Any, Final
 import pytest
 
 import mq9
-from mq9.limits import WAITERS_PER_CONNECTION_MAX
+from mq9.common.config.limits import WAITERS_PER_CONNECTION_MAX
 from sdk.conformance.broker import NO_MESSAGES, ScriptedBroker, scripted_broker
 from sdk.conformance.driver import DEADLINE_S, Driver, DriverError
 from tests.support.nats_server import NatsServer

@@ -8,7 +8,7 @@ from uuid import uuid4
 
 import pytest
 
-from mq9.limits import WATCH_PAGE_ITEMS
+from mq9.common.config.limits import WATCH_PAGE_ITEMS
 from sdk.conformance.broker import scripted_broker
 from sdk.conformance.driver import Driver, DriverError
 from tests.support.nats_server import NatsServer

@@ -1,6 +1,6 @@
 package mq9
 
-// MQ9_EDITION switches off the rules of later releases. The table of all rules is mq9/editions.py.
+// MQ9_EDITION switches off the rules of later releases. The table of all rules is mq9/common/config/editions.py.
 
 import (
 	"cmp"

@@ -15,7 +15,7 @@ import mq9
 from mq9.access import operator_key
 from mq9.access.identities import new_api_key
 from mq9.access.passwords import hash_password
-from mq9.cli.audit import _read
+from mq9.cli.security.audit import _read
 from tests.cli.conftest import COMMAND, TIMEOUT_S, Cli, environment
 from tests.conftest import MakeServer
 from tests.support.raw import Closed, RawClient

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from mq9.limits import HELD_NAME_CHECK_S
+from mq9.common.config.limits import HELD_NAME_CHECK_S
 from mq9.protocol.agent_names import hashed_address
 from tests.access.replies import reply_of
 from tests.cluster.in_process_cluster import InProcessCluster

@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 from mq9.access.identities import Identities, new_api_key
 from mq9.access.passwords import hash_password
 from mq9.access.principal import Credentials, Identity, Principal
+from mq9.common.config.limits import IDENTITIES_MAX
 from mq9.errors import Mq9Error
-from mq9.limits import IDENTITIES_MAX
 from tests.support.certificates import Authority, client_context
 
 NONCE = "YoD1YtvmxF8cg3w"

@@ -26,16 +26,16 @@ from broker_node.clients import connect
 from broker_node.clients.parser import Parser
 from mq9.access.identities import Identities
 from mq9.access.principal import Credentials, Identity, Principal
-from mq9.errors import Mq9Error
-from mq9.limits import (
+from mq9.common.config.limits import (
     ACCESS_TOKEN_CHARS_MAX,
     ACCESS_TOKEN_SKEW_S,
     CONNECT_BYTES_MAX,
     ISSUER_KEYS_BYTES_MAX,
     ISSUER_KEYS_RETRY_S,
 )
+from mq9.common.config.settings import Settings
+from mq9.errors import Mq9Error
 from mq9.nats.frames import Connect
-from mq9.settings import Settings
 from mq9.testing.clock import ManualClock
 from tests.support.http_service import pause, serving
 

@@ -8,7 +8,7 @@ import pytest
 
 from broker_node.access.operator_logins import OperatorLogins, identity_for_relay
 from mq9.access import login_codes, operator_key
-from mq9.limits import LOGIN_CODE_S
+from mq9.common.config.limits import LOGIN_CODE_S
 from tests.broker.socketless import SocketlessConnection
 
 

@@ -11,8 +11,12 @@ from mq9.access import passwords
 from mq9.access.identities import Identities
 from mq9.access.passwords import PasswordCheck, PasswordVerifier, hash_password
 from mq9.access.principal import Credentials, Identity, Principal
+from mq9.common.config.limits import (
+    PASSWORD_CHARS_MAX,
+    PASSWORD_CHECKS_MAX,
+    PASSWORD_CHECKS_WAITING_MAX,
+)
 from mq9.errors import Mq9Error
-from mq9.limits import PASSWORD_CHARS_MAX, PASSWORD_CHECKS_MAX, PASSWORD_CHECKS_WAITING_MAX
 
 LINE = f"user planner groups=eu password={hash_password('päss wörd')}"
 PLANNER = Principal("planner", frozenset({"eu"}))

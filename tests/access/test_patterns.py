@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from mq9.limits import PATTERN_MAILBOXES_MAX, PATTERN_SCAN_MAX
+from mq9.common.config.limits import PATTERN_MAILBOXES_MAX, PATTERN_SCAN_MAX
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.support.later import BrokersWithUsers

@@ -20,9 +20,9 @@ from broker_node.storage.archive import Block
 from broker_node.storage.downloads import Downloads
 from broker_node.storage.memory_store import MemoryStore
 from mq9.access.principal import Identity, Principal
+from mq9.common.base.shares import Shares, has_room
+from mq9.common.config.limits import SCAN_ROWS, TURN_S, WAITERS_PER_CONNECTION_MAX
 from mq9.errors import Mq9Error, NotLoaded
-from mq9.limits import SCAN_ROWS, TURN_S, WAITERS_PER_CONNECTION_MAX
-from mq9.shares import Shares, has_room
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from mq9.testing.clock import ManualClock, ManualLoop
 from tests.broker.socketless import SocketlessConnection, Wire

@@ -14,8 +14,8 @@ from broker_node.access.key_servers import KeyServers
 from mq9.access.policy import Policy
 from mq9.access.public_keys import keys_of_did, source_of
 from mq9.cards.signatures import Binding, sign
+from mq9.common.config.limits import SIGNER_KEYS_WAIT_S, SIGNER_KEYS_WAITING_MAX
 from mq9.errors import Mq9Error
-from mq9.limits import SIGNER_KEYS_WAIT_S, SIGNER_KEYS_WAITING_MAX
 from tests.access.replies import reply_of
 from tests.access.trusted_cards import GRANTS, SIGNED, TRUST, agents_of, jwk
 from tests.cards.signed_card import BEARER, CARD, KEY, OTHER_KEY, signature_of, signed_with

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 
 from broker_node.storage.interface import Table
-from mq9.features import STEPS
+from mq9.common.config.features import STEPS
 from mq9.testing.broker import header_block
 from tests.access.tenant_clients import call, connect
 from tests.mailbox.audit_events import audited, brief

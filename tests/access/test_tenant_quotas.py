@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from mq9.access.principal import Principal
-from mq9.features import CLUSTER_QUOTAS
+from mq9.common.config.features import CLUSTER_QUOTAS
 from tests.access.tenant_clients import call, register
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.mailbox.mailbox_with_users import good

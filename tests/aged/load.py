@@ -14,7 +14,7 @@ from zlib import crc32
 
 import nats
 
-from mq9.limits import SLOTS
+from mq9.common.config.limits import SLOTS
 from tests.aged.waiting import PATIENCE_S, wait_for
 from tests.cluster.load import pause
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from mq9.backoff import next_pause, pause_after
+from mq9.common.base.backoff import next_pause, pause_after
 
 
 def test_pause_doubles_up_to_its_limit() -> None:

@@ -7,8 +7,8 @@ import weakref
 
 import pytest
 
-from mq9 import limits
-from mq9.garbage import Collector, measure_slowdown
+from mq9.common.config import limits
+from mq9.common.process.garbage import Collector, measure_slowdown
 from mq9.testing.clock import ManualClock
 
 pytestmark = pytest.mark.slow  # a full collection examines all objects of pytest

@@ -14,7 +14,7 @@ import subprocess
 import sys
 from itertools import product
 
-from mq9.bounds import KEPT_VARIABLE, SEED_VARIABLE
+from mq9.common.config.bounds import KEPT_VARIABLE, SEED_VARIABLE
 from tests.bounds.suites import ALL, SAMPLE, SAMPLE_SEED, Suite
 
 

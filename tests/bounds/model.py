@@ -10,7 +10,7 @@ from random import Random
 from typing import Final
 
 import mq9
-from mq9.bounds import SEED_VARIABLE
+from mq9.common.config.bounds import SEED_VARIABLE
 
 PRIORITIES: Final = ("critical", "urgent", "normal", "low")
 TAGS: Final = ("red", "green")

@@ -10,7 +10,7 @@ class Suite(NamedTuple):
 
     name: str
     tests: tuple[str, ...]
-    kept: str = ""  # See KEPT_VARIABLE in mq9/bounds.py.
+    kept: str = ""  # See KEPT_VARIABLE in mq9/common/config/bounds.py.
     without: tuple[str, ...] = ()
     marks: str = "not (long or bench or heavy or containers)"
     keywords: str = ""

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from mq9.bounds import KEPT_VARIABLE, SEED_VARIABLE
+from mq9.common.config.bounds import KEPT_VARIABLE, SEED_VARIABLE
 from tests.bounds.suites import ALL, SAMPLE
 from tests.checks.pytest_runs import run
 from tests.support.server import ROOT, environment
@@ -18,7 +18,7 @@ from tests.support.server import ROOT, environment
 pytestmark = pytest.mark.slow
 
 PROGRAM = """
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 print(*(internal_bound(f"page{number}", 1000, least=10) for number in range(10)))
 """
 

@@ -18,7 +18,7 @@ from broker_node.clients.connection import Timing
 from broker_node.dispatch.broker import Broker
 from broker_node.installed import FullBroker
 from broker_node.process.server import Server
-from mq9 import limits
+from mq9.common.config import limits
 from mq9.testing.clock import ManualClock
 from mq9.testing.server import MemoryServer
 from tests.support.raw import RawClient

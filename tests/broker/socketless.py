@@ -10,7 +10,7 @@ from typing import Any
 from broker_node.clients.connection import Connection, Timing
 from broker_node.clients.manager import ConnectionManager
 from broker_node.installed import FullBroker
-from mq9.settings import Settings
+from mq9.common.config.settings import Settings
 from mq9.testing.clock import ManualClock, ManualLoop
 
 

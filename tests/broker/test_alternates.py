@@ -11,8 +11,8 @@ from broker_node.clients.authenticator import Authenticator
 from broker_node.clients.connect import ConnectOptions
 from meta_service.settings import resolve as resolve_meta
 from mq9.access.policy import OPERATOR
+from mq9.common.config.settings import Settings, resolve
 from mq9.errors import Mq9Error
-from mq9.settings import Settings, resolve
 from mq9.testing.clock import ManualClock, ManualLoop
 
 

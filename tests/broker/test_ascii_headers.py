@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 
 from broker_node.clients.ascii_headers import Encoded, ascii_header
-from mq9.limits import CONTEXT_BYTES_MAX, HEADERS_BYTES_MAX
+from mq9.common.config.limits import CONTEXT_BYTES_MAX, HEADERS_BYTES_MAX
 from mq9.protocol.headers import header_dict
 from mq9.testing.broker import InProcessBroker
 from tests.cluster.in_process_cluster import SLOTS, InProcessCluster

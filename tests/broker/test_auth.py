@@ -14,9 +14,9 @@ from broker_node.access.control import AccessControl
 from broker_node.clients.authenticator import Authenticator, ErrorSchedule
 from broker_node.clients.connect import ConnectOptions
 from mq9.access.policy import ANONYMOUS, OPERATOR
-from mq9.limits import AUTH_ERROR_NETWORKS_MAX
-from mq9.settings import Settings
-from mq9.shares import network_of
+from mq9.common.base.shares import network_of
+from mq9.common.config.limits import AUTH_ERROR_NETWORKS_MAX
+from mq9.common.config.settings import Settings
 from mq9.testing.clock import ManualClock, ManualLoop
 from tests.broker.conftest import Host
 from tests.broker.hosted import HOST, Hosted

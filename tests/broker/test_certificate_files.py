@@ -12,8 +12,8 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.serialization import PrivateFormat
 
-from mq9.certificate_ends import EndWarnings
-from mq9.certificates import ClusterTls, Files, Renewed, cluster_tls, names_host
+from mq9.common.net.certificate_ends import EndWarnings
+from mq9.common.net.certificates import ClusterTls, Files, Renewed, cluster_tls, names_host
 from mq9.errors import RequestError
 from tests.support.certificates import Authority, Pair, SecretVolume
 

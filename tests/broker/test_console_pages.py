@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import mq9
-from mq9.limits import FETCH_BYTES_MAX
+from mq9.common.config.limits import FETCH_BYTES_MAX
 from tests.access.gateway_keys import DOCUMENT as TENANTS
 from tests.access.gateway_keys import KEYS
 from tests.conftest import MakeServer

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from broker_node.process.client_ports import ClientPort, ClientPorts
+from mq9.common.config.listeners import FOR_CLIENTS, METRICS, MONITOR
 from mq9.integrations.a2a.http_server import HttpServer
-from mq9.listeners import FOR_CLIENTS, METRICS, MONITOR
 from tests.broker.conftest import Host
 from tests.broker.hosted import HOST, TIMEOUT_S
 from tests.meta.cluster import MetaCluster

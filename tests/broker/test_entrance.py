@@ -17,8 +17,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 import mq9
 from broker_node.clients.arrival import NO_HEADER, UNEXPECTED_HEADER
 from broker_node.clients.connection import Timing
+from mq9.common.config.settings import resolve
 from mq9.nats.seeds import encoded
-from mq9.settings import resolve
 from tests.broker.conftest import Host
 from tests.broker.handshakes import IPV4_ADDRESSES, v2
 from tests.broker.hosted import HOST, LOOPS

@@ -21,7 +21,7 @@ from broker_node.clients.graceful_close import (
     GracefulClose,
 )
 from broker_node.clients.lame_duck import is_set
-from mq9 import limits, settings
+from mq9.common.config import limits, settings
 from mq9.testing.clock import ManualClock
 from tests.broker.conftest import Host
 from tests.broker.hosted import HOST, LAME_DUCK_DEFAULTS

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from mq9.listeners import FOR_CLIENTS, METRICS, MONITOR
-from mq9.proxy_header import V2
+from mq9.common.config.listeners import FOR_CLIENTS, METRICS, MONITOR
+from mq9.common.net.proxy_header import V2
 from tests.broker.conftest import Host
 from tests.broker.hosted import HOST, TIMEOUT_S
 from tests.support.certificates import Authority

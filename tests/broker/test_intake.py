@@ -13,7 +13,12 @@ from anyio.lowlevel import checkpoint
 from broker_node.base.intake import POLL_S, STALL_S, Intake, Usage
 from broker_node.clients.base_session import LIFE_SIGN_S
 from broker_node.dispatch.extension import Extension
-from mq9.limits import INTAKE_BYTES_MAX, INTAKE_BYTES_MIN, INTAKE_ITERATION_S, STAGED_BYTES_MAX
+from mq9.common.config.limits import (
+    INTAKE_BYTES_MAX,
+    INTAKE_BYTES_MIN,
+    INTAKE_ITERATION_S,
+    STAGED_BYTES_MAX,
+)
 from mq9.testing.clock import ManualClock, ManualLoop
 from tests.broker.socketless import SocketlessConnection, Wire
 

@@ -12,8 +12,8 @@ import pytest
 from broker_node.clients.lame_duck import closing_groups
 from broker_node.clients.manager import PINGS_PER_TICK, WRITES_AT_ONCE
 from broker_node.process.server import most_clients
-from mq9.limits import TURN_S
-from mq9.settings import Settings
+from mq9.common.config.limits import TURN_S
+from mq9.common.config.settings import Settings
 from mq9.testing.clock import ManualClock
 from tests.broker.hosted import Hosted
 from tests.broker.socketless import SocketlessConnection, Wire

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from broker_node.base.memory import available_bytes
-from mq9.program import MALLOC_ARENAS
+from mq9.common.process.program import MALLOC_ARENAS
 from tests.conftest import MakeServer
 from tests.support.server import ServerProcess
 
@@ -106,7 +106,7 @@ def test_mailboxes_in_memory_share_a_limit(start_server: MakeServer) -> None:
 
 THREADS_THAT_ALLOCATE = """
 import ctypes, threading
-from mq9.program import limit_malloc_arenas
+from mq9.common.process.program import limit_malloc_arenas
 
 limit_malloc_arenas()
 barrier = threading.Barrier(7)

@@ -17,7 +17,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from broker_node.clients.connection import Timing
 from broker_node.monitor import pages
-from mq9.limits import (
+from mq9.common.config.limits import (
     MONITOR_CONNECTIONS_MAX,
     MONITOR_PAGE_MAX,
     MONITOR_SUBSCRIPTIONS_MAX,

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from mq9.limits import DESCRIPTORS_RESERVED
+from mq9.common.config.limits import DESCRIPTORS_RESERVED
 from tests.broker.failed_start import failed_start
 from tests.support.nats_server import NatsServer
 from tests.support.ports import free_ports
@@ -67,7 +67,7 @@ def test_secrets_are_no_options(tmp_path: Path, module: str) -> None:
 def test_traceback_in_the_log_has_no_owner_token(log_format: str) -> None:
     program = f"""if True:
         import logging
-        from mq9 import logs
+        from mq9.common.process import logs
         logs.configure("info", {log_format!r})
         try:
             {{}}[b"$mq9.AI.MSG.FETCH.box~k3y"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from mq9.proxy_header import Peer, parse_header
+from mq9.common.net.proxy_header import Peer, parse_header
 from tests.broker.handshakes import IPV4_ADDRESSES, addresses, v2
 
 ONES = ":".join(["ffff"] * 8)

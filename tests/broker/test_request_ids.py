@@ -15,9 +15,9 @@ from broker_node.commands.tenants import Tenant
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.memory_store import MemoryStore
 from mq9.access.principal import Identity, Principal
+from mq9.common.config.features import RECORDED_REPLIES
+from mq9.common.config.limits import DEDUP_WINDOW_S_DEFAULT
 from mq9.errors import error
-from mq9.features import RECORDED_REPLIES
-from mq9.limits import DEDUP_WINDOW_S_DEFAULT
 from mq9.nats.frames import Publish
 from mq9.protocol.request_ids import COMMANDS_WITH_ID
 from mq9.testing.broker import InProcessBroker, header_block

@@ -8,7 +8,7 @@ from itertools import takewhile
 import pytest
 
 from broker_node.clients.connection import Timing
-from mq9.limits import (
+from mq9.common.config.limits import (
     CONNECT_BYTES_MAX,
     HEADERS_BYTES_MAX,
     PREAUTH_CONNECTIONS_PER_NETWORK_MAX,

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from mq9 import limits
+from mq9.common.config import limits
+from mq9.common.config.settings import FIELDS, Settings, env, flag, meta_addresses, resolve
 from mq9.errors import RequestError
-from mq9.settings import FIELDS, Settings, env, flag, meta_addresses, resolve
 
 
 def test_defaults_apply_without_any_source() -> None:

@@ -12,7 +12,7 @@ from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, invaria
 from broker_node.pubsub import sublist as module
 from broker_node.pubsub.router import INVALID_SUBJECT, CoreRouter
 from broker_node.pubsub.sublist import Sublist, Subscription
-from mq9.limits import ROUTE_CACHE_ENTRIES_MAX
+from mq9.common.config.limits import ROUTE_CACHE_ENTRIES_MAX
 from mq9.nats.subjects import is_valid_publication
 from tests.fuzz.seeds import machine_test
 from tests.nats.matching import matches

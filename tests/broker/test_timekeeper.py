@@ -9,7 +9,7 @@ import pytest
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.memory_store import MemoryStore
 from broker_node.storage.timekeeper import SAVE_S, TIME_KEY, Timekeeper
-from mq9.clock import SystemClock
+from mq9.common.base.clock import SystemClock
 
 HOUR_S = 3600
 DAY_S = 24 * HOUR_S

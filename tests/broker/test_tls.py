@@ -15,8 +15,8 @@ import pytest
 
 from broker_node.clients.connection import Timing
 from broker_node.clients.tls import server_certificates
+from mq9.common.config.settings import Settings
 from mq9.errors import RequestError
-from mq9.settings import Settings
 from tests.broker.conftest import Host
 from tests.broker.hosted import HOST, LOOPS, Hosted
 from tests.support.certificates import Authority, Pair, client_context

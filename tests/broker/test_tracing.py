@@ -197,7 +197,7 @@ async def main():
                 raise KeyError("x")
         except KeyError:
             pass
-import mq9.tracing
+import mq9.common.process.tracing
 asyncio.run(main())
 """
 

@@ -17,7 +17,7 @@ from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import ClientConnection, connect
 from websockets.uri import parse_uri
 
-from mq9.limits import PUSH_WINDOW_BYTES
+from mq9.common.config.limits import PUSH_WINDOW_BYTES
 from tests.broker.conftest import Host
 from tests.broker.handshakes import UPGRADE
 from tests.broker.hosted import HOST, Hosted

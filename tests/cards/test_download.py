@@ -19,9 +19,9 @@ from mq9.cards.download import (
     is_public,
     is_same_source,
 )
-from mq9.clock import SystemClock
+from mq9.common.base.clock import SystemClock
+from mq9.common.net.networks import is_allowed
 from mq9.errors import Forbidden, Mq9Error, NotFound
-from mq9.networks import is_allowed
 from tests.support.http_service import pause, serving
 
 CARD = {"name": "Geo", "description": "maps", "skills": []}

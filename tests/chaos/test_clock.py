@@ -8,7 +8,7 @@ from itertools import pairwise
 
 import pytest
 
-from mq9.clock import SystemClock, shown_ms
+from mq9.common.base.clock import SystemClock, shown_ms
 from mq9.testing.broker import InProcessBroker
 from mq9.testing.clock import ManualClock
 

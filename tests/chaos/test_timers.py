@@ -11,7 +11,7 @@ import pytest
 from broker_node.base.timers import RUN_MAX
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.memory_store import MemoryStore
-from mq9.limits import RECLAIM_PER_TICK, WAITERS_PER_MAILBOX_MAX
+from mq9.common.config.limits import RECLAIM_PER_TICK, WAITERS_PER_MAILBOX_MAX
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from tests.chaos.result import report
 

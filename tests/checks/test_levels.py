@@ -69,7 +69,7 @@ def root(tmp_path: Path) -> Path:
             "broker_node/protocols/kafka/server.py",
             {"tests/nats/test_a.py", "tests/protocols/kafka/new/test_a.py"},
         ),
-        ("mq9/cli/dlq.py", {"tests/cli/test_a.py"}),
+        ("mq9/cli/mailboxes/dlq.py", {"tests/cli/test_a.py"}),
         ("tests/meta/test_b.py", {"tests/meta/test_b.py"}),
         ("tests/meta/fixtures/old.bin", {"tests/meta/test_a.py", "tests/meta/test_b.py"}),
         (
@@ -137,6 +137,6 @@ def test_core_change_samples_only_what_no_other_change_affects(root: Path) -> No
         return {Case(f"{path}::test[{each}]", each) for each in product(range(4), repeat=3)}
 
     fast, cli, meta = (matrix(f"tests/{name}/test_a.py") for name in ("v1", "cli", "meta"))
-    assert cases_to_run(root, ["mq9/cli/dlq.py"], fast, cli | meta) == cli
-    selected = cases_to_run(root, ["mq9/cli/dlq.py", "mq9/errors.py"], fast, cli | meta)
+    assert cases_to_run(root, ["mq9/cli/mailboxes/dlq.py"], fast, cli | meta) == cli
+    selected = cases_to_run(root, ["mq9/cli/mailboxes/dlq.py", "mq9/errors.py"], fast, cli | meta)
     assert fast | cli < selected < fast | cli | meta

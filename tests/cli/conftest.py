@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from mq9.cli.secrets import split_secrets
-from mq9.settings import ENV_PREFIX
+from mq9.cli.common.secrets import split_secrets
+from mq9.common.config.settings import ENV_PREFIX
 from tests.cli.forked import run
 from tests.support.server import AGENT_KEY, ServerProcess
 

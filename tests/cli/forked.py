@@ -23,8 +23,8 @@ LATE_MODULES = (
     "mq9.client.data.keys",
     "mq9.access.policy",
     "mq9.cards.download",
-    "mq9.cli.agent_load",
-    "mq9.cli.message_import",
+    "mq9.cli.agents.agent_load",
+    "mq9.cli.mailboxes.message_import",
     "anyio._backends._asyncio",
     "encodings.idna",
 )

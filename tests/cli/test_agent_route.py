@@ -9,8 +9,8 @@ from secrets import token_hex
 import pytest
 
 import mq9
-from mq9.cli.agent_route import Decision
-from mq9.cli.labelled_requests import LabelledRequest, is_file, parse
+from mq9.cli.agents.agent_route import Decision
+from mq9.cli.common.labelled_requests import LabelledRequest, is_file, parse
 from mq9.protocol.routing import RoutingCandidate
 from tests.cli.conftest import Cli
 from tests.support.server import ServerProcess

@@ -17,9 +17,9 @@ from broker_node.cluster.membership.server_data import note_access_file, users_o
 from broker_node.storage.directory import read_reserve
 from meta_service.disk import Disk
 from mq9.access.passwords import hash_password
-from mq9.backups import MANIFEST
-from mq9.cli.cluster_status import meta_leader
-from mq9.settings import RESTORED_ACCESS_FILE
+from mq9.cli.clusters.cluster_status import meta_leader
+from mq9.common.config.settings import RESTORED_ACCESS_FILE
+from mq9.common.files.backups import MANIFEST
 from mq9.testing.broker import InProcessBroker
 from tests.cli.conftest import COMMAND, TIMEOUT_S, Cli, environment
 from tests.conftest import MakeServer

@@ -17,7 +17,7 @@ import mq9
 from broker_node.storage.directory import LOCK_FILE
 from mq9.cli.backup_moment import back_up_parts, remote_part
 from mq9.cli.backup_part import LocalPart
-from mq9.cli.cluster_files import load
+from mq9.cli.clusters.cluster_files import load
 from mq9.errors import Mq9Error
 from tests.cli.cluster_up import end, start
 from tests.cli.conftest import COMMAND, Cli

@@ -16,11 +16,11 @@ from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.repair import accept_loss
 from meta_service.disk import Disk, check_rows, set_aside
 from mq9.access import operator_key
-from mq9.backups import MANIFEST, STATUS, is_backup
-from mq9.cli import cluster_files
+from mq9.cli.clusters import cluster_files
 from mq9.cli.verify_backup import verify_backups
+from mq9.common.config.features import FEATURE_LEVEL
+from mq9.common.files.backups import MANIFEST, STATUS, is_backup
 from mq9.errors import Mq9Error
-from mq9.features import FEATURE_LEVEL
 from tests.cli.conftest import Cli
 from tests.storage.copies import copy_data
 from tests.storage.stored_directories import CURRENT, needs_this_machine, unpack_fixture

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 import mq9
-from mq9.cli.redrive import GROUP
-from mq9.cli.task import _has_asked
+from mq9.cli.mailboxes.redrive import GROUP
+from mq9.cli.tasks.task import _has_asked
 from mq9.testing.server import MemoryServer
 from tests.cli.conftest import Cli
 from tests.client.clocked_client import clocked

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from mq9.extras import install_command
+from mq9.common.base.extras import install_command
 from tests.cli.conftest import ROOT, TIMEOUT_S, environment
 from tests.conftest import MakeServer
 from tests.support.server import ServerProcess

@@ -18,13 +18,13 @@ import nats
 import pytest
 
 import mq9
-from mq9.cli import exits
-from mq9.cli.cluster import app, without_detach
-from mq9.cli.cluster_files import load, prepare
-from mq9.cli.cluster_status import ClusterStatus
-from mq9.cli.top import MonitorSession
+from mq9.cli.clusters.cluster import app, without_detach
+from mq9.cli.clusters.cluster_files import load, prepare
+from mq9.cli.clusters.cluster_status import ClusterStatus
+from mq9.cli.common import exits
+from mq9.cli.diagnosis.top import MonitorSession
+from mq9.common.config.features import FEATURE_LEVEL, SHARDS
 from mq9.errors import Mq9Error
-from mq9.features import FEATURE_LEVEL, SHARDS
 from mq9.meta.client import MetaClient
 from mq9.meta.summary import summary
 from mq9.v1 import meta_pb2 as meta

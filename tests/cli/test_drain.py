@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from meta_service import rules
-from mq9.cli.cluster_drain import MOVES_OFF, PATIENCE_S, Drain, wait_for_end
+from mq9.cli.clusters.cluster_drain import MOVES_OFF, PATIENCE_S, Drain, wait_for_end
 from mq9.errors import UnavailableError, error
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster.pods import Pods, cluster_of

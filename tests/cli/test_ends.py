@@ -9,7 +9,7 @@ import subprocess
 
 import pytest
 
-from mq9.cli.exits import exit_code
+from mq9.cli.common.exits import exit_code
 from mq9.errors import CODES, error
 from tests.cli.conftest import COMMAND, Cli
 from tests.conftest import MakeServer

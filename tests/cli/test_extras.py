@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from mq9.extras import install_command
+from mq9.common.base.extras import install_command
 
 METADATA = """Name: mq9
 Requires-Dist: click>=8

@@ -24,8 +24,9 @@ from broker_node.cluster.membership import server_data
 from broker_node.cluster.membership.first_broker import set_users
 from broker_node.installed import FOLDERS
 from broker_node.storage.interface import Table
-from mq9.cli import cluster_files, directory_kinds
-from mq9.cli.local_cluster import meta_client
+from mq9.cli.clusters import cluster_files
+from mq9.cli.clusters.local_cluster import meta_client
+from mq9.cli.servers import directory_kinds
 from mq9.errors import Mq9Error
 from mq9.meta.client import MetaClient
 from tests.cli.conftest import COMMAND, Cli, environment

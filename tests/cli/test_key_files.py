@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from jwt.algorithms import ECAlgorithm
 
 from mq9.access.public_keys import keys_in_line, source_of
-from mq9.cli.signing import sources_in_file
+from mq9.cli.common.signing import sources_in_file
 from tests.cards.signed_card import KEY, OTHER_KEY
 
 KEYS = [KEY.public_key(), OTHER_KEY.public_key()]

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 import mq9
-from mq9.cli.policy_examples import read_examples
+from mq9.cli.security.policy_examples import read_examples
 from mq9.client.transport.credentials import read_password, read_token
+from mq9.common.config.limits import SECRET_FILE_BYTES_MAX, TEXT_FILE_BYTES_MAX
+from mq9.common.files.text_files import read_beginning
 from mq9.errors import Mq9Error
-from mq9.limits import SECRET_FILE_BYTES_MAX, TEXT_FILE_BYTES_MAX
-from mq9.text_files import read_beginning
 from tests.cli.conftest import COMMAND, TIMEOUT_S, Cli, environment
 from tests.support.server import ServerProcess
 

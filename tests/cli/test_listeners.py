@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from mq9.common.config.listeners import FOR_CLIENTS, LISTENERS, OPTIONAL_FOR_CLIENTS, Listener
+from mq9.common.config.settings import FIELDS, flag, resolve
 from mq9.errors import Mq9Error
-from mq9.listeners import FOR_CLIENTS, LISTENERS, OPTIONAL_FOR_CLIENTS, Listener
-from mq9.settings import FIELDS, flag, resolve
 
 
 def test_each_port_in_the_settings_has_a_row() -> None:

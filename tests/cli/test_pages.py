@@ -10,8 +10,8 @@ from typing import Any, cast
 import pytest
 
 import mq9
-from mq9.cli.message_export import Export
-from mq9.limits import ERROR_GROUPS_MAX, FETCH_BYTES_MAX
+from mq9.cli.mailboxes.message_export import Export
+from mq9.common.config.limits import ERROR_GROUPS_MAX, FETCH_BYTES_MAX
 from mq9.testing.server import MemoryServer
 from tests.cli.conftest import Cli
 from tests.support.server import ServerProcess

@@ -9,7 +9,7 @@ import pytest
 import mq9
 from mq9.access.identities import new_api_key
 from mq9.access.tenants import grants_of
-from mq9.cli import exits
+from mq9.cli.common import exits
 from mq9.testing.server import MemoryServer
 from tests.cli.conftest import Cli
 from tests.client.clocked_client import clocked

@@ -14,7 +14,7 @@ from nats.js.api import StreamSource
 import mq9
 from broker_node.storage.journal import JOURNAL_FILE
 from broker_node.storage.repair import damaged_folders
-from mq9.limits import LOST_IDS_MAX
+from mq9.common.config.limits import LOST_IDS_MAX
 from tests.conftest import MakeServer
 from tests.meta.cluster import until
 from tests.storage.damage import flip_text

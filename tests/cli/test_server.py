@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from mq9.cli import secrets
-from mq9.settings import FIELDS, env, flag
+from mq9.cli.common import secrets
+from mq9.common.config.settings import FIELDS, env, flag
 from tests.cli.conftest import COMMAND, Cli, environment
 from tests.support.process import Process, StartError
 from tests.support.raw import RawClient

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from meta_service import settings as meta_settings
-from mq9 import settings
+from mq9.common.config import settings
 from tests.cli.conftest import Cli
 
 LINKS = {

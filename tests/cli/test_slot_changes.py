@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from mq9.cli.cluster_session import change_slot, read_slot, slot_version
-from mq9.cli.cluster_transfer import transfer_shard
+from mq9.cli.clusters.cluster_session import change_slot, read_slot, slot_version
+from mq9.cli.clusters.cluster_transfer import transfer_shard
 from mq9.errors import Mq9Error
 from mq9.meta.client import MetaClient
 from mq9.v1 import meta_pb2 as meta

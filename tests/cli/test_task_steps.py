@@ -12,7 +12,7 @@ import pytest
 import mq9
 from mq9.access.identities import new_api_key
 from mq9.access.tenants import grants_of
-from mq9.cli.task_values import signal_value
+from mq9.cli.tasks.task_values import signal_value
 from mq9.client.data.keys import new_key
 from mq9.testing.server import MemoryServer
 from tests.cli.background import read_until, running

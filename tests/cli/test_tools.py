@@ -12,7 +12,7 @@ import click
 import pytest
 
 from mq9 import __version__
-from mq9.cli.arguments import duration, header, time
+from mq9.cli.common.arguments import duration, header, time
 from mq9.cli.root import MODULES
 from mq9.errors import CODES
 from tests.cli.conftest import ROOT, TIMEOUT_S, Cli, environment

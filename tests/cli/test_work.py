@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from mq9.cli.task_values import answer_value
+from mq9.cli.tasks.task_values import answer_value
 from tests.cli.background import read_until, running
 from tests.cli.conftest import TIMEOUT_S, Cli
 from tests.support.server import ServerProcess

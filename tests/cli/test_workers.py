@@ -19,7 +19,7 @@ from jwt.algorithms import ECAlgorithm
 
 import mq9
 from broker_node.storage.lmdb_store import LmdbStore
-from mq9.cli import exits
+from mq9.cli.common import exits
 from tests.cli.conftest import COMMAND, Cli, environment
 from tests.support.certificates import Authority, SecretVolume
 from tests.support.ports import free_ports, prepare_cluster

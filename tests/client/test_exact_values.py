@@ -11,7 +11,7 @@ import pydantic
 import pytest
 
 import mq9
-from mq9 import exact_json
+from mq9.common.files import exact_json
 from mq9.testing import simulate
 
 pytestmark = [pytest.mark.anyio, pytest.mark.timeout(60, func_only=True)]

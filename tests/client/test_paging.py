@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import mq9
-from mq9.limits import FETCH_MESSAGES_MAX
+from mq9.common.config.limits import FETCH_MESSAGES_MAX
 
 pytestmark = pytest.mark.anyio
 

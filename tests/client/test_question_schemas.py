@@ -11,7 +11,7 @@ import pydantic
 import pytest
 
 import mq9
-from mq9.cli.task_show import question_text
+from mq9.cli.tasks.task_show import question_text
 from mq9.client.tasks.json_schemas import schema_of
 from mq9.integrations.a2a.records import read_events, read_task
 from mq9.integrations.mcp_tasks import _elicitation

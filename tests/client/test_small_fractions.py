@@ -10,7 +10,7 @@ import pydantic
 import pytest
 
 import mq9
-from mq9.exact_json import decode
+from mq9.common.files.exact_json import decode
 from mq9.testing import simulate
 from tests.cli.conftest import Cli
 from tests.support.server import ServerProcess

@@ -34,7 +34,7 @@ from broker_node.cluster.replication.replicator import Replicator
 from broker_node.mailbox.reading.delivery import Delivery
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.writing.transfers import Transfers
-from mq9.settings import resolve
+from mq9.common.config.settings import resolve
 from mq9.v1 import meta_pb2 as meta
 
 CRASH_AT_ARRIVAL: Final = "crash-at-arrival"

@@ -20,8 +20,8 @@ from broker_node.mailbox.disk_space import HERE, DiskSpace
 from broker_node.storage.interface import Batch, Store, StoreStat, Table
 from broker_node.storage.layout import slot_range
 from broker_node.storage.memory_store import MemoryStore
+from mq9.common.config.limits import DISK_ALLOWANCE_FRACTION, DISK_HARD_FLOOR_FRACTION
 from mq9.errors import error
-from mq9.limits import DISK_ALLOWANCE_FRACTION, DISK_HARD_FLOOR_FRACTION
 from mq9.v1 import peer_pb2 as peer
 from tests.cluster import simulation
 from tests.cluster.simulated_broker import Broker, InvariantError, Link

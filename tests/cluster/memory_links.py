@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable
 from google.protobuf.message import Message
 from msgspec import Struct, msgpack
 
-from mq9.limits import PEER_QUEUE_BYTES_MAX
+from mq9.common.config.limits import PEER_QUEUE_BYTES_MAX
 from mq9.v1.peer_pb2 import PeerBatch
 
 

@@ -21,8 +21,8 @@ from functools import partial
 from pathlib import Path
 
 from broker_node.cluster.membership.known_addresses import KnownAddresses
-from mq9.address_book import AddressBook, OnResult, Route, host_of
-from mq9.limits import LOOKUP_FRESH_S
+from mq9.common.config.limits import LOOKUP_FRESH_S
+from mq9.common.net.address_book import AddressBook, OnResult, Route, host_of
 from mq9.meta.nodes import Attempt, LeaderSearch, MetaNodes
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster import simulation

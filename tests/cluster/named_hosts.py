@@ -16,7 +16,7 @@ import threading
 from pathlib import Path
 from typing import Final, Self
 
-from mq9.address_book import AddressBook, OnResult
+from mq9.common.net.address_book import AddressBook, OnResult
 from mq9.meta.client import Access, MetaClient
 from mq9.meta.nodes import MetaNodes
 from tests.cluster.namespaces import Network

@@ -13,7 +13,7 @@ from meta_service.controller import plan
 from meta_service.shapes import reshapes
 from meta_service.state import RULES
 from meta_service.targets import PlanCache
-from mq9.features import FEATURE_LEVEL
+from mq9.common.config.features import FEATURE_LEVEL
 from mq9.meta.shards import shards_in
 from mq9.testing.clock import ManualClock
 from mq9.v1 import meta_pb2 as meta

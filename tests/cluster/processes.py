@@ -28,7 +28,7 @@ from typing import Any, Final, Self
 
 from broker_node.storage.layout import slot_of
 from meta_service.settings import FIELDS
-from mq9.certificates import cluster_tls
+from mq9.common.net.certificates import cluster_tls
 from mq9.errors import Mq9Error
 from mq9.meta.client import MetaClient
 from mq9.meta.placement import places_of

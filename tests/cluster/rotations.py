@@ -22,7 +22,7 @@ from nats import errors
 from nats.aio.client import Client
 
 import mq9
-from mq9.certificates import Files, cluster_tls
+from mq9.common.net.certificates import Files, cluster_tls
 from mq9.errors import Mq9Error
 from mq9.meta.client import Access, MetaClient
 from tests.cluster.applications import DEADLINE_S

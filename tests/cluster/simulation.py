@@ -40,7 +40,7 @@ from broker_node.storage.records import unseal
 from meta_service import rules
 from meta_service.change import Change, Refused, check, holders
 from meta_service.change import View as MetaView
-from mq9.features import FEATURE_LEVEL
+from mq9.common.config.features import FEATURE_LEVEL
 from mq9.meta.shards import shard_of
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as raft

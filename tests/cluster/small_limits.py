@@ -10,7 +10,7 @@ import sys
 from importlib import import_module
 from typing import Final
 
-from mq9 import limits
+from mq9.common.config import limits
 
 PLACE_BYTES: Final = 1024  # a limit for bytes is so much for each place
 PLACES: Final = """
@@ -37,6 +37,6 @@ if __name__ == "__main__":
     )
     sys.exit(
         import_module("broker_node.__main__").run(
-            import_module("mq9.settings").resolve({}, os.environ)
+            import_module("mq9.common.config.settings").resolve({}, os.environ)
         )
     )

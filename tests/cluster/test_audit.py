@@ -6,7 +6,7 @@ import pytest
 
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import unpack_audit_key
-from mq9.features import AUDIT
+from mq9.common.config.features import AUDIT
 from tests.cluster.audit_events import events
 from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
 from tests.mailbox.audit_events import DAY_S

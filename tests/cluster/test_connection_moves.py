@@ -16,8 +16,8 @@ from broker_node.cluster.routing.connection_moves import (
     REST_S,
     STEADY_S,
 )
-from mq9.features import CONNECTION_MOVES
-from mq9.limits import RECONNECT_S
+from mq9.common.config.features import CONNECTION_MOVES
+from mq9.common.config.limits import RECONNECT_S
 from mq9.nats import replies
 from mq9.nats.replies import Delivery
 from tests.cluster import simulated_moves

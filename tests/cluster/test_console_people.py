@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from mq9.cli.task_values import task_of
+from mq9.cli.tasks.task_values import task_of
 from tests.access.gateway_keys import DOCUMENT as TENANTS
 from tests.access.gateway_keys import KEYS
 from tests.cluster.cluster_server import ClusterServer

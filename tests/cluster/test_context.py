@@ -12,8 +12,8 @@ from typing import Any, Final
 import pytest
 
 from mq9.access.principal import Identity, Principal
-from mq9.features import CONTEXT
-from mq9.limits import FORWARD_WAIT_S
+from mq9.common.config.features import CONTEXT
+from mq9.common.config.limits import FORWARD_WAIT_S
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.cluster.random_shards import reshape_at_random

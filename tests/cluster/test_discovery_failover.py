@@ -16,8 +16,8 @@ from broker_node.registry.pulses import Renewal
 from broker_node.registry.slot_moves import AGENTS_AHEAD_MAX, AGENTS_PER_TURN, SlotMoves
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import slot_of
+from mq9.common.config.limits import EXPIRED_CARD_KEEP_S
 from mq9.errors import UnavailableError
-from mq9.limits import EXPIRED_CARD_KEEP_S
 from tests.cluster.discovery_cluster import SLOTS, DiscoveryCluster
 from tests.registry.broker import WordModel
 

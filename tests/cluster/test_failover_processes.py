@@ -18,7 +18,7 @@ import pytest
 
 import mq9
 from broker_node.storage.layout import slot_of
-from mq9.limits import RECONNECT_S
+from mq9.common.config.limits import RECONNECT_S
 from tests.chaos.result import report
 from tests.cluster.failover import connect, until_sent
 from tests.cluster.load import pause

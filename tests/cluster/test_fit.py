@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from broker_node.registry.fit.query import Fit, FitQuery
+from mq9.common.config.features import ROUTING
 from mq9.errors import Mq9Error
-from mq9.features import ROUTING
 from tests.cluster.discovery_cluster import DiscoveryCluster, Member
 
 pytestmark = pytest.mark.slow

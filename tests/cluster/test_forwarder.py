@@ -12,7 +12,7 @@ from broker_node.cluster.replication.shard_commit import outcome_unknown
 from broker_node.pubsub.sublist import Subscription
 from broker_node.storage.commit import GroupCommit, complete
 from mq9.access.policy import OPERATOR
-from mq9.limits import FORWARD_WAIT_S, FORWARD_WAITING_MAX
+from mq9.common.config.limits import FORWARD_WAIT_S, FORWARD_WAITING_MAX
 from mq9.nats.frames import Publish
 from mq9.testing.broker import InProcessBroker, header_block
 from tests.cluster.in_process_cluster import SLOTS, InProcessCluster, StubLeader

@@ -6,7 +6,7 @@ from contextlib import closing
 from typing import NamedTuple
 
 from broker_node.cluster.membership.peer_status import PeerStatuses
-from mq9.limits import RECLAIM_TICK_S
+from mq9.common.config.limits import RECLAIM_TICK_S
 from mq9.testing.clock import ManualClock
 from mq9.v1 import peer_pb2 as peer
 from tests.cluster.in_process_cluster import InProcessCluster

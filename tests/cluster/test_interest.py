@@ -23,7 +23,7 @@ from broker_node.cluster.pubsub.router import ClusterRouter
 from broker_node.installed import FullBroker
 from broker_node.pubsub.router import INVALID_SUBJECT, CoreRouter
 from broker_node.pubsub.sublist import Subscription
-from mq9.settings import Settings
+from mq9.common.config.settings import Settings
 from mq9.testing.clock import ManualClock, ManualLoop
 from mq9.v1 import peer_pb2 as wire
 from mq9.v1.peer_pb2 import PeerBatch

@@ -19,7 +19,7 @@ from broker_node.cluster.membership.isolation import PATIENCE_LEASES, IsolationD
 from broker_node.cluster.membership.peer_status import PeerStatuses
 from broker_node.mailbox.reports.lag_reporter import LagReporter
 from broker_node.storage.memory_store import MemoryStore
-from mq9.settings import Settings
+from mq9.common.config.settings import Settings
 from mq9.testing.clock import ManualClock
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster.load import pause

@@ -11,8 +11,8 @@ import pytest
 from broker_node.commands.feeds import FeedFetch
 from broker_node.core import ALL_TIERS
 from broker_node.dispatch.port import MailboxReader, Port
-from mq9.features import LEASE_HOLDERS
-from mq9.limits import RECONNECT_S
+from mq9.common.config.features import LEASE_HOLDERS
+from mq9.common.config.limits import RECONNECT_S
 from tests.cluster.in_process_cluster import SLOTS, ClusterBroker, InProcessCluster
 from tests.cluster.in_process_steps import fetch
 

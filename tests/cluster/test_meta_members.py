@@ -10,12 +10,12 @@ import pytest
 from broker_node.cluster.membership.broker_session import BrokerSession
 from broker_node.mailbox.reports.lag_reporter import LagReporter
 from broker_node.storage.memory_store import MemoryStore
-from mq9.address_book import AddressBook
-from mq9.clock import SystemClock
+from mq9.common.base.clock import SystemClock
+from mq9.common.config.settings import Settings
+from mq9.common.net.address_book import AddressBook
 from mq9.errors import UnavailableError
 from mq9.meta.client import Access, MetaClient
 from mq9.meta.nodes import MEMBERS_FILE, MetaNodes
-from mq9.settings import Settings
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster.namespaces import Network, unavailable
 from tests.meta.cluster import MetaCluster, Place, until

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from mq9.address_book import AddressBook
+from mq9.common.net.address_book import AddressBook
 from tests.cluster import name_outages
 from tests.cluster.name_outages import CLUSTER_ID, NameOutageSimulation
 from tests.cluster.simulated_broker import InvariantError

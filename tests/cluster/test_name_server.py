@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 import mq9
-from mq9.address_book import ADDRESSES_FILE
+from mq9.common.net.address_book import ADDRESSES_FILE
 from mq9.meta.nodes import MEMBERS_FILE
 from tests.cluster.named_hosts import (
     BROKERS,

@@ -17,8 +17,8 @@ from broker_node.cluster.pubsub.router import ClusterRouter
 from broker_node.cluster.routing.mailbox_router import MailboxRouter
 from broker_node.dispatch.broker import Broker
 from broker_node.installed import FullBroker
-from mq9.limits import STAGED_BYTES_MAX
-from mq9.settings import Settings
+from mq9.common.config.limits import STAGED_BYTES_MAX
+from mq9.common.config.settings import Settings
 from mq9.testing.clock import ManualClock, ManualLoop
 from tests.cluster.broker_processes import SETTINGS, SLOTS, BrokerProcesses, in_thread, nodes
 from tests.cluster.in_process_cluster import StubLeader

@@ -11,7 +11,7 @@ import pytest
 from broker_node.cluster.replication.shard_commit import outcome_unknown
 from broker_node.cluster.routing.envelopes import read_forwards
 from broker_node.storage.commit import complete
-from mq9.features import SHARDS
+from mq9.common.config.features import SHARDS
 from mq9.nats.frames import Publish
 from mq9.testing.broker import InProcessClient, header_block
 from tests.cluster.audit_events import events

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from broker_node.commands.windows import END
-from mq9.limits import POSTPONED_WINDOWS_PER_ROUND, POSTPONED_WINDOWS_ROUND_S
+from mq9.common.config.limits import POSTPONED_WINDOWS_PER_ROUND, POSTPONED_WINDOWS_ROUND_S
 from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
 
 BOXES = [f"box{number}" for number in range(POSTPONED_WINDOWS_PER_ROUND + 3)]

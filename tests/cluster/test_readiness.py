@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meta_service import rules
-from mq9.limits import OUT_OF_SYNC_READY_S
+from mq9.common.config.limits import OUT_OF_SYNC_READY_S
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster.pods import SLOTS, Pods, cluster_of
 

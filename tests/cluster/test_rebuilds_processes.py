@@ -13,8 +13,8 @@ from functools import partial
 import pytest
 
 import mq9
+from mq9.common.config.limits import REBUILD_AFTER_S
 from mq9.errors import Mq9Error
-from mq9.limits import REBUILD_AFTER_S
 from tests.cluster.processes import Cluster
 from tests.meta.cluster import until
 from tests.support.server import environment

@@ -22,7 +22,7 @@ from broker_node.cluster.replication.stored_view import (
 from broker_node.storage.interface import Batch, Table
 from meta_service import learning, rules
 from meta_service.change import View
-from mq9.limits import META_RUNS_MAX
+from mq9.common.config.limits import META_RUNS_MAX
 from mq9.meta.versions import contains
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster import restores

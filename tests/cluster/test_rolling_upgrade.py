@@ -12,9 +12,9 @@ from typing import Final
 
 import pytest
 
-from mq9.cli.cluster_session import ClusterSession
-from mq9.cli.cluster_status import ClusterStatus
-from mq9.features import FEATURE_LEVEL
+from mq9.cli.clusters.cluster_session import ClusterSession
+from mq9.cli.clusters.cluster_status import ClusterStatus
+from mq9.common.config.features import FEATURE_LEVEL
 from tests.cluster import faults
 from tests.cluster.load import Load
 from tests.cluster.mixed_shops import MixedShops

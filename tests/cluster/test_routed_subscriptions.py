@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from broker_node.pubsub.sublist import Subscription
-from mq9.limits import PUSH_AHEAD_BYTES, PUSH_WINDOW_BYTES
+from mq9.common.config.limits import PUSH_AHEAD_BYTES, PUSH_WINDOW_BYTES
 from mq9.testing.broker import InProcessClient
 from tests.cluster.in_process_cluster import InProcessCluster
 

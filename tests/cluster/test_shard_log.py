@@ -8,7 +8,7 @@ from broker_node.cluster.replication.shard_log import ShardLog
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import slot_range
 from broker_node.storage.memory_store import MemoryStore
-from mq9.limits import SHARD_LOG_BYTES_MAX, SLOT_LOG_BYTES_MAX, SLOT_LOG_ENTRIES_MAX
+from mq9.common.config.limits import SHARD_LOG_BYTES_MAX, SLOT_LOG_BYTES_MAX, SLOT_LOG_ENTRIES_MAX
 from tests.cluster.simulation import Simulation, small_limits
 
 SLOT = 3

@@ -14,9 +14,9 @@ import pytest
 from broker_node.cluster.membership.shortages import Shortages
 from broker_node.cluster.replication.replicator import TICK_S
 from broker_node.installed import FOLDERS
-from mq9.cli.cluster_status import ClusterStatus
+from mq9.cli.clusters.cluster_status import ClusterStatus
+from mq9.common.config.limits import FORWARD_RETRY_S, SHORTAGE_WAIT_S
 from mq9.errors import Mq9Error
-from mq9.limits import FORWARD_RETRY_S, SHORTAGE_WAIT_S
 from mq9.meta.summary import summary
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster.broker_processes import BrokerProcesses, in_thread, nodes

@@ -16,7 +16,7 @@ import pytest
 from broker_node.base.latency import Cause
 from broker_node.mailbox.model import Mailbox
 from broker_node.storage.memory_store import MemoryStore
-from mq9 import limits
+from mq9.common.config import limits
 from mq9.nats.frames import Publish
 from mq9.testing.broker import InProcessBroker
 from mq9.testing.clock import ManualClock

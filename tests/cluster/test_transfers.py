@@ -15,8 +15,8 @@ from broker_node.commands.forwardable import InternalRequest
 from broker_node.mailbox.model import Transfer
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import Direction, unpack_transfer_key
+from mq9.common.config.limits import FORWARD_WAIT_S, TRANSFER_MESSAGES_MAX, TRANSFERS_WAITING_MAX
 from mq9.errors import Mq9Error
-from mq9.limits import FORWARD_WAIT_S, TRANSFER_MESSAGES_MAX, TRANSFERS_WAITING_MAX
 from tests.cluster.exchanging_mailboxes import Exchange
 from tests.cluster.in_process_cluster import SLOTS
 from tests.cluster.random_shards import reshape_at_random

@@ -12,7 +12,7 @@ import pytest
 from broker_node.cluster.routing.envelopes import Forward, read_forwards
 from broker_node.cluster.routing.relayed_windows import REPEATS_MAX, ROUND_S
 from broker_node.commands.windows import CREDIT_BYTES
-from mq9.features import OPEN_WINDOWS
+from mq9.common.config.features import OPEN_WINDOWS
 from mq9.testing.broker import InProcessClient, header_block
 from tests.cluster.audit_events import events
 from tests.cluster.in_process_cluster import SLOTS, InProcessCluster

@@ -18,10 +18,10 @@ from broker_node.mailbox.audit_log import AuditEvent
 from broker_node.mailbox.reports.lag_reporter import LagReporter
 from broker_node.storage.memory_store import MemoryStore
 from mq9.access.principal import NO_ACTOR
+from mq9.common.config.features import WITHOUT_STORAGE
+from mq9.common.config.limits import AUDIT_EVENTS_RELAYED_MAX
+from mq9.common.config.settings import Settings, resolve
 from mq9.errors import Mq9Error, UnavailableError
-from mq9.features import WITHOUT_STORAGE
-from mq9.limits import AUDIT_EVENTS_RELAYED_MAX
-from mq9.settings import Settings, resolve
 from mq9.testing.clock import ManualClock
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster.audit_events import events

@@ -18,10 +18,10 @@ import mq9
 from broker_node.installed import FOLDERS
 from broker_node.process.server import Server
 from mq9.access import operator_key
-from mq9.cli.cluster_status import ClusterStatus
-from mq9.clock import SystemClock
+from mq9.cli.clusters.cluster_status import ClusterStatus
+from mq9.common.base.clock import SystemClock
+from mq9.common.config.settings import Settings
 from mq9.meta.summary import summary
-from mq9.settings import Settings
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster.audit_events import read_log
 from tests.cluster.monitor_pages import metrics, page

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import mq9
-from mq9.features import FEATURE_LEVEL
+from mq9.common.config.features import FEATURE_LEVEL
 from tests.containers.clients import python_in
 from tests.containers.host import ROOT, Host, output_of, until
 from tests.containers.images import Image

@@ -17,7 +17,7 @@ from broker_node.process.server import FLUSH_S_MAX
 from meta_service.settings import FIELDS as META_FIELDS
 from meta_service.settings import parse_members
 from meta_service.settings import resolve as resolve_meta
-from mq9.settings import FIELDS, Settings, meta_addresses, resolve
+from mq9.common.config.settings import FIELDS, Settings, meta_addresses, resolve
 from tests.deploy.kube import upgraded
 from tests.deploy.rendering import (
     BUILDS_TOOLS,

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from mq9.settings import Settings, resolve
+from mq9.common.config.settings import Settings, resolve
 from tests.deploy.kube import kubernetes
 from tests.deploy.rendering import (
     BUILDS_TOOLS,

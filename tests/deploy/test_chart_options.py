@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import yaml
 
-from mq9.settings import resolve
+from mq9.common.config.settings import resolve
 from scripts.helm_files import COPIES, ROOT
 from tests.deploy.rendering import (
     BUILDS_TOOLS,

@@ -10,7 +10,7 @@ from http import HTTPStatus
 
 import pytest
 
-from mq9.features import FEATURE_LEVEL
+from mq9.common.config.features import FEATURE_LEVEL
 from tests.deploy.composition import ROOT
 from tests.deploy.kube import json_server, kubernetes, upgraded
 from tests.deploy.rendering import (

@@ -17,8 +17,8 @@ import yaml
 
 from broker_node.access.oauth import TokenVerifier
 from meta_service import settings as meta_settings
-from mq9 import settings as broker_settings
-from mq9.cli import workers
+from mq9.cli.servers import workers
+from mq9.common.config import settings as broker_settings
 from mq9.errors import Mq9Error, error
 from mq9.testing.clock import ManualClock
 from scripts.helm_schema import SCHEMA

@@ -18,7 +18,7 @@ from broker_node.installed import FOLDERS
 from meta_service.settings import FIELDS as META_FIELDS
 from meta_service.settings import parse_members
 from meta_service.settings import resolve as resolve_meta
-from mq9.settings import FIELDS, meta_addresses, resolve
+from mq9.common.config.settings import FIELDS, meta_addresses, resolve
 from tests.cli.conftest import Cli
 from tests.deploy.composition import (
     BROKERS,

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from mq9.cli.container_token import is_for_own_server
-from mq9.cli.container_volumes import Volumes
+from mq9.cli.servers.container_token import is_for_own_server
+from mq9.cli.servers.container_volumes import Volumes
 from mq9.errors import RequestError
 from tests.deploy.composition import ENTRYPOINT, ROOT, image_environment, program_path
 

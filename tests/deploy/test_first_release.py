@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from meta_service.settings import resolve as resolve_meta
+from mq9.common.config.settings import resolve
 from mq9.errors import RequestError
-from mq9.settings import resolve
 from tests.deploy.composition import (
     BROKERS,
     ENTRYPOINT,

@@ -19,12 +19,12 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from meta_service.settings import FIELDS as META_FIELDS
-from mq9.cli.container_volumes import IMAGE_VALUES, VARIABLES
+from mq9.cli.servers.container_volumes import IMAGE_VALUES, VARIABLES
 from mq9.client.transport.environment import with_environment
 from mq9.client.transport.servers import server_list
+from mq9.common.config.settings import FIELDS, env, resolve
+from mq9.common.files.text_files import mark_of_copy
 from mq9.errors import RequestError
-from mq9.settings import FIELDS, env, resolve
-from mq9.text_files import mark_of_copy
 from scripts import helm_schema
 from tests.deploy.composition import (
     DOCKERFILE,

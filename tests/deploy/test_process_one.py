@@ -80,7 +80,7 @@ def test_exit_code_and_orphans(tmp_path: Path) -> None:
     program.write_text("""
 import subprocess, sys
 from pathlib import Path
-from mq9 import process_one
+from mq9.common.process import process_one
 
 process_one.start_program()
 orphan = int(subprocess.run(["sh", "-c", "true & echo $!"], stdout=subprocess.PIPE).stdout)

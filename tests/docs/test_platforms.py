@@ -14,7 +14,7 @@ import pytest
 from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import ClientConnection, connect
 
-from mq9.limits import WEBSOCKET_FRAME_BYTES_MAX
+from mq9.common.config.limits import WEBSOCKET_FRAME_BYTES_MAX
 from tests.docs.readme import Program, programs
 from tests.support.server import ROOT, ServerProcess
 

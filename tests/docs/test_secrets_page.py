@@ -7,7 +7,7 @@ import dataclasses
 import pytest
 
 from meta_service.settings import MetaSettings
-from mq9.settings import Settings
+from mq9.common.config.settings import Settings
 from tests.support.server import ROOT
 
 

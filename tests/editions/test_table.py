@@ -7,7 +7,7 @@ import re
 import pytest
 
 import mq9
-from mq9 import editions, settings
+from mq9.common.config import editions, settings
 from tests.support.releases import ROOT
 
 COPIES = (

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from mq9.common.files.text_files import decode_text, lines_of, read_text
 from mq9.errors import RequestError
-from mq9.text_files import decode_text, lines_of, read_text
 
 TEXT = "Grüße, 翻译\n"
 

@@ -57,11 +57,11 @@ NO_CONSTANTS = {
     # A fixed text, with the prefix of a tenant.
     "broker_node.commands.tenants._TenantRequest",
     # Contains the delimiter of a file that the user of the command has chosen.
-    "mq9.cli.labelled_requests._from_table",
+    "mq9.cli.common.labelled_requests._from_table",
     # Reads the arguments of the user's own command.
-    "mq9.cli.cluster.without_detach",
+    "mq9.cli.clusters.cluster.without_detach",
     # A developer writes it into the environment of a test, to select names of bounds.
-    "mq9.bounds.internal_bound",
+    "mq9.common.config.bounds.internal_bound",
     # These read the access document, which only an operator writes.
     "mq9.access.lines._VALUES",
     "mq9.access.lines._has_open_bracket",

@@ -15,8 +15,8 @@ from broker_node.commands.request import Scope
 from broker_node.installed import COMMANDS
 from broker_node.protocols.jetstream.api.calls import KINDS, parse
 from mq9.access import nkeys
-from mq9.json_depth import shallow
-from mq9.limits import JSON_DEPTH_MAX
+from mq9.common.config.limits import JSON_DEPTH_MAX
+from mq9.common.files.json_depth import shallow
 from mq9.nats.frames import ProtocolError
 from mq9.policy.texts import is_json
 from mq9.testing.broker import InProcessBroker

@@ -14,7 +14,7 @@ import pytest
 from mcp import Client, StdioServerParameters
 
 import mq9
-from mq9.cli.coding_agent import hook_reply
+from mq9.cli.agents.coding_agent import hook_reply
 from mq9.integrations.tools import AgentTools
 from tests.cli.conftest import Cli, environment
 from tests.conftest import MakeServer

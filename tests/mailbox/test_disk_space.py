@@ -10,7 +10,7 @@ import pytest
 
 from broker_node.mailbox.disk_space import DiskReport
 from mq9.access.principal import Principal
-from mq9.limits import DISK_ALLOWANCE_FRACTION, DISK_FLOOR_FRACTION, RECLAIM_TICK_S
+from mq9.common.config.limits import DISK_ALLOWANCE_FRACTION, DISK_FLOOR_FRACTION, RECLAIM_TICK_S
 from mq9.testing.broker import InProcessBroker
 from tests.support.shared_disk import SharedDisk
 

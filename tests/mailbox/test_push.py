@@ -8,8 +8,8 @@ import json
 import pytest
 
 from broker_node.base.dialect import Dialect
+from mq9.common.config.limits import LISTED_MESSAGES_MAX
 from mq9.errors import CODES
-from mq9.limits import LISTED_MESSAGES_MAX
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from tests.mailbox.hooked_client import HookedClient
 

@@ -11,7 +11,7 @@ import pytest
 
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.memory_store import MemoryStore
-from mq9.limits import SCAN_ROW_BYTES, SCAN_ROWS, SCANS_S, WAITERS_PER_CONNECTION_MAX
+from mq9.common.config.limits import SCAN_ROW_BYTES, SCAN_ROWS, SCANS_S, WAITERS_PER_CONNECTION_MAX
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from mq9.testing.clock import BusyClock
 

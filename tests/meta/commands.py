@@ -13,7 +13,7 @@ from meta_service.disk import Disk
 from meta_service.journal import LmdbJournal
 from meta_service.snapshot import state_rows
 from meta_service.state import COMMAND_VERSION, State, StateUpdate
-from mq9.features import FEATURE_LEVEL
+from mq9.common.config.features import FEATURE_LEVEL
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
 

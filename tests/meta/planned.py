@@ -10,7 +10,7 @@ from meta_service.balancer import QUIET_S_MAX, Balancer
 from meta_service.change import Change, Refused, View, check
 from meta_service.duties import Planner
 from meta_service.state import RULES
-from mq9.features import SHARDS
+from mq9.common.config.features import SHARDS
 from mq9.meta.shards import shard_of
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb

@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
-from mq9.address_book import ADDRESSES_FILE, AddressBook, Route
-from mq9.limits import EARLIER_ADDRESS_PAUSE_S, LOOKUP_FRESH_S, LOOKUP_WAIT_S
+from mq9.common.config.limits import EARLIER_ADDRESS_PAUSE_S, LOOKUP_FRESH_S, LOOKUP_WAIT_S
+from mq9.common.net.address_book import ADDRESSES_FILE, AddressBook, Route
 
 OLD, NEW = ("10.0.0.1",), ("10.0.0.2",)
 NO_SUCH_NAME = socket.gaierror(socket.EAI_NONAME, "no such name")
@@ -191,7 +191,7 @@ def test_failed_write_keeps_the_file_and_is_repeated(names, tmp_path, caplog):
 def test_lookup_that_never_ends_does_not_keep_the_process():
     program = """
 import asyncio, socket, threading
-from mq9.address_book import AddressBook
+from mq9.common.net.address_book import AddressBook
 socket.getaddrinfo = lambda *_, **__: threading.Event().wait()
 try:
     asyncio.run(AddressBook().find("host"))

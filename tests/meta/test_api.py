@@ -15,10 +15,10 @@ from typing import Any, Self
 import grpc
 import pytest
 
-from mq9.cli.cluster_session import ClusterSession
-from mq9.cli.cluster_status import ClusterStatus
+from mq9.cli.clusters.cluster_session import ClusterSession
+from mq9.cli.clusters.cluster_status import ClusterStatus
+from mq9.common.config.features import FEATURE_LEVEL, SHARDS
 from mq9.errors import Mq9Error
-from mq9.features import FEATURE_LEVEL, SHARDS
 from mq9.meta.client import Access, MetaClient
 from mq9.meta.rpc import CHANNEL_OPTIONS
 from mq9.v1 import meta_pb2 as meta

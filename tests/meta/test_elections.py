@@ -7,7 +7,7 @@ import pytest
 from meta_service import elections, rules
 from meta_service.change import Change, Refused
 from meta_service.elections import COMPARE_ALONE_WAIT_MS, COMPARE_WAIT_MS
-from mq9.features import FEATURE_LEVEL
+from mq9.common.config.features import FEATURE_LEVEL
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
 from tests.meta.commands import CommandedView, register

@@ -15,8 +15,8 @@ from meta_service.duties import Planner
 from meta_service.growth import next_step
 from meta_service.peer_addresses import is_reached, rivals_of
 from meta_service.settings import MetaSettings
+from mq9.common.config.features import FEATURE_LEVEL
 from mq9.errors import Mq9Error
-from mq9.features import FEATURE_LEVEL
 from mq9.testing.clock import ManualClock
 from mq9.v1 import meta_pb2 as meta
 from tests.meta.cluster import STORE, MetaCluster, bootstrapped

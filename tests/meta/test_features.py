@@ -19,8 +19,8 @@ from meta_service.integrity import MARK_VERSION, read_tables, seal
 from meta_service.state import CONFIG_KEY
 from meta_service.transport import Identity
 from meta_service.upgrades import plan_raise
+from mq9.common.config.features import FEATURE_LEVEL, MARKED_DATA, RAISED_LEVELS
 from mq9.errors import Mq9Error
-from mq9.features import FEATURE_LEVEL, MARKED_DATA, RAISED_LEVELS
 from mq9.meta.upgrade import upgrade_text
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb

@@ -14,8 +14,8 @@ from meta_service.member_commands import MemberCommand
 from meta_service.members import Members
 from meta_service.rounds import Rounds
 from meta_service.settings import Member
+from mq9.common.config.limits import META_IDLE_WRITE_S
 from mq9.errors import Mq9Error
-from mq9.limits import META_IDLE_WRITE_S
 from mq9.meta.client import MetaClient
 from mq9.meta.rpc import SERVICE
 from mq9.v1 import meta_pb2 as meta

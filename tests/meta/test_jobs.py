@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from mq9.cli.cluster_status import ClusterStatus
-from mq9.limits import JOB_STALLED_S
+from mq9.cli.clusters.cluster_status import ClusterStatus
+from mq9.common.config.limits import JOB_STALLED_S
 from mq9.meta.jobs import COPY, DELETION, HAND_OVER, MOVE, SPLIT, new_job
 from mq9.meta.summary import summary
 from mq9.v1 import meta_pb2 as meta

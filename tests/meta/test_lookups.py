@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import pytest
 
-from mq9.certificates import Rejections
+from mq9.common.net.certificates import Rejections
 from mq9.errors import UnavailableError
 from mq9.meta.client import MetaClient
 from tests.meta.cluster import MetaCluster, until

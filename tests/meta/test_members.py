@@ -12,7 +12,7 @@ from meta_service.histories import Sample, first_difference, samples_of
 from meta_service.journal import LmdbJournal
 from meta_service.members import Members, check_members
 from meta_service.members_file import MEMBERS_FILE, read_members, write_members
-from mq9 import limits
+from mq9.common.config import limits
 from mq9.errors import Mq9Error
 
 ABC, ABD, ABCDE = frozenset("abc"), frozenset("abd"), frozenset("abcde")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from mq9.address_book import AddressBook, Route
+from mq9.common.net.address_book import AddressBook, Route
 from mq9.meta.channels import channel_target
 from mq9.meta.nodes import MEMBERS_FILE, Attempt, Destination, LeaderSearch, MetaNodes
 

@@ -7,8 +7,8 @@ import logging
 import pytest
 
 from meta_service.controller import MOVES_PER_BROKER_MAX
-from mq9.cli.cluster_drain import Drain
-from mq9.features import FULL_BROKERS, HISTORY_CENSUS, REPLICA_REBUILDS
+from mq9.cli.clusters.cluster_drain import Drain
+from mq9.common.config.features import FULL_BROKERS, HISTORY_CENSUS, REPLICA_REBUILDS
 from mq9.meta.missing_brokers import rebuild_text
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb

@@ -12,7 +12,7 @@ from meta_service.change import Change, Refused, RuleBroken, check
 from meta_service.controller import MOVES_PER_BROKER_MAX, plan
 from meta_service.state import RULES
 from meta_service.targets import PlanCache
-from mq9.features import FEATURE_LEVEL
+from mq9.common.config.features import FEATURE_LEVEL
 from mq9.meta.placement import places_of, target
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb

@@ -11,7 +11,7 @@ import pytest
 from meta_service.disk import Disk
 from meta_service.server import Server
 from meta_service.settings import MetaSettings
-from mq9.clock import SystemClock
+from mq9.common.base.clock import SystemClock
 from mq9.meta.client import MetaClient
 
 pytestmark = pytest.mark.anyio

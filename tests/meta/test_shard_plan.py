@@ -9,7 +9,7 @@ import pytest
 
 from meta_service.balancer import CHOSEN_S
 from meta_service.change import View
-from mq9.features import SHARDS
+from mq9.common.config.features import SHARDS
 from mq9.meta.placement import Place, leader_shares, places_of, replica_shares, target, zone_of
 from mq9.meta.shard_plan import SHARDS_PER_BROKER_MAX, TOLERANCE_MAX
 from mq9.v1 import meta_pb2 as meta

@@ -17,7 +17,7 @@ from meta_service.roster import Roster
 from meta_service.settings import Member
 from meta_service.succession import Successors
 from meta_service.token_check import TokenCheck
-from mq9.features import FEATURE_LEVEL
+from mq9.common.config.features import FEATURE_LEVEL
 from mq9.testing.clock import ManualClock
 from mq9.v1 import meta_pb2 as meta
 from tests.meta.cluster import STORE, MetaCluster, Place, bootstrapped, command, until

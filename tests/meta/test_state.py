@@ -11,7 +11,7 @@ from meta_service.frames import LENGTH
 from meta_service.offsets import floors
 from meta_service.snapshot import Snapshots, checksum
 from meta_service.state import COMMAND_VERSION
-from mq9 import limits
+from mq9.common.config import limits
 from mq9.errors import Mq9Error
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb

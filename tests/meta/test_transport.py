@@ -28,8 +28,8 @@ from meta_service.frames import (
 from meta_service.roster import Roster
 from meta_service.settings import Member, MetaSettings, alternate_secrets
 from meta_service.transport import Identity, NodeInfo
-from mq9 import limits
-from mq9.certificates import Files, cluster_tls
+from mq9.common.config import limits
+from mq9.common.net.certificates import Files, cluster_tls
 from mq9.v1 import raft_pb2 as pb
 from tests.meta.cluster import until
 from tests.meta.transports import Node, running

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from mq9.cli.cluster_status import ClusterStatus
+from mq9.cli.clusters.cluster_status import ClusterStatus
 from mq9.meta.summary import summary
 from mq9.meta.zones import slots_needing_zones
 from mq9.v1 import meta_pb2 as meta

@@ -15,7 +15,7 @@ from random import Random
 from typing import Any, Final
 
 from meta_service.jobs import UPDATE_S
-from mq9.cli.cluster_session import change_cluster
+from mq9.cli.clusters.cluster_session import change_cluster
 from mq9.errors import Mq9Error
 from mq9.meta.jobs import HAND_OVER
 from mq9.meta.shards import shard_of

@@ -7,7 +7,7 @@ import tracemalloc
 import pytest
 
 from broker_node.clients.parser import Parser
-from mq9.limits import CONNECT_BYTES_MAX, CONTROL_LINE_BYTES_MAX, HEADERS_BYTES_MAX
+from mq9.common.config.limits import CONNECT_BYTES_MAX, CONTROL_LINE_BYTES_MAX, HEADERS_BYTES_MAX
 from mq9.nats.frames import Connect, Frame, Ping, Pong, Publish, Subscribe, Unsubscribe
 from tests.nats.reading import connected, flat, read
 

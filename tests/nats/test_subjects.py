@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from mq9.limits import CONTROL_LINE_BYTES_MAX
+from mq9.common.config.limits import CONTROL_LINE_BYTES_MAX
 from mq9.nats import subjects
 from tests.nats.matching import matches
 

@@ -14,8 +14,8 @@ from typing import Any, Final
 
 import pytest
 
-from mq9.cli import dlq, mailbox
-from mq9.cli.command import MailboxSession
+from mq9.cli.common.command import MailboxSession
+from mq9.cli.mailboxes import dlq, mailbox
 from mq9.client.data.wire import send_headers
 from mq9.client.durable.running_task import Suspended
 from mq9.nats.frames import Publish

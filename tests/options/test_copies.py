@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 import mq9
-from mq9.cli import dlq, mailbox
-from mq9.cli.command import MailboxSession
+from mq9.cli.common.command import MailboxSession
+from mq9.cli.mailboxes import dlq, mailbox
 from tests.features.federation.linked_sites import Wire
 from tests.options.columns import output_of
 from tests.options.rows import CONTENT

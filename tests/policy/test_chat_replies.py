@@ -6,8 +6,8 @@ import json
 
 import pytest
 
+from mq9.common.net.model_health import ServiceError
 from mq9.integrations.chat_replies import text_of, verdict_in
-from mq9.model_health import ServiceError
 
 YES, NO = '{"breaks_rule": "yes"}', '{"breaks_rule": "no"}'
 ESCAPED_NO = r'{"breaks_rule": "\u006eo"}'

@@ -13,7 +13,11 @@ from urllib.parse import urlencode
 import pytest
 
 from mq9.access.identities import new_api_key
-from mq9.limits import INJECTION_CHARS_MAX, POLICY_CANDIDATES_MAX, POLICY_SEARCH_BYTES_MAX
+from mq9.common.config.limits import (
+    INJECTION_CHARS_MAX,
+    POLICY_CANDIDATES_MAX,
+    POLICY_SEARCH_BYTES_MAX,
+)
 from mq9.policy.checks import Checks, summary
 from mq9.policy.detectors import Detector
 from mq9.policy.texts import prose

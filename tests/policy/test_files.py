@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import pytest
 
-from mq9.limits import POLICY_SEARCH_BYTES_MAX
+from mq9.common.config.limits import POLICY_SEARCH_BYTES_MAX
 from mq9.testing.broker import InProcessBroker, header_block
 from tests.access.ways import TargetMailbox
 from tests.mailbox.audit_events import audited, events

@@ -13,9 +13,14 @@ import pytest
 
 from broker_node.cluster.node import _levels_of
 from broker_node.protocols.jetstream.streams.config import timestamp
+from mq9.common.config.features import GUARDS
+from mq9.common.config.limits import (
+    GUARD_CHARS_MAX,
+    JUDGE_MISSES_MAX,
+    JUDGE_QUESTIONS_MAX,
+    JUDGE_TASK_TTL_S,
+)
 from mq9.errors import Mq9Error
-from mq9.features import GUARDS
-from mq9.limits import GUARD_CHARS_MAX, JUDGE_MISSES_MAX, JUDGE_QUESTIONS_MAX, JUDGE_TASK_TTL_S
 from mq9.policy.checks import Checks
 from mq9.protocol.guard import PROBE_TEXT
 from mq9.testing.broker import header_block

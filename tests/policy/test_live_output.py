@@ -7,7 +7,7 @@ import textwrap
 
 import pytest
 
-from mq9.limits import OUTPUT_HELD_PARTS_MAX
+from mq9.common.config.limits import OUTPUT_HELD_PARTS_MAX
 from tests.mailbox.mailbox_with_users import good
 from tests.policy.policy_mailboxes import PolicyMailboxes, desk  # noqa: F401  # a fixture
 from tests.policy.samples import AWS_KEY, CARD, IBAN, PRIVATE_KEY

@@ -18,7 +18,7 @@ import pytest
 import mq9
 from broker_node.access.search_process import SearchProcess
 from broker_node.access.searches import WORK_ON_LOOP
-from mq9.cli.cluster_session import change_cluster
+from mq9.cli.clusters.cluster_session import change_cluster
 from mq9.errors import Forbidden
 from mq9.policy.checks import Checks, summary
 from mq9.policy.readers import Budget

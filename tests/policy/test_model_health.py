@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from mq9.common.net.model_health import Cause, ServiceError, ServiceHealth
 from mq9.integrations.chat_model import Patience
-from mq9.model_health import Cause, ServiceError, ServiceHealth
 from mq9.testing.clock import ManualClock
 
 

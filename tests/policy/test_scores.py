@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from mq9.limits import INJECTION_WAITING_MAX
+from mq9.common.config.limits import INJECTION_WAITING_MAX
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from tests.access.ways import TargetMailbox
 from tests.policy.samples import ATTACK

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from mq9.limits import OBJECT_PART_BYTES_MAX, PAYLOAD_BYTES_HARD_MAX, POLICY_SEARCH_BYTES_MAX
+from mq9.common.config.limits import (
+    OBJECT_PART_BYTES_MAX,
+    PAYLOAD_BYTES_HARD_MAX,
+    POLICY_SEARCH_BYTES_MAX,
+)
 from tests.access.ways import TargetMailbox
 from tests.mailbox.tasks.journals import save
 from tests.mailbox.writing.large_files import File

@@ -12,7 +12,11 @@ import pytest
 
 from broker_node.access.injection import pieces
 from broker_node.registry.multilingual import LocalModel
-from mq9.limits import INJECTION_CHARS_MAX, POLICY_CANDIDATES_MAX, POLICY_SEARCH_BYTES_MAX
+from mq9.common.config.limits import (
+    INJECTION_CHARS_MAX,
+    POLICY_CANDIDATES_MAX,
+    POLICY_SEARCH_BYTES_MAX,
+)
 from mq9.policy.checks import Checks
 from mq9.policy.texts import prose_with_attachments
 from tests.policy.samples import ATTACK

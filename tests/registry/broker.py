@@ -25,9 +25,9 @@ from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Store
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.memory_store import MemoryStore
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.config.settings import Settings
 from mq9.errors import Mq9Error
-from mq9.settings import Settings
 from mq9.testing.clock import ManualClock
 
 TIMEOUT_S = 20.0  # if the loop receives no callback for this long, a completion is lost

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from broker_node.storage.interface import Table
-from mq9.features import REROUTING
-from mq9.limits import AGENT_GONE_S, AGENT_RECONNECT_S
+from mq9.common.config.features import REROUTING
+from mq9.common.config.limits import AGENT_GONE_S, AGENT_RECONNECT_S
 from mq9.testing.broker import InProcessClient, header_block
 from tests.registry.brokers_with_registry import BrokersWithRegistry, Reply, open_site
 from tests.support.stored_keys import data_keys

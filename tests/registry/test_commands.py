@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from broker_node.storage.interface import Table
+from mq9.common.config.limits import AGENT_NAME_BYTES_MAX, AGENT_RECORD_BYTES_MAX
 from mq9.errors import CapacityError, Mq9Error, NotFound, RequestError
-from mq9.limits import AGENT_NAME_BYTES_MAX, AGENT_RECORD_BYTES_MAX
 from tests.registry.broker import RegistryBroker, WordModel
 from tests.registry.conftest import MakeBroker
 from tests.support.full_store import FullStore

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from broker_node.registry.paging import KEPT_DEPTH, KEPT_RANKINGS, Ranking, RankingCache
 from broker_node.registry.requests import parse_discover
 from broker_node.registry.shard import AgentRef
+from mq9.common.config.limits import DISCOVER_DEPTH_MAX
 from mq9.errors import RequestError
-from mq9.limits import DISCOVER_DEPTH_MAX
 from tests.registry.broker import RegistryBroker, WordModel
 from tests.registry.conftest import MakeBroker
 

@@ -22,7 +22,7 @@ from broker_node.registry.embedding import (
     WordLlama,
     verified,
 )
-from mq9.settings import Settings
+from mq9.common.config.settings import Settings
 from mq9.testing.clock import ManualClock
 from tests.registry.broker import WordModel
 

@@ -13,8 +13,8 @@ from aiohttp import web
 from broker_node.registry.embedder import Embedder
 from broker_node.registry.embedding import EmbeddingFailed, NotReady
 from broker_node.registry.embedding_http import THROTTLED_S_MAX, HttpEmbedding
-from mq9.clock import SystemClock
-from mq9.model_service import IDLE_S_MAX
+from mq9.common.base.clock import SystemClock
+from mq9.common.net.model_service import IDLE_S_MAX
 from mq9.testing.clock import ManualClock
 from tests.meta.cluster import until
 from tests.registry.broker import WordModel

@@ -27,8 +27,8 @@ from broker_node.registry.embedding import MiniLm
 from broker_node.registry.fit.query import FitQuery
 from broker_node.registry.multilingual import LocalModel
 from broker_node.registry.records import EXCLUDED
-from mq9.clock import SystemClock
-from mq9.settings import Settings
+from mq9.common.base.clock import SystemClock
+from mq9.common.config.settings import Settings
 
 pytestmark = pytest.mark.slow
 

@@ -18,7 +18,7 @@ from huggingface_hub import constants
 
 import mq9
 from broker_node.registry import hub
-from mq9.cli.fetch_model import needs_model
+from mq9.cli.servers.fetch_model import needs_model
 from tests.docs.readme import programs
 from tests.meta.cluster import until
 from tests.support.server import ServerProcess
@@ -166,7 +166,9 @@ async def test_readme_works_behind_a_silent_firewall(
 ) -> None:
     """Both the download of `make run` and that of the broker end with a warning."""
     model_hub.answers.clear()
-    fetching = asyncio.create_task(asyncio.to_thread(run_python, "-m", "mq9.cli.fetch_model"))
+    fetching = asyncio.create_task(
+        asyncio.to_thread(run_python, "-m", "mq9.cli.servers.fetch_model")
+    )
     server = await asyncio.to_thread(make_server().start)
     await asyncio.to_thread(programs()[0].check, server)
     async with mq9.connect(server.url, timeout_s=60) as client, client.agent(**AGENT):
@@ -211,7 +213,7 @@ def test_download_stalls_only_without_progress(model_hub: Hub) -> None:
 
 @pytest.mark.slow
 def test_make_run_fetches_the_model_once(model_hub: Hub, tmp_path: Path) -> None:
-    fetch = ("-m", "mq9.cli.fetch_model", "--port", "4333")
+    fetch = ("-m", "mq9.cli.servers.fetch_model", "--port", "4333")
     assert "downloading the search model" in run_python(*fetch).stderr
     [model] = (tmp_path / "models").rglob("*.onnx")
     assert model.read_bytes() == model_hub.content

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from mq9.common.config.limits import AGENT_INSTANCE_PLACE_S, EXPIRED_CARD_KEEP_S
 from mq9.errors import Mq9Error, NotFound
-from mq9.limits import AGENT_INSTANCE_PLACE_S, EXPIRED_CARD_KEEP_S
 from tests.cluster.discovery_cluster import DiscoveryCluster
 from tests.registry.broker import RegistryBroker
 from tests.registry.conftest import MakeBroker

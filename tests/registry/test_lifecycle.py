@@ -10,8 +10,8 @@ from broker_node.registry.records import VERSIONS_KEPT
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import agent_key
 from broker_node.storage.records import label
+from mq9.common.config.limits import EXPIRED_CARD_KEEP_S, EXPIRED_CARDS_MAX
 from mq9.errors import NotFound
-from mq9.limits import EXPIRED_CARD_KEEP_S, EXPIRED_CARDS_MAX
 from mq9.testing.broker import InProcessBroker
 from tests.registry.broker import RegistryBroker, WordModel
 from tests.registry.conftest import MakeBroker

@@ -12,8 +12,8 @@ import pytest
 
 from broker_node.registry.commits import Commit
 from broker_node.storage.memory_store import MemoryStore
-from mq9.features import AGENT_LEASES
-from mq9.limits import AGENT_INSTANCE_PLACE_S, KEEPALIVE_BATCH_S
+from mq9.common.config.features import AGENT_LEASES
+from mq9.common.config.limits import AGENT_INSTANCE_PLACE_S, KEEPALIVE_BATCH_S
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
 from tests.cluster.discovery_cluster import DiscoveryCluster

@@ -14,7 +14,7 @@ from broker_node.registry.language import is_english
 from broker_node.registry.multilingual import PACKAGE, LocalModel
 from broker_node.registry.tokenizer import WordPiece
 from broker_node.registry.unigram import Unigram, code_points, hashes
-from mq9.settings import Settings
+from mq9.common.config.settings import Settings
 
 TRANSLATIONS = read("translations.jsonl")
 LANGUAGES = [key for key in TRANSLATIONS[0] if key not in {"id", "query"}]

@@ -10,7 +10,7 @@ from __future__ import annotations
 import pytest
 
 from bench.discovery import evaluate, read
-from mq9.settings import Settings
+from mq9.common.config.settings import Settings
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import pytest
 
 from broker_node.registry import background
 from broker_node.registry.jobs import LoadJob, SearchJob, SearchQuery
-from mq9.settings import Settings
+from mq9.common.config.settings import Settings
 from mq9.testing.clock import ManualClock
 from tests.registry.broker import RegistryBroker, memory_opener
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from mq9.access.principal import NO_ACCOUNT
-from mq9.features import AGENT_WATCHES
-from mq9.limits import RECLAIM_TICK_S, WATCH_PAGE_BYTES, WATCH_PAGE_ITEMS
+from mq9.common.config.features import AGENT_WATCHES
+from mq9.common.config.limits import RECLAIM_TICK_S, WATCH_PAGE_BYTES, WATCH_PAGE_ITEMS
 from mq9.testing.broker import InProcessClient
 from tests.registry.brokers_with_registry import BrokersWithRegistry, Reply, open_site
 from tests.support.tenants import enter, tenant_lines

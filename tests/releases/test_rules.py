@@ -6,7 +6,7 @@ import re
 import pytest
 
 import mq9
-from mq9.features import FEATURE_LEVEL
+from mq9.common.config.features import FEATURE_LEVEL
 from tests.releases import known_failures
 from tests.releases.internals import users_of_internals
 from tests.releases.known_failures import KnownFailure

@@ -6,7 +6,7 @@ import math
 from typing import Any
 
 from broker_node.cluster.discovery.coordinator import DiscoveryCoordinator
-from mq9.limits import AGENT_GONE_S
+from mq9.common.config.limits import AGENT_GONE_S
 from mq9.testing.broker import header_block
 from tests.cluster.in_process_cluster import ClusterBroker
 from tests.registry.brokers_with_registry import BrokersWithRegistry

@@ -7,8 +7,8 @@ from collections import Counter
 import pytest
 
 from broker_node.registry.fit.query import BELOW_THRESHOLD, LESS_FIT
+from mq9.common.config.features import ROUTING
 from mq9.errors import error
-from mq9.features import ROUTING
 from mq9.testing.broker import header_block
 from tests.routing.fleet import MESSAGES_MAX, Fleet, header_of, item_of, verdicts
 from tests.support.later import BOSS_KEY

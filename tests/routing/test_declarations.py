@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from mq9.features import DECLARATIONS
+from mq9.common.config.features import DECLARATIONS
 from mq9.testing.broker import InProcessClient, header_block
 from tests.registry.brokers_with_registry import open_site
 from tests.routing.fleet import Reply, header_of, verdicts

@@ -6,8 +6,8 @@ import pytest
 
 from broker_node.registry.fit.query import LESS_FIT
 from broker_node.storage.interface import Table
-from mq9.features import REROUTING
-from mq9.limits import AGENT_GONE_S, SUBTASK_CHECK_S, TASK_KEEP_S_DEFAULT
+from mq9.common.config.features import REROUTING
+from mq9.common.config.limits import AGENT_GONE_S, SUBTASK_CHECK_S, TASK_KEEP_S_DEFAULT
 from tests.routing.fleet import Fleet, Reply, header_of, item_of, verdicts
 from tests.support.tenants import enter, tenant_lines
 

@@ -11,8 +11,8 @@ import pytest
 from broker_node.registry.fit.query import LESS_FIT
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, unpack_expiry_key
+from mq9.common.config.limits import CONVERSATION_PIN_S, OBJECT_UNUSED_S
 from mq9.errors import error
-from mq9.limits import CONVERSATION_PIN_S, OBJECT_UNUSED_S
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.mailbox.writing.large_files import File
 from tests.routing.fleet import Fleet, Reply, header_of, item_of

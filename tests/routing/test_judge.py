@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from mq9.limits import (
+from mq9.common.config.limits import (
     JUDGE_MISSES_MAX,
     JUDGE_QUESTIONS_MAX,
     JUDGE_TASK_TTL_S,

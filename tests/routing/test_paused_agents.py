@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from broker_node.registry.fit.query import LESS_FIT
-from mq9.limits import AGENT_GONE_S
+from mq9.common.config.limits import AGENT_GONE_S
 from tests.routing.fleet import Fleet
 
 pytestmark = pytest.mark.slow

@@ -8,8 +8,8 @@ import pytest
 
 from broker_node.cluster.discovery.coordinator import DiscoveryCoordinator
 from broker_node.registry.fit.query import FITTING_MAX
-from mq9.features import SUCCESSORS
-from mq9.limits import EXPIRED_CARD_KEEP_S
+from mq9.common.config.features import SUCCESSORS
+from mq9.common.config.limits import EXPIRED_CARD_KEEP_S
 from tests.registry.brokers_with_registry import open_site
 from tests.routing.fleet import Reply, header_of, item_of, verdicts
 from tests.routing.shop import ABSENCES, NEED, TTL_S, Shop

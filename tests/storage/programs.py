@@ -46,7 +46,7 @@ from broker_node.storage.journal import Journal
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.spread_write import SpreadWrite
 from broker_node.storage.verify_child import check_directory
-from mq9.clock import SystemClock
+from mq9.common.base.clock import SystemClock
 from mq9.errors import Mq9Error
 from mq9.lmdb_format.lmdb_file import DATA_FILE
 from tests.storage import workload

@@ -11,7 +11,7 @@ from typing import Any
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Batch, Row, StoreStat, Table
 from broker_node.storage.memory_store import MemoryStore
-from mq9.clock import Clock, SystemClock
+from mq9.common.base.clock import Clock, SystemClock
 from mq9.errors import Mq9Error
 
 END = b"\xff" * 32

@@ -15,7 +15,7 @@ import pytest
 from broker_node.storage.directory import LOCK_FILE
 from broker_node.storage.format import FORMAT_VERSION
 from broker_node.storage.interface import TABLE_COUNT
-from mq9.features import FEATURE_LEVEL
+from mq9.common.config.features import FEATURE_LEVEL
 from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file
 
 FIXTURES = Path(__file__).parent / "fixtures"

@@ -19,8 +19,8 @@ from broker_node.storage.directory import DirectoryLock, write_reserve
 from broker_node.storage.held_data import HeldData
 from broker_node.storage.interface import Table
 from broker_node.storage.records import seal
+from mq9.common.config.limits import BALLAST_BYTES
 from mq9.errors import Mq9Error
-from mq9.limits import BALLAST_BYTES
 from mq9.lmdb_format.lmdb_file import DATA_FILE
 from mq9.lmdb_format.page_writer import PageWriter
 from mq9.testing.broker import InProcessBroker

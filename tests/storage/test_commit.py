@@ -10,7 +10,7 @@ import pytest
 
 from broker_node.storage.commit import CHANGES_BUCKETS
 from broker_node.storage.interface import Batch, Table
-from mq9 import limits
+from mq9.common.config import limits
 from mq9.errors import Mq9Error, error
 from mq9.testing.broker import InProcessBroker
 from mq9.testing.clock import ManualClock

@@ -14,7 +14,7 @@ import pytest
 
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.lmdb_store import LmdbStore
-from mq9.disk import allocate
+from mq9.common.files.disk import allocate
 from mq9.errors import CapacityError
 from tests.storage import workload
 from tests.storage.conftest import batch_of

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from broker_node.storage.journal import JOURNAL_FILE
-from mq9.limits import CHECKPOINT_BYTES
+from mq9.common.config.limits import CHECKPOINT_BYTES
 from mq9.lmdb_format.lmdb_file import DATA_FILE
 from tests.storage import workload
 from tests.storage.conftest import OpenLmdb

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from mq9.file_systems import remote_type
+from mq9.common.files.file_systems import remote_type
 
 
 @pytest.mark.parametrize(

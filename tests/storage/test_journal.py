@@ -11,8 +11,8 @@ from broker_node.storage.interface import Table
 from broker_node.storage.journal import JOURNAL_FILE, read_headers
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.verify import verify_directory
+from mq9.common.config.limits import JOURNAL_BYTES
 from mq9.errors import StorageError
-from mq9.limits import JOURNAL_BYTES
 from mq9.lmdb_format.lmdb_file import DATA_FILE
 from tests.storage import workload
 from tests.storage.conftest import OpenLmdb, batch_of

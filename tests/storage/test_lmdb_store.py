@@ -19,9 +19,9 @@ from broker_node.storage import records
 from broker_node.storage.format import FORMAT_VERSION, Format
 from broker_node.storage.interface import TABLE_COUNT, Batch, Table
 from broker_node.storage.layout import FORMAT_KEY
-from mq9 import limits
+from mq9.common.config import limits
+from mq9.common.config.features import FEATURE_LEVEL
 from mq9.errors import Mq9Error, StorageError
-from mq9.features import FEATURE_LEVEL
 from mq9.lmdb_format.lmdb_file import DATA_FILE, Ballast, check_file
 from tests.storage import workload
 from tests.storage.conftest import OpenLmdb, batch_of

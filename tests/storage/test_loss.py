@@ -22,8 +22,8 @@ from broker_node.storage.loss import examine
 from broker_node.storage.repair import accept_loss, damaged_folders
 from broker_node.storage.verify import verify_directory
 from broker_node.storage.verify_child import check_directory
+from mq9.common.config.limits import LOST_IDS_MAX
 from mq9.errors import StorageError
-from mq9.limits import LOST_IDS_MAX
 from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file
 from mq9.lmdb_format.pages import PageReader
 from tests.storage import workload

@@ -16,7 +16,7 @@ from broker_node.storage.held_data import HeldData
 from broker_node.storage.interface import Table
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.pause import POLL_S, BackupPauses, PauseRequest
-from mq9.limits import BACKUP_PAUSE_S_MAX
+from mq9.common.config.limits import BACKUP_PAUSE_S_MAX
 from mq9.testing.clock import ManualClock, ManualLoop
 from tests.storage.conftest import OpenLmdb, batch_of
 

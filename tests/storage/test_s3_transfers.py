@@ -17,9 +17,9 @@ from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.records import seal
 from broker_node.storage.s3_transfers import Bucket
 from broker_node.storage.verify_child import check_directory
-from mq9.backups import MANIFEST, File
+from mq9.common.files.backups import MANIFEST, File
+from mq9.common.net.s3_client import S3Client
 from mq9.errors import Mq9Error
-from mq9.s3_client import S3Client
 from tests.storage.conftest import OpenLmdb, batch_of
 from tests.support.awkward_s3 import BREAK, CUT, HANG, LIST_PAGE, PASS, AwkwardStore, awkward_store
 from tests.support.s3 import BUCKET

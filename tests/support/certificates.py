@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import NameOID
 
-from mq9.certificates import Files
+from mq9.common.net.certificates import Files
 
 NOW = dt.datetime.now(dt.UTC)
 DAY = dt.timedelta(days=1)

@@ -29,7 +29,7 @@ _SINGLE: Final = (
     "broker_node.monitor.http",
     "broker_node.monitor.starting",
     "broker_node.storage.backup",
-    "mq9.program",
+    "mq9.common.process.program",
     "tests.support.idle",
     "anyio._backends._asyncio",
     "encodings.idna",

@@ -25,7 +25,7 @@ from broker_node.mailbox.tasks.live_outputs import LiveOutputs
 from broker_node.mailbox.tasks.task_watches import TaskWatches
 from broker_node.protocols.jetstream.streams import copy_reads
 from mq9.access.passwords import PasswordVerifier
-from mq9.shares import Shares
+from mq9.common.base.shares import Shares
 
 # its package must not import the broker
 holds(for_requests="_running _waiting _clients")(PasswordVerifier)

@@ -10,7 +10,7 @@ from typing import Any
 import jwt
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from mq9.limits import ACCESS_TOKEN_SKEW_S
+from mq9.common.config.limits import ACCESS_TOKEN_SKEW_S
 
 
 class Issuer:

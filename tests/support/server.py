@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from mq9 import settings
+from mq9.common.config import settings
 from tests.support.idle import IDLE
 from tests.support.ports import free_ports
 from tests.support.process import START_TIMEOUT_S, Process, StartError, watched_pids
@@ -121,8 +121,8 @@ class ServerProcess:
         environment: Mapping[str, str] | None = None,
         **values: Any,
     ) -> None:
-        """`values` are fields of mq9.settings.Settings, and `environment` other variables. The default data directory is
-        `directory/data`."""
+        """`values` are fields of mq9.common.config.settings.Settings, and `environment` other variables.
+        The default data directory is `directory/data`."""
         self.values = {**TEST_SETTINGS, "data_dir": str(directory / "data"), **values}
         self.data_dir = Path(str(self.values["data_dir"]))
         self.command = command or COMMAND

@@ -1,4 +1,4 @@
-"""A pytest plugin: a run with tiny bounds (mq9/bounds.py) says how to repeat its failures."""
+"""A pytest plugin: a run with tiny bounds (mq9/common/config/bounds.py) says how to repeat its failures."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import shlex
 
 import pytest
 
-from mq9.bounds import KEPT_VARIABLE, SEED_VARIABLE, shrunk
+from mq9.common.config.bounds import KEPT_VARIABLE, SEED_VARIABLE, shrunk
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -11,7 +11,7 @@ import pytest
 from broker_node.installed import COMMANDS, EXTENSIONS
 from broker_node.monitor.http import PAGES
 from broker_node.registry.requests import DiscoverRequest
-from mq9.listeners import LISTENERS
+from mq9.common.config.listeners import LISTENERS
 from mq9.protocol import requests
 from scripts import surface
 from scripts.docs_tables import pages, rewritten

@@ -16,7 +16,7 @@ from tests.tidy.sources import CODE, ROOT, Source, imports, python
 # From the lowest layer to the highest: its folders, and the libraries that they may import besides msgspec. A layer imports
 # only itself and lower ones. `*` stands for each other folder or file there.
 LAYERS: Final = {
-    "mq9.* mq9.protocol mq9.nats mq9.v1 mq9.lmdb_format": "boto3 botocore cryptography idna opentelemetry urllib3",
+    "mq9.* mq9.common mq9.protocol mq9.nats mq9.v1 mq9.lmdb_format": "boto3 botocore cryptography idna opentelemetry urllib3",
     "mq9.access mq9.policy": "cryptography jwt phonenumbers re2",
     "mq9.monitor": "aiohttp prometheus_client",
     "mq9.meta": "google grpc",
@@ -89,7 +89,8 @@ SEPARATE: Final = {
 
 # These decide; others read sockets and wait. So the same code runs for every transport and clock, and in tests.
 WITHOUT_IO: Final = (
-    "mq9.errors", "mq9.limits", "mq9.clock", "mq9.settings", "mq9.nats", "mq9.access.grants",
+    "mq9.errors", "mq9.common.config.limits", "mq9.common.base.clock",
+    "mq9.common.config.settings", "mq9.nats", "mq9.access.grants",
     "mq9.protocol", "broker_node.storage", "broker_node.pubsub", "broker_node.mailbox",
     "broker_node.v1", "broker_node.commands", "broker_node.partitions",
     "broker_node.dispatch.broker", "broker_node.clients.parser", "broker_node.features.schedules",

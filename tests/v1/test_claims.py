@@ -12,8 +12,8 @@ import pytest
 from broker_node.pubsub.sublist import Subscription
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.memory_store import MemoryStore
+from mq9.common.config.limits import PUSH_RETRY_S, PUSH_WINDOW_BYTES, PUSH_WINDOW_MESSAGES
 from mq9.errors import error
-from mq9.limits import PUSH_RETRY_S, PUSH_WINDOW_BYTES, PUSH_WINDOW_MESSAGES
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from tests.mailbox.hooked_client import HookedClient
 

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 import pytest
 
-from mq9.limits import PUSH_WINDOW_MESSAGES
+from mq9.common.config.limits import PUSH_WINDOW_MESSAGES
 from tests.chaos.result import report
 from tests.support.raw import Frame, RawClient
 from tests.support.server import ServerProcess

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from mq9.limits import PUSH_WINDOW_BYTES
+from mq9.common.config.limits import PUSH_WINDOW_BYTES
 from tests.support.raw import RawClient
 from tests.support.server import ServerProcess
 from tests.v1.mail import difference, fill, make, member, numbers, read, read_all, read_to_end

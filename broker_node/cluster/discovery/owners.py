@@ -17,8 +17,8 @@ from broker_node.base.loop_hooks import LoopHooks
 from broker_node.cluster.discovery.responder import Replies, unpack_slots
 from broker_node.cluster.view import ClusterView
 from broker_node.registry.clients import MailboxOwner, OnMailboxOwner
-from mq9.bounds import internal_bound
-from mq9.features import OWNER_BATCHES
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.features import OWNER_BATCHES
 from mq9.v1 import peer_pb2 as wire
 
 log = logging.getLogger("mq9.registry")

@@ -23,11 +23,11 @@ from broker_node.storage.directory import locked_for_reading, make_directory
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.receipts import split_receipts
 from mq9.access.policy import Policy
-from mq9.backups import check_no_backup
+from mq9.common.config.settings import Settings
+from mq9.common.files.backups import check_no_backup
 from mq9.errors import Mq9Error, error
 from mq9.lmdb_format.lmdb_file import DATA_FILE
 from mq9.meta.client import MetaClient
-from mq9.settings import Settings
 
 log = logging.getLogger("mq9.cluster")
 

@@ -48,16 +48,16 @@ from broker_node.mailbox.disk_space import SlotSize
 from broker_node.mailbox.reports.lag_reporter import LagReporter
 from broker_node.storage.interface import Store
 from mq9 import __version__
-from mq9.address_book import SAVE_S
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.config.features import FEATURE_LEVEL, PROMISES
+from mq9.common.config.limits import SLOTS
+from mq9.common.config.peer_status import PeerStatus
+from mq9.common.config.settings import Settings
+from mq9.common.net.address_book import SAVE_S
 from mq9.errors import Mq9Error, UnavailableError, error
-from mq9.features import FEATURE_LEVEL, PROMISES
-from mq9.limits import SLOTS
 from mq9.meta.client import Access, MetaClient
 from mq9.meta.data_brokers import data_brokers
 from mq9.meta.versions import is_behind, known_view
-from mq9.peer_status import PeerStatus
-from mq9.settings import Settings
 from mq9.v1 import meta_pb2 as meta
 
 log = logging.getLogger("mq9.cluster")

@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from mq9.clock import SMALL_MS, Clock
+from mq9.common.base.clock import SMALL_MS, Clock
 
 log = logging.getLogger("mq9.cluster")
 

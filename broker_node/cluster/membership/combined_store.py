@@ -25,9 +25,9 @@ from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.receipts import RECEIPTS_FILE
 from broker_node.storage.records import seal
 from broker_node.storage.timekeeper import TIME_KEY
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import SLOTS
 from mq9.errors import error
-from mq9.limits import SLOTS
 from mq9.lmdb_format.lmdb_file import DATA_FILE
 
 _ROWS: Final = internal_bound("cluster.combined_store.rows", 10_000)  # of one read

@@ -44,9 +44,9 @@ from broker_node.storage.layout import (
 )
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.records import seal, unpack_state, unseal
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import SLOTS
 from mq9.errors import StorageError, error
-from mq9.limits import SLOTS
 
 log = logging.getLogger("mq9.cluster")
 

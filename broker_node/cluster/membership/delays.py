@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from mq9.limits import HAND_OVER_WAIT_S_MAX
+from mq9.common.config.limits import HAND_OVER_WAIT_S_MAX
 from mq9.v1 import meta_pb2 as meta
 
 # A job without another attempt in this time is not wanted any more, because the meta service

@@ -25,7 +25,7 @@ from broker_node.cluster.replication.replica import State
 from broker_node.cluster.replication.replicator import Replicator
 from broker_node.cluster.replication.split_or_merge import PATIENT_STORE_S, STORE_S, SplitOrMerge
 from broker_node.partitions.partition import Partition
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
 from mq9.errors import Mq9Error
 from mq9.meta.jobs import HAND_OVER, MERGE, SPLIT, new_job
 from mq9.v1 import meta_pb2 as meta

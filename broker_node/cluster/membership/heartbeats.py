@@ -19,9 +19,9 @@ from typing import Final
 
 import grpc
 
-from mq9.address_book import Route
-from mq9.certificates import ClusterTls
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.net.address_book import Route
+from mq9.common.net.certificates import ClusterTls
 from mq9.meta.channels import (
     ConnectTimeout,
     channel_target,

@@ -31,7 +31,7 @@ from broker_node.cluster.membership.lost_links import linked_brokers
 if TYPE_CHECKING:
     from broker_node.cluster.membership.broker_session import BrokerSession
     from broker_node.cluster.membership.peer_status import PeerStatuses
-    from mq9.clock import Clock
+    from mq9.common.base.clock import Clock
 
 log = logging.getLogger("mq9.cluster")
 

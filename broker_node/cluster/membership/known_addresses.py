@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from pathlib import Path
 
-from mq9.address_book import AddressBook, host_of
+from mq9.common.config.settings import Settings, meta_addresses
+from mq9.common.net.address_book import AddressBook, host_of
 from mq9.meta.nodes import MetaNodes
-from mq9.settings import Settings, meta_addresses
 from mq9.v1 import meta_pb2 as meta
 
 

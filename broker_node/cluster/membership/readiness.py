@@ -16,8 +16,8 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from typing import Final, Protocol
 
-from mq9.clock import Clock
-from mq9.limits import OUT_OF_SYNC_READY_S
+from mq9.common.base.clock import Clock
+from mq9.common.config.limits import OUT_OF_SYNC_READY_S
 from mq9.meta.data_brokers import planned_places
 from mq9.meta.placement import Place
 from mq9.meta.shard_plan import ShardPlan, plan_shards

@@ -31,11 +31,11 @@ from broker_node.storage.journal import JOURNAL_FILE, decode_commit
 from broker_node.storage.layout import FORMAT_KEY, SEQUENCE_KEY, slot_range
 from broker_node.storage.loss import examine
 from broker_node.storage.receipts import RECEIPTS_FILE, split_receipts
-from mq9.disk import LMDB_LOCK_FILE, sync_file
+from mq9.common.files.disk import LMDB_LOCK_FILE, sync_file
+from mq9.common.files.text_files import read_text
 from mq9.errors import Mq9Error, error
 from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file
 from mq9.lmdb_format.pages import BadPage, PageReader
-from mq9.text_files import read_text
 
 log = logging.getLogger("mq9.cluster")
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 from pathlib import Path
 
 from broker_node.storage.memory_store import MemoryStore
+from mq9.common.config.features import WITHOUT_STORAGE
+from mq9.common.config.settings import Settings
 from mq9.errors import error
-from mq9.features import WITHOUT_STORAGE
 from mq9.lmdb_format.lmdb_file import DATA_FILE
-from mq9.settings import Settings
 from mq9.v1 import meta_pb2 as meta
 
 

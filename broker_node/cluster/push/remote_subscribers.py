@@ -19,7 +19,7 @@ from broker_node.partitions.partition import Partition
 from broker_node.pubsub.sublist import Subscription
 from broker_node.storage.layout import TIERS
 from mq9.access.principal import Principal
-from mq9.limits import PUSH_AHEAD_BYTES
+from mq9.common.config.limits import PUSH_AHEAD_BYTES
 from mq9.protocol.message import Fetched
 from mq9.v1 import peer_pb2 as peer
 

@@ -50,7 +50,7 @@ from broker_node.cluster.replication.spans import (
 from broker_node.cluster.view import PeerLink
 from broker_node.storage.interface import TABLE_COUNT, Table
 from broker_node.storage.layout import sequence_key, shard_range
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 from mq9.errors import Mq9Error, StorageError
 from mq9.v1 import peer_pb2 as peer
 

@@ -66,15 +66,15 @@ from broker_node.cluster.replication.snapshot_sender import SnapshotSender
 from broker_node.cluster.view import ReplicaState
 from broker_node.storage.commit import Completion, complete
 from broker_node.storage.interface import Batch, Table
-from mq9.errors import StorageError
-from mq9.features import WITHHELD_POSITIONS
-from mq9.limits import (
+from mq9.common.config.features import WITHHELD_POSITIONS
+from mq9.common.config.limits import (
     COPY_BYTES,
     REPAIR_BYTES_MAX,
     REPLICA_LAG_S_MAX,
     SHORTAGE_WAIT_S,
     UNCOMMITTED_S_MAX,
 )
+from mq9.errors import StorageError
 from mq9.meta.shards import shard_of
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import peer_pb2 as peer

@@ -18,8 +18,8 @@ from typing import Final
 
 from broker_node.cluster.replication.host import Session
 from broker_node.cluster.view import PeerLink
-from mq9.features import PROMISES
-from mq9.limits import CLOCK_RATES
+from mq9.common.config.features import PROMISES
+from mq9.common.config.limits import CLOCK_RATES
 from mq9.meta.data_brokers import data_brokers
 from mq9.meta.shards import shards_in
 from mq9.v1 import meta_pb2 as meta

@@ -46,9 +46,9 @@ from broker_node.cluster.replication.stored_view import StoredView
 from broker_node.cluster.view import PeerLink
 from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Store
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.config.limits import COPIES_PER_PEER_MAX, PEER_QUEUE_BYTES_MAX
 from mq9.errors import Mq9Error
-from mq9.limits import COPIES_PER_PEER_MAX, PEER_QUEUE_BYTES_MAX
 from mq9.meta.data_brokers import data_brokers
 from mq9.meta.shards import shard_of, shards_in
 from mq9.meta.versions import known_view

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from broker_node.storage.interface import StoreStat
-from mq9.limits import FOLLOWER_RESERVE_FRACTION
+from mq9.common.config.limits import FOLLOWER_RESERVE_FRACTION
 from mq9.v1 import peer_pb2 as peer
 
 Rooms = Mapping[str, peer.Room]  # by broker; those with enough room are missing

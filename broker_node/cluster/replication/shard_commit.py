@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from broker_node.base.callbacks import ignore_result
 from broker_node.storage.commit import BeforeSeal, CommitStats, Completion, OnFailure, complete
 from broker_node.storage.interface import Batch
-from mq9 import limits
+from mq9.common.config import limits
 from mq9.errors import Mq9Error, error
 
 if TYPE_CHECKING:

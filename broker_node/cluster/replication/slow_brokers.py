@@ -19,7 +19,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import Final
 
-from mq9.backoff import next_pause
+from mq9.common.base.backoff import next_pause
 
 log = logging.getLogger("mq9.cluster")
 

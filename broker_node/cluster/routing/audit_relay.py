@@ -24,8 +24,8 @@ from broker_node.commands.audit import OMITTED
 from broker_node.mailbox.audit_log import AuditEvent
 from broker_node.storage.layout import slot_of
 from mq9.access.principal import NO_ACTOR
+from mq9.common.config.limits import AUDIT_EVENTS_PER_RELAY, AUDIT_EVENTS_RELAYED_MAX, AUDIT_WAIT_MS
 from mq9.errors import Mq9Error, error
-from mq9.limits import AUDIT_EVENTS_PER_RELAY, AUDIT_EVENTS_RELAYED_MAX, AUDIT_WAIT_MS
 
 log = logging.getLogger("mq9.cluster")
 

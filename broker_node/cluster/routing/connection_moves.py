@@ -35,10 +35,10 @@ from broker_node.cluster.view import ClusterView
 from broker_node.commands.forwardable import InternalRequest
 from broker_node.commands.request import Request, Scope, address_in
 from broker_node.commands.request_slots import slot_of_mailbox
+from mq9.common.config.features import CONNECTION_MOVES
+from mq9.common.config.limits import EXPIRY_REPLIES_S, FETCH_WAIT_MS_MAX
+from mq9.common.files.json_depth import shallow
 from mq9.errors import Mq9Error
-from mq9.features import CONNECTION_MOVES
-from mq9.json_depth import shallow
-from mq9.limits import EXPIRY_REPLIES_S, FETCH_WAIT_MS_MAX
 from mq9.nats.frames import Publish
 
 log = logging.getLogger("mq9.clients")

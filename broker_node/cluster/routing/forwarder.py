@@ -77,14 +77,19 @@ from broker_node.commands.handlers.msg_send import MixedSendBurst, SendBurst
 from broker_node.commands.request import Request
 from broker_node.pubsub.client import Client
 from broker_node.registry.clients import Presence
-from mq9.bounds import internal_bound
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.base.shares import Shares
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.features import ENDED_FORWARDS, FORWARDED_RUNS, SHARDS, SILENT_WORKERS
+from mq9.common.config.limits import (
+    FORWARD_RETRY_S,
+    FORWARD_WAIT_S,
+    FORWARDS_MAX,
+    INTAKE_MESSAGE_BYTES,
+)
 from mq9.errors import Mq9Error, error
-from mq9.features import ENDED_FORWARDS, FORWARDED_RUNS, SHARDS, SILENT_WORKERS
-from mq9.limits import FORWARD_RETRY_S, FORWARD_WAIT_S, FORWARDS_MAX, INTAKE_MESSAGE_BYTES
 from mq9.meta.shards import shard_of
 from mq9.nats.frames import Publish
-from mq9.shares import Shares
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import peer_pb2 as peer
 

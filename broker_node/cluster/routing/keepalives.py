@@ -22,10 +22,10 @@ from broker_node.commands.forwardable import InternalRequest
 from broker_node.mailbox.writing.transfers import ReplyDone
 from broker_node.registry.pulses import Renewal
 from broker_node.registry.registry import Registry
-from mq9.bounds import internal_bound
+from mq9.common.base.shares import Shares
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import KEEPALIVE_BATCH_S, KEEPALIVE_GATHER_S, KEEPALIVES_WAITING_MAX
 from mq9.errors import Mq9Error, error
-from mq9.limits import KEEPALIVE_BATCH_S, KEEPALIVE_GATHER_S, KEEPALIVES_WAITING_MAX
-from mq9.shares import Shares
 
 RENEW: Final = b"$mq9.IN.AGENT.RENEW"
 

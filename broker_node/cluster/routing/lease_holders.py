@@ -29,9 +29,9 @@ from broker_node.mailbox.reading.delivery import NO_CONNECTION, Holder
 from broker_node.mailbox.reading.holders import OnFound
 from broker_node.partitions.partition import Partition
 from broker_node.pubsub.client import Client
+from mq9.common.config.features import LEASE_HOLDERS
+from mq9.common.config.limits import RECONNECT_S
 from mq9.errors import Mq9Error
-from mq9.features import LEASE_HOLDERS
-from mq9.limits import RECONNECT_S
 
 FIND_HOLDERS: Final = b"$mq9.IN.FIND.HOLDERS"
 _RETRY_S: Final = 0.5  # A link may still be opening, or break during the request.

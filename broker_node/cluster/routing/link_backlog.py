@@ -15,8 +15,8 @@ from typing import Any, Final, NamedTuple
 from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.cluster.view import PeerLink
-from mq9.bounds import internal_bound
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.config.bounds import internal_bound
 
 TURN_S: Final = 0.05  # the time for rows in one iteration of the event loop
 # between two readings of the clock

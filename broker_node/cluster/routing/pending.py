@@ -1,6 +1,7 @@
 """Holds the requests whose slot no broker serves at the moment, in the order of their arrival.
 
-Each slot has its own limits, in bytes and in places. Accounts share the places (mq9/shares.py).
+Each slot has its own limits, in bytes and in places. Accounts share the places
+(mq9/common/base/shares.py).
 """
 
 from __future__ import annotations
@@ -10,8 +11,8 @@ from collections.abc import Callable, Container
 
 from broker_node.base.holdings import holds
 from broker_node.commands.forwardable import ClosedClient, Forwardable
-from mq9.limits import FORWARD_WAITING_BYTES_MAX, FORWARD_WAITING_MAX
-from mq9.shares import Shares
+from mq9.common.base.shares import Shares
+from mq9.common.config.limits import FORWARD_WAITING_BYTES_MAX, FORWARD_WAITING_MAX
 
 
 @holds(for_requests="_queues _bytes_of _places_of _accounts bytes returned")

@@ -25,8 +25,8 @@ from broker_node.commands.forwardable import InternalRequest
 from broker_node.mailbox.reports.listing import Listed, MailboxFilter, Page
 from broker_node.mailbox.reports.search import find_mailboxes
 from broker_node.storage.commit import Commit, when_all_settled
+from mq9.common.config.features import MAILBOX_PATTERNS, MAILBOX_SEARCH, MAILBOXES_HAVING
 from mq9.errors import Mq9Error, StorageError, error
-from mq9.features import MAILBOX_PATTERNS, MAILBOX_SEARCH, MAILBOXES_HAVING
 
 LIST_PUBLIC: Final = b"$mq9.IN.PUBLIC.LIST"
 MISSED_PUBLIC: Final = b"$mq9.IN.PUBLIC.MISSED"

@@ -15,8 +15,8 @@ from broker_node.base.loop_hooks import LoopHooks
 from broker_node.cluster.routing.envelopes import Reply
 from broker_node.cluster.view import ClusterView, PeerLink
 from broker_node.mailbox.quota_use import QuotaReport, QuotaUse
-from mq9.bounds import internal_bound
-from mq9.features import CLUSTER_QUOTAS
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.features import CLUSTER_QUOTAS
 
 QUOTA_USE: Final = b"$mq9.IN.QUOTA.USE"
 

@@ -58,9 +58,9 @@ from broker_node.mailbox.writing.screening import name_of_user
 from broker_node.partitions.partition import Partition
 from broker_node.registry.clients import Presence
 from mq9.access.principal import NO_ACTOR, Actor, Author, Principal
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.features import OPEN_WINDOWS, SHARDS, SILENT_WORKERS
 from mq9.errors import Mq9Error, UnavailableError, error
-from mq9.features import OPEN_WINDOWS, SHARDS, SILENT_WORKERS
 from mq9.nats.frames import Publish
 from mq9.protocol.message import Fetched
 from mq9.protocol.replies import stream_parts

@@ -14,8 +14,8 @@ from broker_node.commands.forwardable import InternalRequest
 from broker_node.mailbox.writing.transfers import ReplyDone
 from broker_node.registry.registry import Registry
 from broker_node.registry.watching import AgentItems, AgentQuery, OnAgentItems, read_agents
+from mq9.common.config.features import AGENT_WATCHES
 from mq9.errors import Mq9Error, error
-from mq9.features import AGENT_WATCHES
 
 READ_AGENTS: Final = b"$mq9.IN.AGENT.READ"
 AGENTS_CHANGED: Final = b"$mq9.IN.AGENT.CHANGED"

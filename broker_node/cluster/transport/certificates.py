@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from mq9.certificates import ClusterTls, Files, Renewed, cluster_tls
-from mq9.settings import Settings
+from mq9.common.config.settings import Settings
+from mq9.common.net.certificates import ClusterTls, Files, Renewed, cluster_tls
 
 
 def cluster_certificates(settings: Settings) -> Renewed[ClusterTls] | None:

@@ -42,7 +42,7 @@ from h2.exceptions import ProtocolError
 from h2.settings import SettingCodes, Settings
 
 from broker_node.base.callbacks import ignore_result
-from mq9 import limits
+from mq9.common.config import limits
 
 Headers = dict[bytes, bytes]
 

@@ -24,7 +24,7 @@ import msgspec
 from google.protobuf.message import Message
 
 from broker_node.base.holdings import holds
-from mq9 import limits
+from mq9.common.config import limits
 from mq9.errors import error
 from mq9.v1.peer_pb2 import PeerBatch
 

@@ -10,9 +10,9 @@ from broker_node.commands.request import Permission, Request
 from broker_node.commands.routing.leaders import evacuate
 from broker_node.registry.records import EXCLUDED, REVOKED, Exclusion
 from broker_node.registry.requests import AgentBody, parse_agent
+from mq9.common.config.features import REROUTING, SUCCESSORS
+from mq9.common.config.limits import AGENT_NAME_BYTES_MAX
 from mq9.errors import Mq9Error, error
-from mq9.features import REROUTING, SUCCESSORS
-from mq9.limits import AGENT_NAME_BYTES_MAX
 from mq9.protocol.replies import success
 
 _NONE: Final = "none"

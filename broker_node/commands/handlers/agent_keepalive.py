@@ -12,8 +12,8 @@ import msgspec
 from broker_node.commands.registrants import lease_key, tie_to_connection
 from broker_node.commands.request import Request
 from broker_node.registry.pulses import Renewal
+from mq9.common.config.features import AGENT_LEASES
 from mq9.errors import error
-from mq9.features import AGENT_LEASES
 from mq9.protocol.replies import OK, success
 from mq9.protocol.requests import decode
 

@@ -20,8 +20,8 @@ from broker_node.commands.routing.replacement import Replacement
 from broker_node.registry.requests import AgentBody, parse_agent
 from mq9.access.principal import OPERATOR_NAME
 from mq9.access.tenants import check_agent
+from mq9.common.config.limits import AGENT_INSTANCES_OVERDRAFT_MAX
 from mq9.errors import Mq9Error, error
-from mq9.limits import AGENT_INSTANCES_OVERDRAFT_MAX
 from mq9.protocol.agent_names import hashed_address
 from mq9.protocol.replies import success
 

@@ -12,8 +12,8 @@ import msgspec
 from broker_node.commands.names import resolve
 from broker_node.commands.request import Permission, Request
 from broker_node.commands.visibility import may_find
+from mq9.common.config.limits import AGENT_NAME_BYTES_MAX
 from mq9.errors import error
-from mq9.limits import AGENT_NAME_BYTES_MAX
 from mq9.protocol.replies import success
 from mq9.protocol.requests import decode
 

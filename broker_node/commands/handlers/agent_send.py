@@ -24,9 +24,9 @@ from broker_node.commands.routing.need import CHOICE, NOT_STORED, AgentNeed, par
 from broker_node.mailbox.model import RoutingChoice
 from broker_node.mailbox.routing.next_agent import moved
 from broker_node.mailbox.writing.admission import TO_AGENT
+from mq9.common.config.features import REROUTING
+from mq9.common.config.limits import ROUTED_MOVES_MAX
 from mq9.errors import RETRY_AFTER, Mq9Error, RequestError, error, from_reply
-from mq9.features import REROUTING
-from mq9.limits import ROUTED_MOVES_MAX
 from mq9.protocol.headers import with_lines, without
 from mq9.protocol.options import NEW_TASK
 from mq9.protocol.routing import Reason

@@ -11,8 +11,8 @@ from broker_node.commands.request import Request
 from broker_node.commands.visibility import visibility_of
 from broker_node.commands.watches import OnPage, OnStates, Watches, announce_changed_agents
 from broker_node.registry.watching import AgentItems, AgentQuery
+from mq9.common.config.limits import WATCH_PAGE_BYTES, WATCH_PAGE_ITEMS
 from mq9.errors import Mq9Error
-from mq9.limits import WATCH_PAGE_BYTES, WATCH_PAGE_ITEMS
 
 
 def handle(request: Request) -> None:

@@ -7,8 +7,8 @@ from typing import Final
 import msgspec
 
 from broker_node.commands.request import Request
+from mq9.common.config.limits import AUDIT_EVENTS_PER_ROW, FETCH_BYTES_MAX
 from mq9.errors import error
-from mq9.limits import AUDIT_EVENTS_PER_ROW, FETCH_BYTES_MAX
 from mq9.protocol.replies import success
 from mq9.protocol.requests import bounded, decode
 

@@ -22,12 +22,12 @@ from broker_node.commands.request import Request
 from broker_node.mailbox.model import FOREVER, RETENTIONS, UNTIL_FULL, Definition, Mailbox
 from broker_node.partitions.partition import Partition
 from broker_node.registry.clients import MailboxOwner
-from mq9 import limits
 from mq9.access.principal import NO_ACCOUNT
 from mq9.access.tenants import check_agent
-from mq9.clock import shown_ms
+from mq9.common.base.clock import shown_ms
+from mq9.common.config import limits
+from mq9.common.config.features import AGENT_NAME_AS_ADDRESS
 from mq9.errors import Mq9Error, error
-from mq9.features import AGENT_NAME_AS_ADDRESS
 from mq9.protocol.address import (
     check_address,
     check_public_address,

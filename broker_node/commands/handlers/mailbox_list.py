@@ -10,10 +10,10 @@ from broker_node.base.dialect import PRIORITY_NAMES, Dialect
 from broker_node.base.scans import Scan
 from broker_node.commands.request import Request
 from broker_node.mailbox.reading.snapshots import Snapshot
-from mq9.bounds import internal_bound
-from mq9.clock import shown_ms
+from mq9.common.base.clock import shown_ms
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import LISTED_MESSAGES_MAX, SCAN_ROW_BYTES
 from mq9.errors import NotLoaded
-from mq9.limits import LISTED_MESSAGES_MAX, SCAN_ROW_BYTES
 from mq9.protocol.priority import NAMES
 
 # The scan reads this many rows before other requests have their turn.

@@ -14,7 +14,7 @@ from broker_node.commands.request import Permission, Request
 from broker_node.mailbox.reports.having import TABLES
 from broker_node.mailbox.reports.listing import MailboxFilter, Page
 from broker_node.mailbox.reports.task_search import parse_states
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 from mq9.errors import Mq9Error, error
 from mq9.protocol.replies import success
 from mq9.protocol.requests import ListRequest, bounded, decode, list_decoder

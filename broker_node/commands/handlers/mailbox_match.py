@@ -13,13 +13,13 @@ import msgspec
 
 from broker_node.commands.request import Permission, Request
 from broker_node.mailbox.reports.listing import MailboxFilter, Page
-from mq9.errors import Mq9Error, error
-from mq9.limits import (
+from mq9.common.config.limits import (
     ADDRESS_BYTES_MAX_EXTENDED,
     PATTERN_AGAIN_MS,
     PATTERN_MAILBOXES_MAX,
     PATTERN_SCAN_MAX,
 )
+from mq9.errors import Mq9Error, error
 from mq9.protocol.replies import success
 from mq9.protocol.requests import decode
 

@@ -11,10 +11,10 @@ from broker_node.commands.content import screen_reason
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import DeliveryPause, Mailbox
 from broker_node.mailbox.reports.description import pause_fields
-from mq9.clock import Clock, stored_ms
+from mq9.common.base.clock import Clock, stored_ms
+from mq9.common.config.features import DELIVERY_PAUSES
+from mq9.common.config.limits import DELAY_S_MAX, REASON_BYTES_MAX
 from mq9.errors import Mq9Error, error
-from mq9.features import DELIVERY_PAUSES
-from mq9.limits import DELAY_S_MAX, REASON_BYTES_MAX
 from mq9.protocol.duration import milliseconds
 from mq9.protocol.replies import success
 from mq9.protocol.requests import decode, milliseconds_since

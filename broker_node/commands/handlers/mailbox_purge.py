@@ -27,9 +27,9 @@ from broker_node.storage.layout import TIERS, pack_u64, tier_range, unpack_messa
 from broker_node.storage.missing_objects import MissingObject
 from broker_node.storage.object_rows import ObjectRow
 from broker_node.storage.records import unpack_head
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.features import EVICTED_TASKS
 from mq9.errors import Mq9Error, NotFound, NotLoaded, error
-from mq9.features import EVICTED_TASKS
 from mq9.protocol.headers import TASK_START, task_in
 from mq9.protocol.replies import success
 from mq9.protocol.requests import decode

@@ -17,8 +17,8 @@ from broker_node.commands.handlers.mailbox_create import check_retention, parse_
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Definition, Mailbox
 from broker_node.mailbox.tasks.keep_changes import begin_keep_change
+from mq9.common.config.features import EVICTED_TASKS
 from mq9.errors import Mq9Error, NotFound, error
-from mq9.features import EVICTED_TASKS
 from mq9.protocol.replies import success
 from mq9.protocol.requests import UpdateRequest, decode, update_decoder
 

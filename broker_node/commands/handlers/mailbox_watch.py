@@ -6,7 +6,7 @@ from broker_node.base.change_log import Change
 from broker_node.commands.request import Request
 from broker_node.commands.watches import OnPage, OnStates, Watches
 from broker_node.mailbox.reports.listing import Page
-from mq9.limits import WATCH_PAGE_ITEMS
+from mq9.common.config.limits import WATCH_PAGE_ITEMS
 
 
 def handle(request: Request) -> None:

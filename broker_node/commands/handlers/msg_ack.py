@@ -14,10 +14,10 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.ack_processor import CUMULATIVE, SINGLE, Ack, Outcome
 from broker_node.mailbox.tasks.attempt_log import short_traceback
 from broker_node.partitions.partition import Partition
-from mq9 import limits
-from mq9.clock import stored_ms
+from mq9.common.base.clock import stored_ms
+from mq9.common.config import limits
+from mq9.common.config.features import SUBTASKS
 from mq9.errors import Mq9Error, error
-from mq9.features import SUBTASKS
 from mq9.nats.frames import Publish
 from mq9.protocol.reason import short_reason
 from mq9.protocol.replies import OK, success

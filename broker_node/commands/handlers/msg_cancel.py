@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from broker_node.commands.delays import delay_id_in
 from broker_node.commands.request import Request
-from mq9.features import DELAY_IDS
+from mq9.common.config.features import DELAY_IDS
 
 
 def handle(request: Request) -> None:

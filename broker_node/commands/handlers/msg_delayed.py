@@ -15,8 +15,8 @@ from broker_node.mailbox.writing.writer import DELAYED_ID
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import mailbox_range, unpack_delayed_key
 from broker_node.storage.records import unpack_message
+from mq9.common.config.limits import FETCH_BYTES_MAX, QUERY_MESSAGES_DEFAULT, SCAN_ROW_BYTES
 from mq9.errors import error
-from mq9.limits import FETCH_BYTES_MAX, QUERY_MESSAGES_DEFAULT, SCAN_ROW_BYTES
 from mq9.protocol.message import Fetched, shifted
 from mq9.protocol.replies import BASE64, message_reply, success
 from mq9.protocol.requests import decode

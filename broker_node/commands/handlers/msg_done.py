@@ -32,9 +32,9 @@ from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.tasks.questions import as_json
 from broker_node.mailbox.tasks.update_terms import TaskUpdate
 from broker_node.storage.object_rows import ObjectLink
+from mq9.common.config.limits import DELAY_S_MAX, JSON_BODY_BYTES_MAX
+from mq9.common.files.json_depth import shallow
 from mq9.errors import Forbidden, Mq9Error, error
-from mq9.json_depth import shallow
-from mq9.limits import DELAY_S_MAX, JSON_BODY_BYTES_MAX
 from mq9.protocol.headers import header_dict
 from mq9.protocol.reason import short_reason
 from mq9.protocol.task_states import TaskState

@@ -24,10 +24,10 @@ from broker_node.mailbox.reading.repeated_fetches import request_key
 from broker_node.mailbox.tasks.step_log import JOURNAL_FORMAT
 from broker_node.partitions.partition import Partition
 from broker_node.registry.clients import DISCONNECTED
-from mq9 import limits
-from mq9.clock import stored_ms
+from mq9.common.base.clock import stored_ms
+from mq9.common.config import limits
+from mq9.common.config.features import FIXED_TAGS
 from mq9.errors import Mq9Error, error
-from mq9.features import FIXED_TAGS
 from mq9.protocol.message import Fetched, shifted
 from mq9.protocol.replies import fetch_encoding, messages_reply
 from mq9.protocol.requests import (

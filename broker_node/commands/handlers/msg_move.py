@@ -6,7 +6,7 @@ from functools import partial
 
 from broker_node.commands.delays import delay_id_in, parse_move
 from broker_node.commands.request import Request
-from mq9.features import DELAY_IDS
+from mq9.common.config.features import DELAY_IDS
 
 
 def handle(request: Request) -> None:

@@ -10,9 +10,9 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.reader import Query, has_tags
 from broker_node.mailbox.reading.snapshots import Snapshot
 from broker_node.partitions.partition import Partition
-from mq9.clock import stored_ms
+from mq9.common.base.clock import stored_ms
+from mq9.common.config.limits import QUERY_MESSAGES_DEFAULT, QUERY_MESSAGES_MAX
 from mq9.errors import NotLoaded
-from mq9.limits import QUERY_MESSAGES_DEFAULT, QUERY_MESSAGES_MAX
 from mq9.protocol.message import Fetched, shifted
 from mq9.protocol.replies import message_reply, query_encoding, success
 from mq9.protocol.requests import (

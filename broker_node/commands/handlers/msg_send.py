@@ -32,8 +32,8 @@ from broker_node.mailbox.writing.delay_queue import delay_fields
 from broker_node.mailbox.writing.mixed_sends import BurstSender
 from broker_node.mailbox.writing.writer import DELAYED_ID, SendDone
 from broker_node.partitions.partition import Partition
+from mq9.common.config.limits import HEADERS_BYTES_MAX
 from mq9.errors import Mq9Error, error
-from mq9.limits import HEADERS_BYTES_MAX
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import value, without
 from mq9.protocol.options import IN_MEMORY, NEW_TASK, Trait, has_only_trait

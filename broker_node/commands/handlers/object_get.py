@@ -12,8 +12,8 @@ import msgspec
 from broker_node.commands.references import is_object_id
 from broker_node.commands.request import Request
 from broker_node.storage.object_rows import object_digest
+from mq9.common.config.limits import OBJECT_PARTS_MAX
 from mq9.errors import error
-from mq9.limits import OBJECT_PARTS_MAX
 from mq9.protocol.replies import success
 from mq9.protocol.requests import decode
 

@@ -10,14 +10,14 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.overdraft import check_task_room
 from broker_node.mailbox.writing.unused import unused_of
 from broker_node.storage.object_rows import ObjectHead, object_digest
-from mq9.errors import error
-from mq9.features import COUNTED_USERS, OBJECTS
-from mq9.limits import (
+from mq9.common.config.features import COUNTED_USERS, OBJECTS
+from mq9.common.config.limits import (
     OBJECT_BYTES_MAX,
     OBJECT_PART_BYTES_MAX,
     OBJECT_PARTS_MAX,
     OVERDRAFT_BYTES_MIN,
 )
+from mq9.errors import error
 from mq9.protocol.headers import header_dict, object_in
 from mq9.protocol.options import is_task_id
 

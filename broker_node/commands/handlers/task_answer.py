@@ -22,9 +22,9 @@ from broker_node.mailbox.tasks.answers import Answer
 from broker_node.mailbox.tasks.task_store import OWN_NODE, Task
 from broker_node.mailbox.tasks.tree import latest_node, node_name, open_questions, own_node
 from broker_node.mailbox.writing.admission import Offer, Origin, admit
+from mq9.common.config.features import SUBTASKS
+from mq9.common.files.exact_json import verbatim
 from mq9.errors import Mq9Error, error
-from mq9.exact_json import verbatim
-from mq9.features import SUBTASKS
 from mq9.protocol.address import new_secret
 from mq9.protocol.requests import decode
 

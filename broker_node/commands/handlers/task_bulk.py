@@ -28,10 +28,15 @@ from broker_node.commands.request import Permission, Request
 from broker_node.mailbox.audit_log import name_of
 from broker_node.mailbox.reports.task_search import CHUNK_ROWS, TaskSearch, check_times
 from broker_node.mailbox.tasks.task_store import Task
-from mq9.clock import shown_ms
+from mq9.common.base.clock import shown_ms
+from mq9.common.config.features import REPAIRS, TASK_LABELS
+from mq9.common.config.limits import (
+    BULK_BATCH_TASKS,
+    BULK_FAILURES_SHOWN,
+    BULK_QUEUE_TASKS,
+    TASK_SEARCH_CHUNKS,
+)
 from mq9.errors import Mq9Error, NotLoaded, error
-from mq9.features import REPAIRS, TASK_LABELS
-from mq9.limits import BULK_BATCH_TASKS, BULK_FAILURES_SHOWN, BULK_QUEUE_TASKS, TASK_SEARCH_CHUNKS
 from mq9.protocol.reason import short_reason
 from mq9.protocol.repairs import ACCEPT, DECISIONS, RUN
 from mq9.protocol.replies import success

@@ -31,9 +31,9 @@ from broker_node.commands.request import Request
 from broker_node.commands.task_names import task_in
 from broker_node.mailbox.tasks.task_store import Task
 from broker_node.mailbox.writing.admission import Offer, Origin, admit, prepare
+from mq9.common.config.features import REPAIRS
+from mq9.common.config.limits import HEADERS_BYTES_MAX
 from mq9.errors import Mq9Error, error
-from mq9.features import REPAIRS
-from mq9.limits import HEADERS_BYTES_MAX
 from mq9.protocol import headers
 from mq9.protocol.repairs import RETRY_HEADER
 from mq9.protocol.requests import decode

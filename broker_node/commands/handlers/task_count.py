@@ -11,7 +11,7 @@ from broker_node.base.scans import Scan
 from broker_node.commands.cursors import decode_cursor, encode_cursor
 from broker_node.commands.request import Request
 from broker_node.mailbox.reports.task_search import CHUNK_ROWS, TaskSearch, check_times, error_group
-from mq9.limits import ERROR_GROUPS_MAX, TASK_SEARCH_CHUNKS
+from mq9.common.config.limits import ERROR_GROUPS_MAX, TASK_SEARCH_CHUNKS
 from mq9.protocol.replies import success
 from mq9.protocol.requests import Count, TaskCountRequest, decode
 from mq9.protocol.task_states import TaskState

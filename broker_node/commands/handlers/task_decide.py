@@ -15,7 +15,7 @@ from broker_node.base.callbacks import Done
 from broker_node.commands.handlers.task_retry import commit_once
 from broker_node.commands.request import Request
 from broker_node.commands.task_names import task_in
-from mq9.features import REPAIRS
+from mq9.common.config.features import REPAIRS
 from mq9.protocol.repairs import Decision
 from mq9.protocol.requests import decode
 

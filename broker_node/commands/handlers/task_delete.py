@@ -9,8 +9,8 @@ from broker_node.base.scans import Scan
 from broker_node.commands.request import Request, id_in
 from broker_node.commands.task_names import task_in
 from broker_node.mailbox.tasks.erasure import STEP_ROWS
+from mq9.common.config.features import TASK_LABELS
 from mq9.errors import NotFound, error
-from mq9.features import TASK_LABELS
 
 
 def handle(request: Request) -> None:

@@ -19,10 +19,10 @@ from broker_node.commands.handlers.task_list import has_newer_filter, page_limit
 from broker_node.commands.request import Request
 from broker_node.mailbox.reports.listing import MailboxFilter, Page
 from broker_node.mailbox.reports.task_search import check_warnings, parse_states
+from mq9.common.config.features import TASK_LABELS
+from mq9.common.config.limits import TASK_FIND_MAILBOXES
+from mq9.common.files.exact_json import verbatim
 from mq9.errors import Mq9Error, error
-from mq9.exact_json import verbatim
-from mq9.features import TASK_LABELS
-from mq9.limits import TASK_FIND_MAILBOXES
 from mq9.protocol.replies import success
 from mq9.protocol.requests import TaskListRequest, decode
 

@@ -38,15 +38,15 @@ from broker_node.mailbox.tasks.task_watches import TaskWatch
 from broker_node.mailbox.tasks.tree import open_questions
 from broker_node.partitions.partition import Partition
 from broker_node.storage.layout import TaskRow
-from mq9.clock import Clock, shown_ms
-from mq9.errors import Mq9Error, error
-from mq9.limits import (
+from mq9.common.base.clock import Clock, shown_ms
+from mq9.common.config.limits import (
     FETCH_BYTES_MAX,
     FETCH_WAIT_MS_MAX,
     PAYLOAD_BYTES_HARD_MAX,
     SCAN_ROW_BYTES,
     TASK_EVENTS_MAX,
 )
+from mq9.errors import Mq9Error, error
 from mq9.protocol.message import Fetched
 from mq9.protocol.replies import TEXT, message_reply, success
 from mq9.protocol.requests import TaskGetRequest, bounded, decode, parse_fence, task_get_decoder

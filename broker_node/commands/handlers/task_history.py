@@ -21,9 +21,9 @@ from broker_node.mailbox.context.entries import HistoryRequest, NewEntry, Remote
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.task_store import Task
 from broker_node.partitions.partition import Partition
+from mq9.common.config.features import CONVERSATIONS, REMOTE_TASKS, SEALED_COPIES
+from mq9.common.config.limits import PAYLOAD_BYTES_HARD_MAX, STEP_PAGE_MAX
 from mq9.errors import Mq9Error, RequestError, error
-from mq9.features import CONVERSATIONS, REMOTE_TASKS, SEALED_COPIES
-from mq9.limits import PAYLOAD_BYTES_HARD_MAX, STEP_PAGE_MAX
 from mq9.protocol import headers
 from mq9.protocol.options import is_task_id
 from mq9.protocol.replies import success

@@ -17,8 +17,8 @@ from broker_node.mailbox.reports.task_search import CHUNK_ROWS, TaskSearch
 from broker_node.mailbox.reports.waiting import WaitExplainer
 from broker_node.mailbox.tasks.task_store import Task
 from broker_node.partitions.partition import Partition
+from mq9.common.config.limits import INPUT_PREVIEW_CHARS, TASK_LIST_CHUNKS
 from mq9.errors import error
-from mq9.limits import INPUT_PREVIEW_CHARS, TASK_LIST_CHUNKS
 from mq9.protocol.headers import is_sealed, object_in
 from mq9.protocol.replies import success
 from mq9.protocol.requests import TaskListRequest, bounded, decode, task_list_decoder

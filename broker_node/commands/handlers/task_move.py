@@ -7,7 +7,7 @@ from functools import partial
 from broker_node.commands.delays import parse_move
 from broker_node.commands.request import Request
 from broker_node.commands.task_names import task_in
-from mq9.features import DELAY_IDS
+from mq9.common.config.features import DELAY_IDS
 
 
 def handle(request: Request) -> None:

@@ -27,9 +27,9 @@ from broker_node.mailbox.tasks.steps import may_have_answer, number_of, read_ste
 from broker_node.mailbox.tasks.task_store import Task
 from broker_node.mailbox.writing.admission import NewMessage, Offer, Origin, admit
 from broker_node.storage.object_rows import ObjectRow, message_link_key
+from mq9.common.config.features import RESUMED_TASKS, STEPS, SUBTASKS
+from mq9.common.config.limits import SCAN_ROW_BYTES, STEP_PAGE_MAX
 from mq9.errors import error
-from mq9.features import RESUMED_TASKS, STEPS, SUBTASKS
-from mq9.limits import SCAN_ROW_BYTES, STEP_PAGE_MAX
 from mq9.protocol.headers import object_in
 from mq9.protocol.options import SendOptions
 from mq9.protocol.reason import short_reason

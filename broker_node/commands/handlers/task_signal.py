@@ -18,9 +18,9 @@ from broker_node.mailbox.tasks.signals import digest_of_id, find_signal
 from broker_node.mailbox.tasks.task_store import Task
 from broker_node.mailbox.tasks.wait_terms import check_name
 from broker_node.mailbox.writing.admission import Offer, Origin, admit
+from mq9.common.config.features import STEPS
+from mq9.common.config.limits import TASK_EVENT_BYTES_MAX
 from mq9.errors import error
-from mq9.features import STEPS
-from mq9.limits import TASK_EVENT_BYTES_MAX
 from mq9.policy.checks import is_sealed_value
 from mq9.protocol.headers import is_sealed
 from mq9.protocol.replies import success

@@ -15,10 +15,10 @@ from broker_node.mailbox.reading.delivery_pause import pause_notice
 from broker_node.mailbox.tasks.signals import read_signals
 from broker_node.mailbox.tasks.step_log import NUMBER_MAX
 from broker_node.mailbox.tasks.task_watches import TaskWatch
-from mq9.clock import shown_ms
+from mq9.common.base.clock import shown_ms
+from mq9.common.config.features import STEPS
+from mq9.common.config.limits import FETCH_WAIT_MS_MAX, SCAN_ROW_BYTES
 from mq9.errors import Mq9Error
-from mq9.features import STEPS
-from mq9.limits import FETCH_WAIT_MS_MAX, SCAN_ROW_BYTES
 from mq9.protocol.replies import success
 from mq9.protocol.requests import bounded, decode
 

@@ -14,9 +14,9 @@ from broker_node.commands.task_names import task_in
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.step_log import JOURNAL_FORMAT, NUMBER_MAX
 from broker_node.mailbox.tasks.steps import read_steps, shown_steps, without_decisions
-from mq9.clock import shown_ms
-from mq9.features import JOURNALS, STEPS
-from mq9.limits import SCAN_ROW_BYTES, STEP_PAGE_MAX
+from mq9.common.base.clock import shown_ms
+from mq9.common.config.features import JOURNALS, STEPS
+from mq9.common.config.limits import SCAN_ROW_BYTES, STEP_PAGE_MAX
 from mq9.protocol.replies import success
 from mq9.protocol.requests import bounded, decode
 

@@ -26,9 +26,9 @@ from broker_node.mailbox.tasks.task_store import TaskHead, TaskStore
 from broker_node.mailbox.tasks.task_watches import TaskWatch
 from broker_node.mailbox.tasks.tree import open_questions, question_fields, read_node
 from broker_node.storage.layout import TaskRow
+from mq9.common.config.features import LIVE_OUTPUT
+from mq9.common.config.limits import FETCH_WAIT_MS_MAX, SCAN_ROW_BYTES, TREE_PAGE_BYTES
 from mq9.errors import Mq9Error, error
-from mq9.features import LIVE_OUTPUT
-from mq9.limits import FETCH_WAIT_MS_MAX, SCAN_ROW_BYTES, TREE_PAGE_BYTES
 from mq9.protocol.replies import success
 from mq9.protocol.requests import bounded, decode
 from mq9.protocol.task_states import TaskState

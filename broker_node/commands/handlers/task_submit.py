@@ -30,9 +30,9 @@ from broker_node.mailbox.tasks.task_options import TaskOptions
 from broker_node.mailbox.tasks.task_store import Task
 from broker_node.mailbox.tasks.tree import latest_node, node_id, node_name
 from broker_node.mailbox.writing.admission import NewMessage, Offer, Origin
+from mq9.common.config.features import REMOTE_TASKS, SUBTASKS
+from mq9.common.config.limits import KEY_BYTES_MAX
 from mq9.errors import Mq9Error, error
-from mq9.features import REMOTE_TASKS, SUBTASKS
-from mq9.limits import KEY_BYTES_MAX
 from mq9.protocol.address import split_token
 from mq9.protocol.headers import with_task
 from mq9.protocol.replies import OK, success

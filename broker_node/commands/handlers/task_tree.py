@@ -27,10 +27,10 @@ from broker_node.mailbox.tasks.tree import (
     question_fields,
     read_nodes,
 )
-from mq9.bounds import internal_bound
-from mq9.clock import shown_ms
+from mq9.common.base.clock import shown_ms
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import SCAN_ROW_BYTES, TREE_PAGE_BYTES
 from mq9.errors import error
-from mq9.limits import SCAN_ROW_BYTES, TREE_PAGE_BYTES
 from mq9.protocol.replies import success
 from mq9.protocol.requests import decode
 

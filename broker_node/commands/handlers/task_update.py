@@ -34,9 +34,8 @@ from broker_node.mailbox.tasks.steps import parse_step
 from broker_node.mailbox.tasks.update_terms import TaskUpdate
 from broker_node.mailbox.tasks.wait_terms import Pause, check_name, parse_wait
 from broker_node.storage.object_rows import ObjectLink
-from mq9.clock import shown_ms
-from mq9.errors import Mq9Error, error
-from mq9.features import (
+from mq9.common.base.clock import shown_ms
+from mq9.common.config.features import (
     JOURNALS,
     QUESTION_SCHEMAS,
     REPAIRS,
@@ -45,13 +44,14 @@ from mq9.features import (
     SUBTASKS,
     TASK_LABELS,
 )
-from mq9.limits import (
+from mq9.common.config.limits import (
     PAUSE_CALL_CHARS_MAX,
     PAUSE_TEXT_BYTES_MAX,
     RUNNING_STEPS_MAX,
     STEPS_MAX,
     TASK_EVENT_BYTES_MAX,
 )
+from mq9.errors import Mq9Error, error
 from mq9.protocol.options import is_task_id
 from mq9.protocol.reason import short_reason
 from mq9.protocol.replies import success

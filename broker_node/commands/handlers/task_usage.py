@@ -8,8 +8,8 @@ import msgspec
 
 from broker_node.commands.request import Request, id_in
 from broker_node.mailbox.tasks.claims import stored_calls
+from mq9.common.config.features import CONVERSATIONS
 from mq9.errors import Mq9Error
-from mq9.features import CONVERSATIONS
 from mq9.protocol.replies import success
 from mq9.protocol.requests import decode, parse_fence
 from mq9.protocol.usage import Usage

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from broker_node.commands.content import screen_reason
 from broker_node.commands.request import Request, id_in
-from mq9.features import TASK_GROUPS
+from mq9.common.config.features import TASK_GROUPS
 from mq9.protocol.reason import short_reason
 from mq9.protocol.requests import decode, task_cancel_decoder
 

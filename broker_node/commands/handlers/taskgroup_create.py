@@ -10,9 +10,9 @@ from typing import Final
 import msgspec
 
 from broker_node.commands.request import Request
+from mq9.common.config.features import TASK_GROUPS
+from mq9.common.config.limits import TASK_GROUP_TASKS_MAX
 from mq9.errors import error
-from mq9.features import TASK_GROUPS
-from mq9.limits import TASK_GROUP_TASKS_MAX
 from mq9.protocol.replies import success
 from mq9.protocol.requests import decode
 

@@ -22,9 +22,14 @@ from broker_node.mailbox.tasks.task_store import OWN_NODE
 from broker_node.mailbox.tasks.task_watches import TaskWatch
 from broker_node.mailbox.tasks.tree import question_fields, read_descendant
 from broker_node.storage.layout import TaskGroupRow
+from mq9.common.config.features import GROUP_QUESTIONS, TASK_GROUPS
+from mq9.common.config.limits import (
+    FETCH_WAIT_MS_MAX,
+    TASK_GROUP_PAGE_MAX,
+    TASK_GROUP_TASKS_MAX,
+    TREE_PAGE_BYTES,
+)
 from mq9.errors import Mq9Error, error
-from mq9.features import GROUP_QUESTIONS, TASK_GROUPS
-from mq9.limits import FETCH_WAIT_MS_MAX, TASK_GROUP_PAGE_MAX, TASK_GROUP_TASKS_MAX, TREE_PAGE_BYTES
 from mq9.protocol.replies import success
 from mq9.protocol.requests import bounded, decode
 

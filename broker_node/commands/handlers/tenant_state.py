@@ -25,10 +25,10 @@ from broker_node.partitions.tenant_state import (
 from broker_node.registry.clients import Registrant
 from broker_node.storage.layout import slot_of
 from mq9.access.tenants import check_name, tenant_with_mail_of
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.features import TENANT_STATE
+from mq9.common.config.limits import TENANT_REMOVALS_MAX
 from mq9.errors import Mq9Error, error
-from mq9.features import TENANT_STATE
-from mq9.limits import TENANT_REMOVALS_MAX
 from mq9.protocol.agent_names import dead_letter_address, hashed_address
 from mq9.protocol.replies import success
 from mq9.protocol.requests import decode

@@ -39,10 +39,10 @@ from broker_node.mailbox.routing.survey import Load
 from broker_node.mailbox.tasks.labels import is_chosen
 from broker_node.registry.fit.query import FITS, LESS_FIT, Candidate, Fit, FitQuery
 from broker_node.registry.visibility import PUBLIC
-from mq9 import editions
+from mq9.common.config import editions
+from mq9.common.config.features import ROUTING, SUCCESSORS
+from mq9.common.config.limits import ALTERNATIVES_MAX, ROUTING_COMPARED_MAX, TASK_DEDUP_WINDOW_S
 from mq9.errors import RETRY_AFTER, CapacityError, Forbidden, Mq9Error, error, from_reply
-from mq9.features import ROUTING, SUCCESSORS
-from mq9.limits import ALTERNATIVES_MAX, ROUTING_COMPARED_MAX, TASK_DEDUP_WINDOW_S
 from mq9.protocol.priority import NAMES
 from mq9.protocol.routing import Reason, Routing, RoutingCandidate, Verdict
 

@@ -19,9 +19,9 @@ from broker_node.commands.routing.leaders import read_loads
 from broker_node.mailbox.routing.survey import Load
 from broker_node.registry.fit.query import NEAREST_MAX, Candidate, Fit, FitQuery, OnFit
 from broker_node.registry.fit.verdicts import may_be_confident
-from mq9 import editions
+from mq9.common.config import editions
+from mq9.common.config.features import IMPORTED_CARDS
 from mq9.errors import Mq9Error
-from mq9.features import IMPORTED_CARDS
 
 # For served cards behind unserved ones. This limits the cost of a request in a large catalog.
 _SEARCHES_MAX: Final = 16

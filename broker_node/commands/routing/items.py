@@ -25,8 +25,8 @@ from broker_node.commands.routing.need import (
 from broker_node.commands.send_items import headers_block, payload_bytes
 from broker_node.mailbox.model import RoutingChoice
 from broker_node.mailbox.writing.admission import check_item
+from mq9.common.config.features import REROUTING, ROUTING
 from mq9.errors import Mq9Error, error
-from mq9.features import REROUTING, ROUTING
 from mq9.protocol.headers import value
 from mq9.protocol.requests import SendItem
 

@@ -11,8 +11,8 @@ from broker_node.mailbox.routing.pins import digest
 from broker_node.registry.fit.query import FitQuery
 from broker_node.registry.requests import parse_discover
 from mq9.access.tenants import Names
+from mq9.common.config.limits import CAPABILITY_BYTES_MAX, MSG_ID_HEADER_BYTES_MAX
 from mq9.errors import error
-from mq9.limits import CAPABILITY_BYTES_MAX, MSG_ID_HEADER_BYTES_MAX
 from mq9.protocol.headers import has, parse_send_headers, value
 from mq9.protocol.options import SendOptions
 from mq9.protocol.requests import SendItem

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from broker_node.commands.request import Broker
 from broker_node.commands.routing.leaders import read_loads
 from broker_node.registry.fit.query import FITS, LESS_FIT, Candidate, Fit
-from mq9.features import DELIVERY_PAUSES
-from mq9.limits import ROUTING_COMPARED_MAX
+from mq9.common.config.features import DELIVERY_PAUSES
+from mq9.common.config.limits import ROUTING_COMPARED_MAX
 
 
 async def with_paused_agents(broker: Broker, fit: Fit, *, has_conversation: bool) -> Fit:

@@ -21,8 +21,8 @@ from broker_node.commands.registrants import is_temporary
 from broker_node.commands.request import Request
 from broker_node.registry.records import EXCLUDED
 from broker_node.registry.requests import AgentBody, parse_agent
+from mq9.common.config.features import DECLARATIONS
 from mq9.errors import Mq9Error, RequestError, error, from_reply
-from mq9.features import DECLARATIONS
 from mq9.protocol.agent_names import REPLACES_HEADER
 from mq9.protocol.headers import value
 

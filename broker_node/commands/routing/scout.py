@@ -15,10 +15,10 @@ from broker_node.commands.routing.need import AgentNeed
 from broker_node.mailbox.routing.pins import Stay
 from broker_node.mailbox.routing.survey import AgentPresence, Load, RerouteQuery, Survey
 from broker_node.registry.fit.query import Fit, FitQuery
-from mq9 import editions
+from mq9.common.config import editions
+from mq9.common.config.features import REROUTING
+from mq9.common.config.limits import ROUTING_COMPARED_MAX
 from mq9.errors import Forbidden
-from mq9.features import REROUTING
-from mq9.limits import ROUTING_COMPARED_MAX
 from mq9.protocol.options import NO_OPTIONS
 
 

@@ -14,7 +14,7 @@ import msgspec
 
 from broker_node.core import ignore_result
 from broker_node.features.agent_protocols.proxy import CoroutineQueue, Json, Proxy, once
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 from mq9.errors import Mq9Error
 from mq9.protocol.task_states import ENDED
 

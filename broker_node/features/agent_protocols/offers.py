@@ -14,10 +14,10 @@ import msgspec
 from broker_node.core import Agent, Broker, Port
 from broker_node.features.agent_protocols.proxy import PROTOCOL, Json, Proxy, as_text, once
 from mq9.access.principal import Author, Principal
+from mq9.common.config.limits import FOREIGN_RESULT_BYTES_MAX
+from mq9.common.files.exact_json import verbatim
+from mq9.common.files.json_depth import shallow
 from mq9.errors import Mq9Error, error
-from mq9.exact_json import verbatim
-from mq9.json_depth import shallow
-from mq9.limits import FOREIGN_RESULT_BYTES_MAX
 from mq9.protocol.consent import consent_in
 from mq9.protocol.headers import with_lines
 

@@ -32,12 +32,12 @@ from broker_node.core import (
     ignore_result,
     wait,
 )
+from mq9.common.base.shares import Shares
+from mq9.common.config.limits import AGENT_PROTOCOL_BYTES_MAX, AGENT_PROTOCOL_PLACES_MAX
+from mq9.common.files.exact_json import LongFloat, as_raw, parse_float
 from mq9.errors import Mq9Error, error
-from mq9.exact_json import LongFloat, as_raw, parse_float
-from mq9.limits import AGENT_PROTOCOL_BYTES_MAX, AGENT_PROTOCOL_PLACES_MAX
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import with_lines
-from mq9.shares import Shares
 
 log = logging.getLogger("mq9.agents")
 

@@ -14,8 +14,12 @@ from typing import Final
 from broker_node.core import Broker, Client
 from broker_node.features.agent_protocols.attempt import GROUP, LEASE_MS, WAIT_MS, Attempt
 from broker_node.features.agent_protocols.proxy import CoroutineQueue, Json, Proxy, log
+from mq9.common.config.limits import (
+    FOREIGN_AGENT_ATTEMPTS_MAX,
+    FOREIGN_AGENT_KEEP_S,
+    FOREIGN_AGENT_TASKS_MAX,
+)
 from mq9.errors import Mq9Error
-from mq9.limits import FOREIGN_AGENT_ATTEMPTS_MAX, FOREIGN_AGENT_KEEP_S, FOREIGN_AGENT_TASKS_MAX
 from mq9.protocol.agent_names import address_of, dead_letter_address
 
 REPORT_S: Final = 10  # between two heartbeats

@@ -17,9 +17,9 @@ import msgspec
 from broker_node.core import CLIENT, FROM_PEER, Request, foreign_header, headers_block
 from broker_node.features.federation.origins import SENDS_TO_PEER, SUBTASK_TO_PEER, TO_PEER
 from broker_node.features.federation.task_wire import lane_of
+from mq9.common.config.limits import HEADERS_BYTES_MAX
+from mq9.common.config.peers import ClusterNames
 from mq9.errors import error
-from mq9.limits import HEADERS_BYTES_MAX
-from mq9.peers import ClusterNames
 from mq9.protocol.address import check_public_address
 from mq9.protocol.broker_headers import TASK_LINES
 from mq9.protocol.headers import header_dict, lines, values, with_lines, with_values, without_lines

@@ -18,9 +18,9 @@ from broker_node.features.federation.forwarding import finish, sender_of, within
 from broker_node.features.federation.peer import Peer
 from broker_node.features.federation.replies import ask, text_in
 from broker_node.features.federation.wire import NO_ID, Call
+from mq9.common.config.limits import AGENT_NAME_BYTES_MAX
+from mq9.common.config.peers import ClusterNames
 from mq9.errors import Mq9Error, RequestError, error
-from mq9.limits import AGENT_NAME_BYTES_MAX
-from mq9.peers import ClusterNames
 from mq9.protocol.agent_names import address_of
 from mq9.protocol.replies import success
 from mq9.protocol.requests import decode

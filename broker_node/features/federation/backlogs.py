@@ -18,9 +18,9 @@ from broker_node.features.federation.outbox import Outbox
 from broker_node.features.federation.peer import Peer
 from broker_node.features.federation.queue import Purged
 from broker_node.features.federation.wire import Answered
+from mq9.common.config.features import SLOW_LINKS
+from mq9.common.config.peer_status import BlockedMailbox
 from mq9.errors import Mq9Error, error
-from mq9.features import SLOW_LINKS
-from mq9.peer_status import BlockedMailbox
 
 if TYPE_CHECKING:
     from broker_node.core.cluster import ClusterView, MailboxRouter

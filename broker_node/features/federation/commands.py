@@ -52,9 +52,9 @@ from broker_node.features.federation.proxy_replies import reply_for
 from broker_node.features.federation.remote_tasks import RemoteTasks
 from broker_node.features.federation.rows import stand_in
 from broker_node.features.federation.task_wire import SEND_WITH_OPTIONS, Lane
+from mq9.common.config.features import REMOTE_TASKS
+from mq9.common.config.peers import ClusterNames
 from mq9.errors import Mq9Error, error
-from mq9.features import REMOTE_TASKS
-from mq9.peers import ClusterNames
 from mq9.policy.checks import SEALED_START, is_sealed_value
 from mq9.protocol.headers import has, value, with_context, with_lines
 from mq9.protocol.replies import success

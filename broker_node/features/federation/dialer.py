@@ -30,20 +30,20 @@ from broker_node.features.federation.link import FederationLink
 from broker_node.features.federation.wire import DATA, HELLO, Hello, one_line, read
 from mq9 import __version__
 from mq9.access.principal import Actor
-from mq9.backoff import next_pause
-from mq9.errors import Mq9Error, error
-from mq9.limits import (
+from mq9.common.base.backoff import next_pause
+from mq9.common.config.limits import (
     PEER_CHUNK_BYTES,
     PEER_DIAL_PAUSE_S_MAX,
     PEER_FRAME_BYTES_MAX,
     PEER_SILENCE_S_MAX,
     PENDING_BYTES_MAX,
 )
+from mq9.common.config.peers import Endpoint
+from mq9.common.config.settings import Settings, host_port, is_local
+from mq9.errors import Mq9Error, error
 from mq9.nats import replies, seeds
 from mq9.nats.frames import Ping, ProtocolError
 from mq9.nats.tls_first import GREETING_WAIT_S, NO_GREETING, is_clear_text
-from mq9.peers import Endpoint
-from mq9.settings import Settings, host_port, is_local
 
 log = logging.getLogger("mq9.peers")
 

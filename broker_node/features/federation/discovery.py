@@ -29,9 +29,9 @@ from broker_node.features.federation.addresses import check_name
 from broker_node.features.federation.forwarding import sender_of
 from broker_node.features.federation.peer import Peer
 from broker_node.features.federation.wire import NO_ID, Call, read
+from mq9.common.config.limits import DISCOVER_LIMIT_MAX, PEER_DISCOVER_S, PEER_PATTERNS_MAX
+from mq9.common.config.peers import GRANT_PREFIX
 from mq9.errors import Mq9Error, error
-from mq9.limits import DISCOVER_LIMIT_MAX, PEER_DISCOVER_S, PEER_PATTERNS_MAX
-from mq9.peers import GRANT_PREFIX
 from mq9.protocol.requests import decode
 
 DISCOVER: Final = "AGENT.DISCOVER"

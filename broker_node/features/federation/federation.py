@@ -34,11 +34,11 @@ from broker_node.features.federation.visitor import Visitor
 from broker_node.features.federation.wire import Answered, Hello, one_line, read
 from mq9 import __version__
 from mq9.access.principal import Actor
+from mq9.common.config.features import FEDERATION
+from mq9.common.config.limits import PEER_LINKS_MAX
+from mq9.common.config.peer_status import NOT_DIALED, BlockedMailbox, PeerStatus, totals
+from mq9.common.config.peers import ClusterNames, parse_peers
 from mq9.errors import error
-from mq9.features import FEDERATION
-from mq9.limits import PEER_LINKS_MAX
-from mq9.peer_status import NOT_DIALED, BlockedMailbox, PeerStatus, totals
-from mq9.peers import ClusterNames, parse_peers
 
 if TYPE_CHECKING:
     from broker_node.core.cluster import ClusterView, MailboxRouter

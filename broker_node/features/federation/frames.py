@@ -19,13 +19,13 @@ import msgspec
 
 from broker_node.features.federation.window import PART_BYTES_MIN, SendWindow
 from broker_node.features.federation.wire import Answer, Call, Number, read
-from mq9.errors import error
-from mq9.limits import (
+from mq9.common.config.limits import (
     PEER_CALL_BYTES,
     PEER_CALLS_BYTES_MAX,
     PEER_CHUNK_BYTES,
     PEER_FRAME_BYTES_MAX,
 )
+from mq9.errors import error
 
 PROBE_ID: Final = 0  # The ids of other calls begin at 1.
 QUEUED_BYTES_MAX: Final = 2 * PEER_CALLS_BYTES_MAX  # With more, a link takes no large call.

@@ -44,9 +44,9 @@ from broker_node.features.federation.task_wire import (
     start_in,
 )
 from broker_node.features.federation.wire import read
+from mq9.common.config.features import REMOTE_STATES
+from mq9.common.config.limits import GENERATED_ADDRESS_CHARS
 from mq9.errors import Mq9Error, error
-from mq9.features import REMOTE_STATES
-from mq9.limits import GENERATED_ADDRESS_CHARS
 from mq9.protocol.headers import with_task, without
 from mq9.protocol.options import is_task_id
 from mq9.protocol.reason import short_reason

@@ -59,10 +59,10 @@ from broker_node.features.federation.wire import (
     read,
 )
 from mq9.access.principal import Actor, Author
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import PEER_MARK_KEEP_S, PEER_MARKS_BYTES_MAX
+from mq9.common.config.peers import ClusterNames
 from mq9.errors import Mq9Error, NotLoaded, RequestError, StorageError, error
-from mq9.limits import PEER_MARK_KEEP_S, PEER_MARKS_BYTES_MAX
-from mq9.peers import ClusterNames
 from mq9.protocol.headers import is_sealed
 
 log = logging.getLogger("mq9.peers")

@@ -24,7 +24,7 @@ from broker_node.features.federation.wire import (
     describe,
     read,
 )
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 from mq9.errors import RETRY_AFTER, Mq9Error, RequestError
 
 START: Final = "PEER.START"

@@ -23,9 +23,8 @@ from broker_node.features.federation.frames import (
 )
 from broker_node.features.federation.window import FIRST_WINDOW_BYTES, PART_BYTES_MIN, SendWindow
 from broker_node.features.federation.wire import Answer, Answered, Call, error_of_peer
-from mq9.clock import Clock
-from mq9.errors import Mq9Error, error
-from mq9.limits import (
+from mq9.common.base.clock import Clock
+from mq9.common.config.limits import (
     PARCEL_BYTES,
     PARCELS_BYTES_MAX,
     PEER_CALL_BYTES,
@@ -35,6 +34,7 @@ from mq9.limits import (
     PEER_FRAME_BYTES_MAX,
     PEER_SILENCE_S_MAX,
 )
+from mq9.errors import Mq9Error, error
 
 _CLOCK_MS: Final = struct.Struct(">q")  # the answer to a probe
 # A mailbox sends nothing while it waits for a receipt, so a batch must last several round trips.

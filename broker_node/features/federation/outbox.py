@@ -40,13 +40,13 @@ from broker_node.features.federation.rows import (
 )
 from broker_node.features.federation.task_queue import TaskQueue
 from broker_node.features.federation.task_wire import Lane, lane_of
-from mq9 import editions
 from mq9.access.policy import ANONYMOUS
-from mq9.bounds import internal_bound
+from mq9.common.config import editions
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.features import FEDERATION, SLOW_LINKS
+from mq9.common.config.limits import PARCEL_BYTES
+from mq9.common.config.peers import ClusterNames
 from mq9.errors import StorageError, error
-from mq9.features import FEDERATION, SLOW_LINKS
-from mq9.limits import PARCEL_BYTES
-from mq9.peers import ClusterNames
 from mq9.protocol.headers import has, with_lines
 from mq9.protocol.priority import CRITICAL
 

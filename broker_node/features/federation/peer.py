@@ -17,10 +17,10 @@ import msgspec
 from broker_node.core import LoopHooks, holds
 from broker_node.features.federation.link import FIRST_BATCH_SIZES, BatchSizes, FederationLink
 from broker_node.features.federation.wire import Answered, Call
+from mq9.common.base.shares import Shares, TurnQueue
+from mq9.common.config.limits import ACCOUNT_SHARE, PEER_CALL_BYTES, PEER_CALLS_BYTES_MAX
+from mq9.common.config.peer_status import BlockedMailbox, PeerStatus
 from mq9.errors import Mq9Error, error
-from mq9.limits import ACCOUNT_SHARE, PEER_CALL_BYTES, PEER_CALLS_BYTES_MAX
-from mq9.peer_status import BlockedMailbox, PeerStatus
-from mq9.shares import Shares, TurnQueue
 
 log = logging.getLogger("mq9.peers")
 

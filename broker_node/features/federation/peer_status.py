@@ -8,8 +8,8 @@ from msgspec.structs import asdict
 
 from broker_node.core import Need, Request, spawn
 from broker_node.features.federation.federation import Federation
+from mq9.common.config.peer_status import BlockedMailbox
 from mq9.errors import Mq9Error
-from mq9.peer_status import BlockedMailbox
 from mq9.protocol.replies import success
 
 

@@ -39,9 +39,9 @@ from broker_node.features.federation.proxy_store import Proxy, ProxyStore
 from broker_node.features.federation.rows import digest
 from broker_node.features.federation.task_outbox import TaskOutbox
 from broker_node.features.federation.task_wire import Lane, PeerNote, Start
+from mq9.common.config.features import REMOTE_STATES
+from mq9.common.config.limits import SUBTASK_CHECK_S
 from mq9.errors import StorageError
-from mq9.features import REMOTE_STATES
-from mq9.limits import SUBTASK_CHECK_S
 from mq9.protocol.task_states import ENDED, TaskState
 
 _LATE: Final = "the deadline has passed"

@@ -15,9 +15,9 @@ from broker_node.core import Done, Request, wait
 from broker_node.features.federation.forwarding import forward, target_of, within
 from broker_node.features.federation.proxy_store import Proxy
 from broker_node.features.federation.remote_tasks import RemoteTasks
-from mq9.clock import shown_ms
+from mq9.common.base.clock import shown_ms
+from mq9.common.config.limits import FETCH_WAIT_MS_MAX
 from mq9.errors import NotFound, UnavailableError, error
-from mq9.limits import FETCH_WAIT_MS_MAX
 from mq9.protocol.reason import short_reason
 from mq9.protocol.replies import OK, success
 from mq9.protocol.requests import (

@@ -16,10 +16,10 @@ import msgspec
 from broker_node.core import Node, Partition, Table, TaskOpening, Timer, holds, seal, unseal
 from broker_node.features.federation.peer import Peer
 from broker_node.features.federation.rows import Kind, proxy_key, ranges
-from mq9.bounds import internal_bound
+from mq9.common.base.shares import Shares
+from mq9.common.config.bounds import internal_bound
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.protocol.task_states import ENDED
-from mq9.shares import Shares
 
 _PAGE_ROWS: Final = internal_bound("federation.proxy_store.page_rows", 16)
 _CHARGE_BYTES: Final = 1024  # Each outcome counts this much more, because its charge needs memory.

@@ -66,10 +66,15 @@ from broker_node.features.federation.wire import (
     read,
     without_cluster,
 )
-from mq9.backoff import pause_after
-from mq9.bounds import internal_bound
+from mq9.common.base.backoff import pause_after
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import (
+    PARCEL_BYTES,
+    PARCEL_MESSAGES_MAX,
+    PEER_QUEUE_BYTES,
+    PEER_RETRY_S_MAX,
+)
 from mq9.errors import Mq9Error, StorageError, error
-from mq9.limits import PARCEL_BYTES, PARCEL_MESSAGES_MAX, PEER_QUEUE_BYTES, PEER_RETRY_S_MAX
 from mq9.protocol.headers import dead_letter_header
 from mq9.protocol.options import SendOptions
 

@@ -17,9 +17,9 @@ from broker_node.features.federation.link import FIRST_BATCH_SIZES, BatchSizes
 from broker_node.features.federation.peer import Peer
 from broker_node.features.federation.task_wire import Lane
 from broker_node.features.federation.wire import STORE, Answered, Call, read
+from mq9.common.config.features import SLOW_LINKS
+from mq9.common.config.peer_status import PeerStatus
 from mq9.errors import Mq9Error, error
-from mq9.features import SLOW_LINKS
-from mq9.peer_status import PeerStatus
 
 SHIP: Final = b"$mq9.IN.PEER.SHIP"  # to the leader of a slot
 CALL: Final = b"$mq9.IN.PEER.CALL"  # this and the next two: to one broker

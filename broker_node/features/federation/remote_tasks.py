@@ -33,9 +33,9 @@ from broker_node.features.federation.task_outbox import TaskOutbox
 from broker_node.features.federation.task_wire import HISTORY, Lane, PeerNote
 from broker_node.features.federation.wire import NO_ID, Answered, Call, without_cluster
 from mq9.access.policy import ANONYMOUS
+from mq9.common.config.features import REMOTE_STATES
+from mq9.common.config.peers import ClusterNames
 from mq9.errors import Mq9Error, RequestError, error
-from mq9.features import REMOTE_STATES
-from mq9.peers import ClusterNames
 from mq9.protocol.replies import success
 
 

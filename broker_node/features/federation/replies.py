@@ -10,8 +10,8 @@ import msgspec
 from broker_node.core import wait
 from broker_node.features.federation.peer import Peer
 from broker_node.features.federation.wire import Call, error_of_peer, read
+from mq9.common.config.peers import ClusterNames
 from mq9.errors import Mq9Error, error
-from mq9.peers import ClusterNames
 
 Fields = dict[str, Any]  # A JSON object. The values that nobody has read are `msgspec.Raw`.
 

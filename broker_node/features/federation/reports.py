@@ -16,8 +16,8 @@ from broker_node.features.federation.replies import address_here, ask, text_in, 
 from broker_node.features.federation.task_wire import PeerNote, checked_node, peer_notes
 from broker_node.features.federation.wire import NO_ID, Call, read, without_cluster
 from mq9.access.policy import ANONYMOUS
+from mq9.common.config.features import REMOTE_STATES
 from mq9.errors import Mq9Error, RequestError, error
-from mq9.features import REMOTE_STATES
 from mq9.protocol.options import is_task_id
 from mq9.protocol.replies import success
 from mq9.protocol.task_states import ENDED

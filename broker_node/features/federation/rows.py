@@ -36,7 +36,7 @@ from broker_node.core import (
     slot_of,
 )
 from mq9.access.principal import Author
-from mq9.limits import SLOTS
+from mq9.common.config.limits import SLOTS
 
 _START: Final = struct.Struct(">HB")  # the slot and the kind
 _SLOT_BYTES: Final = 2

@@ -18,8 +18,8 @@ from broker_node.features.federation.inbox import Inbox
 from broker_node.features.federation.own_tasks import calling_peer
 from broker_node.features.federation.rows import mark_key, peer_in, stage_row
 from broker_node.features.federation.task_wire import Position
+from mq9.common.config.limits import PARCEL_MESSAGES_MAX
 from mq9.errors import RequestError, error
-from mq9.limits import PARCEL_MESSAGES_MAX
 
 # Ordinary messages for the same mailbox can have the same stream, and can overtake the inputs, so
 # the two need separate marks. No stream has this bit, which gives the mark of the inputs its key.

@@ -12,13 +12,13 @@ import msgspec
 
 from broker_node.core import Cancel, Dismiss, DropCopies, Erase, Lost, Node, Probe, Report
 from broker_node.features.federation.wire import Number, one_line, read
-from mq9.errors import error
-from mq9.limits import (
+from mq9.common.config.limits import (
     QUESTION_FORM_BYTES_MAX,
     SUBTASK_DEPTH_MAX,
     TASK_EVENT_BYTES_MAX,
     TTL_S_MAX,
 )
+from mq9.errors import error
 from mq9.protocol.headers import value, with_lines, without
 from mq9.protocol.reason import short_reason
 from mq9.protocol.requests import check_utf8

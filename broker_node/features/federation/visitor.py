@@ -39,10 +39,10 @@ from broker_node.features.federation.task_wire import HISTORY, SEND_WITH_OPTIONS
 from broker_node.features.federation.wire import STORE, Answered, Call, one_line, read
 from mq9.access.policy import ANONYMOUS
 from mq9.access.principal import Actor, Author, Identity, Principal
+from mq9.common.config.features import REMOTE_TASKS
+from mq9.common.config.limits import PAYLOAD_BYTES_HARD_MAX
+from mq9.common.config.peers import ClusterNames
 from mq9.errors import Mq9Error, error
-from mq9.features import REMOTE_TASKS
-from mq9.limits import PAYLOAD_BYTES_HARD_MAX
-from mq9.peers import ClusterNames
 from mq9.protocol.headers import context_in, value, with_lines, without_idempotency_id
 
 _ids: Final = count(1 << 47)  # between those of this broker's clients and those of other brokers

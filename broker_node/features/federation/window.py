@@ -16,7 +16,7 @@ from collections import deque
 from math import inf
 from typing import Final, NamedTuple
 
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
 
 FIRST_WINDOW_BYTES: Final = 8 * 1024  # a quarter of a second at 256 kbit/s
 PART_BYTES_MIN: Final = 2 * 1024  # The envelopes of a part add about 5 % to this size.

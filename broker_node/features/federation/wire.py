@@ -10,9 +10,9 @@ from typing import Annotated, Final, TypeVar
 
 import msgspec
 
+from mq9.common.config.limits import PARCEL_MESSAGES_MAX, PRINCIPAL_CHARS_MAX
+from mq9.common.files.json_depth import REPLY_DEPTH_MAX, shallow
 from mq9.errors import Mq9Error, error, from_reply
-from mq9.json_depth import REPLY_DEPTH_MAX, shallow
-from mq9.limits import PARCEL_MESSAGES_MAX, PRINCIPAL_CHARS_MAX
 
 T = TypeVar("T")
 

@@ -18,7 +18,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from broker_node.features.schedules.store import Schedule
-from mq9.limits import SCHEDULE_LATE_S, SCHEDULE_SET_BACK_S_MAX
+from mq9.common.config.limits import SCHEDULE_LATE_S, SCHEDULE_SET_BACK_S_MAX
 
 SET_BACK_MS_MAX: Final = SCHEDULE_SET_BACK_S_MAX * 1000
 

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Final
 
 from broker_node.core import Timer, TimerHeap, holds
-from mq9.limits import SCHEDULES_MAX
-from mq9.shares import Shares
+from mq9.common.base.shares import Shares
+from mq9.common.config.limits import SCHEDULES_MAX
 
 _TIMERS_PER_USER_MAX: Final = 100  # Their runs take about 10 ms.
 

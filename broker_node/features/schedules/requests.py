@@ -10,10 +10,10 @@ import msgspec
 from broker_node.core import Mailbox, Request
 from broker_node.features.schedules.corrections import clock_problem
 from broker_node.features.schedules.store import Schedule
-from mq9.clock import Clock, shown_ms
+from mq9.common.base.clock import Clock, shown_ms
+from mq9.common.config.features import SCHEDULES
+from mq9.common.config.limits import SCHEDULE_NAME_BYTES_MAX
 from mq9.errors import error
-from mq9.features import SCHEDULES
-from mq9.limits import SCHEDULE_NAME_BYTES_MAX
 from mq9.protocol.requests import decode
 
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")

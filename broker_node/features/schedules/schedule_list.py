@@ -9,8 +9,8 @@ import msgspec
 from broker_node.core import Mailbox, Request, Scan
 from broker_node.features.schedules.requests import find_mailbox
 from broker_node.features.schedules.schedules import Schedules
+from mq9.common.config.limits import SCHEDULE_NAME_BYTES_MAX
 from mq9.errors import error
-from mq9.limits import SCHEDULE_NAME_BYTES_MAX
 from mq9.protocol.replies import success
 from mq9.protocol.requests import bounded, decode
 

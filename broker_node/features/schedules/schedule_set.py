@@ -26,15 +26,15 @@ from broker_node.core import (
 from broker_node.features.schedules.requests import describe, find_mailbox, next_ms, parse_name
 from broker_node.features.schedules.schedules import Schedules
 from broker_node.features.schedules.store import Missed, Schedule, ScheduledMessage, Times
-from mq9.clock import Clock
-from mq9.errors import error
-from mq9.features import COUNTED_USERS, QUARTZ_DAYS, SCHEDULE_OVERLAP
-from mq9.limits import (
+from mq9.common.base.clock import Clock
+from mq9.common.config.features import COUNTED_USERS, QUARTZ_DAYS, SCHEDULE_OVERLAP
+from mq9.common.config.limits import (
     HEADERS_BYTES_MAX,
     SCHEDULE_AHEAD_S_MAX,
     SCHEDULE_EVERY_S_MIN,
     SCHEDULE_NAME_BYTES_MAX,
 )
+from mq9.errors import error
 from mq9.protocol.broker_headers import SCHEDULE_LINES
 from mq9.protocol.duration import milliseconds
 from mq9.protocol.headers import value, without_lines

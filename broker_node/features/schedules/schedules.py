@@ -57,11 +57,11 @@ from broker_node.features.schedules.store import (
     unpack_entry,
 )
 from mq9.access.principal import NO_ACTOR, Actor, Author
-from mq9.bounds import internal_bound
-from mq9.clock import shown_ms
-from mq9.errors import Mq9Error, NotLoaded, StorageError, error
-from mq9.features import SCHEDULE_OVERLAP
-from mq9.limits import (
+from mq9.common.base.clock import shown_ms
+from mq9.common.base.shares import share_of_one
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.features import SCHEDULE_OVERLAP
+from mq9.common.config.limits import (
     SCAN_ROW_BYTES,
     SCHEDULE_CATCH_UP_MAX,
     SCHEDULE_LATE_S,
@@ -69,8 +69,8 @@ from mq9.limits import (
     SCHEDULES_MAX,
     SCHEDULES_PER_MAILBOX_MAX,
 )
+from mq9.errors import Mq9Error, NotLoaded, StorageError, error
 from mq9.protocol.headers import value, with_lines
-from mq9.shares import share_of_one
 
 log = logging.getLogger("mq9.schedules")
 

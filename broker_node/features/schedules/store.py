@@ -43,11 +43,11 @@ from broker_node.core import (
     unseal,
 )
 from mq9.access.principal import Author
-from mq9.bounds import internal_bound
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.base.shares import Shares
+from mq9.common.config.bounds import internal_bound
 from mq9.errors import Mq9Error, StorageError, error
 from mq9.protocol.headers import is_for_archive
-from mq9.shares import Shares
 
 Missed = Literal["once", "all", "skip"]
 

@@ -11,12 +11,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from broker_node.core import LoopHooks, holds
-from mq9.limits import WEBHOOK_CALLS_MAX, WEBHOOK_CALLS_PER_USER_MAX, WEBHOOKS_MAX
-from mq9.networks import Networks
-from mq9.shares import Shares
+from mq9.common.base.shares import Shares
+from mq9.common.config.limits import WEBHOOK_CALLS_MAX, WEBHOOK_CALLS_PER_USER_MAX, WEBHOOKS_MAX
+from mq9.common.net.networks import Networks
 
 if TYPE_CHECKING:
-    from mq9.http_post import Outcome
+    from mq9.common.net.http_post import Outcome
 
 # In one turn of the event loop, only so many calls begin. Each examines all groups of its mailbox
 # again, and thousands may not be needed any more.

@@ -18,7 +18,7 @@ from broker_node.features.webhooks import webhook_get, webhook_remove, webhook_s
 from broker_node.features.webhooks.calls import WebhookCalls
 from broker_node.features.webhooks.sender import HttpSender
 from broker_node.features.webhooks.webhooks import Webhooks
-from mq9.networks import parse_networks
+from mq9.common.net.networks import parse_networks
 
 
 class WebhookExtension(Extension):

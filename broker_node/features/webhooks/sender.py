@@ -13,7 +13,7 @@ from threading import Thread
 
 from broker_node.core import holds
 from broker_node.features.webhooks.calls import WebhookCall
-from mq9.networks import Networks
+from mq9.common.net.networks import Networks
 
 log = logging.getLogger("mq9.webhooks")
 
@@ -59,8 +59,8 @@ class HttpSender:
         request.add_done_callback(self._requests.discard)
 
     async def _post(self, call: WebhookCall) -> None:
-        # The imports of `mq9.http_post` would delay the start of the broker.
-        from mq9.http_post import Outcome, post  # noqa: PLC0415  # see above
+        # The imports of `mq9.common.net.http_post` would delay the start of the broker.
+        from mq9.common.net.http_post import Outcome, post  # noqa: PLC0415  # see above
 
         try:
             outcome = await post(call.url, call.headers, call.body, self._allowed)

@@ -13,8 +13,8 @@ import msgspec
 from broker_node.core import Request
 from broker_node.features.webhooks.signature import key_of
 from broker_node.features.webhooks.webhooks import Webhook, Webhooks
-from mq9.features import WEBHOOKS
-from mq9.networks import check_url
+from mq9.common.config.features import WEBHOOKS
+from mq9.common.net.networks import check_url
 from mq9.protocol.replies import success
 from mq9.protocol.requests import decode
 

@@ -51,14 +51,19 @@ from broker_node.core import (
 from broker_node.features.webhooks.calls import WebhookCall, WebhookCalls
 from broker_node.features.webhooks.signature import new_key, secret_of, signed_headers
 from mq9.access.principal import Author
-from mq9.backoff import next_pause
-from mq9.bounds import internal_bound
-from mq9.clock import shown_ms
+from mq9.common.base.backoff import next_pause
+from mq9.common.base.clock import shown_ms
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import (
+    WEBHOOK_GAP_S,
+    WEBHOOK_PAUSE_S,
+    WEBHOOK_PAUSE_S_MAX,
+    WEBHOOKS_MAX,
+)
 from mq9.errors import Mq9Error, StorageError, error
-from mq9.limits import WEBHOOK_GAP_S, WEBHOOK_PAUSE_S, WEBHOOK_PAUSE_S_MAX, WEBHOOKS_MAX
 
 if TYPE_CHECKING:
-    from mq9.http_post import Outcome
+    from mq9.common.net.http_post import Outcome
 
 log = logging.getLogger("mq9.webhooks")
 

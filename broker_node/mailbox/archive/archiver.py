@@ -46,9 +46,8 @@ from broker_node.storage.layout import (
     unused_object_key,
 )
 from broker_node.storage.records import MailboxState, MessageHead, seal, unpack_head, unpack_state
-from mq9.clock import Clock
-from mq9.errors import Mq9Error, StorageError
-from mq9.limits import (
+from mq9.common.base.clock import Clock
+from mq9.common.config.limits import (
     ARCHIVE_BLOCK_BYTES,
     ARCHIVE_BLOCKS_PER_TURN,
     ARCHIVE_ROUND_S,
@@ -57,6 +56,7 @@ from mq9.limits import (
     SCAN_ROWS,
     UNUSED_OBJECT_S,
 )
+from mq9.errors import Mq9Error, StorageError
 from mq9.protocol.headers import TASK_START, is_for_archive
 
 _LAST_ID: Final = (1 << 63) - 1

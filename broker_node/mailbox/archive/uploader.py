@@ -27,7 +27,7 @@ from broker_node.storage.layout import (
     unused_objects_range,
 )
 from broker_node.storage.records import unpack_state, unseal
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 from mq9.errors import Mq9Error, StorageError
 
 _LAST_ID: Final = (1 << 63) - 1

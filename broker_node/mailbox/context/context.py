@@ -35,9 +35,9 @@ from broker_node.mailbox.writing.transfers import ReplyDone, Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.registry.jobs import TextVectors
 from mq9.access.principal import NO_ACTOR, Actor
+from mq9.common.config.features import UTF8_CONTEXTS
+from mq9.common.config.limits import CONTEXT_INDEXING_S, CONTEXT_QUERY_BYTES_MAX
 from mq9.errors import Mq9Error, error
-from mq9.features import UTF8_CONTEXTS
-from mq9.limits import CONTEXT_INDEXING_S, CONTEXT_QUERY_BYTES_MAX
 
 SELECT: Final = b"$mq9.IN.CONTEXT"  # the subject of a request to the leader of the session
 SUMMARY_KEY: Final = b"summary"

@@ -30,8 +30,8 @@ from broker_node.mailbox.writing.transfers import ReplyDone, Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.object_rows import ObjectLink
 from mq9.access.principal import NO_ACTOR, Actor
+from mq9.common.config.limits import SCAN_ROW_BYTES, STEP_PAGE_BYTES, STEP_PAGE_MAX
 from mq9.errors import NotFound, NotLoaded
-from mq9.limits import SCAN_ROW_BYTES, STEP_PAGE_BYTES, STEP_PAGE_MAX
 from mq9.protocol import headers
 from mq9.protocol.message import Fetched
 from mq9.protocol.options import SendOptions

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from broker_node.mailbox.context.utterances import Role
-from mq9.limits import CONTEXT_TEXT_BYTES_MAX
+from mq9.common.config.limits import CONTEXT_TEXT_BYTES_MAX
 
 _GAP: Final = b"\n[...]\n"  # between two passages that are not adjacent
 

@@ -14,13 +14,13 @@ from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.registry.background import RegistryThreads, limit_numpy_threads
 from broker_node.registry.jobs import TextsJob, TextVectors
-from mq9.limits import (
+from mq9.common.base.shares import Shares
+from mq9.common.config.limits import (
     CONTEXT_EMBEDDING_S,
     CONTEXT_EMBEDDINGS_MAX,
     CONTEXT_MEMORY_BYTES,
     CONTEXT_WAITING_BYTES_MAX,
 )
-from mq9.shares import Shares
 
 if TYPE_CHECKING:
     from broker_node.registry.passage_index import PassageIndex

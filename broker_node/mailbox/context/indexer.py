@@ -21,10 +21,10 @@ from broker_node.mailbox.reading.reader import MessageReader
 from broker_node.registry.passage import Passage
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, tier_range
-from mq9.bounds import internal_bound
-from mq9.clock import Clock, shown_ms
+from mq9.common.base.clock import Clock, shown_ms
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import CONTEXT_INDEX_BYTES_MAX, SCAN_ROW_BYTES
 from mq9.errors import NotLoaded
-from mq9.limits import CONTEXT_INDEX_BYTES_MAX, SCAN_ROW_BYTES
 from mq9.protocol.message import StoredMessage
 
 # A batch ends at this number of messages, or after the message that reaches as many passages.

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from mq9.limits import CONTEXT_PASSAGE_BYTES_MAX, CONTEXT_PASSAGE_BYTES_MIN
+from mq9.common.config.limits import CONTEXT_PASSAGE_BYTES_MAX, CONTEXT_PASSAGE_BYTES_MIN
 
 # Where a long line can be divided, the best kind first.
 _BOUNDARIES: Final = (

@@ -12,9 +12,9 @@ from typing import Final, NamedTuple
 
 from broker_node.base.holdings import holds
 from broker_node.base.timers import TimerHeap
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.base.shares import Shares
 from mq9.errors import Mq9Error, error
-from mq9.shares import Shares
 
 _REQUEST_BYTES: Final = 4096  # the objects of a waiting request, and the start of its text
 

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from broker_node.mailbox.context.a2a_parts import a2a_parts, may_be_a2a
-from mq9.limits import CONTEXT_TEXT_BYTES_MAX
+from mq9.common.config.limits import CONTEXT_TEXT_BYTES_MAX
 from mq9.protocol import headers
 from mq9.protocol.task_states import TaskState
 

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from broker_node.mailbox.model import Definition, Mailbox
 from broker_node.mailbox.reading.group import Group
+from mq9.common.config.limits import UNACKED_PER_GROUP_MAX
 from mq9.errors import Mq9Error
-from mq9.limits import UNACKED_PER_GROUP_MAX
 from mq9.protocol.attempts import ATTEMPT_HEADERS, NO_ATTEMPTS, Attempts, parse_attempts
 from mq9.protocol.headers import has, lines, values, with_lines, without
 from mq9.protocol.message import Fetched

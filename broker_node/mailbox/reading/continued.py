@@ -24,7 +24,7 @@ from broker_node.mailbox.reading.group import Group
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, StepRow, step_key, unpack_u64
 from broker_node.storage.records import seal, unseal
-from mq9.limits import FAIR_GAPS_MAX
+from mq9.common.config.limits import FAIR_GAPS_MAX
 
 # A group reaches at least this many at a time, so that the turns of fair keys see most of them.
 _READY_MIN: Final = 100

@@ -15,7 +15,7 @@ from broker_node.mailbox.reading.delivery import NO_CONNECTION, Delivery
 from broker_node.mailbox.reading.fetch_batch import responding_polls
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.reserved import Decline
-from mq9.limits import DECLINED_TASK_WAIT_MS
+from mq9.common.config.limits import DECLINED_TASK_WAIT_MS
 
 # The clients begin the reason of such an ACK with one of these error codes.
 KEY_REASONS: Final = ("NOT_SEALED", "NO_KEY")

@@ -10,7 +10,7 @@ from typing import Final
 
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
 
 # The timer is short, because the end of the pause can change, and the clock can jump.
 _WAIT_MS_MAX: Final = 1000

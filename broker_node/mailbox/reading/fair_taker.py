@@ -27,8 +27,8 @@ from broker_node.mailbox.reading.key_turns import KeyTurns, reach_in_order
 from broker_node.mailbox.reading.leases import Leases
 from broker_node.mailbox.reading.pace import UNSTORED_S, Pace
 from broker_node.storage.layout import TIERS
+from mq9.common.config.limits import FAIR_GAPS_MAX, RATE_TOLERANCE_S, UNACKED_PER_GROUP_MAX
 from mq9.errors import Mq9Error, NotLoaded, StorageError
-from mq9.limits import FAIR_GAPS_MAX, RATE_TOLERANCE_S, UNACKED_PER_GROUP_MAX
 from mq9.protocol.headers import with_lines
 
 TakeTier = Callable[[Mailbox, Group, int, FetchBatch], None]

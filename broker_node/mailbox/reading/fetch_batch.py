@@ -17,7 +17,7 @@ from broker_node.mailbox.reading.fair_index import digest_in
 from broker_node.mailbox.reading.filters import FilterPosition
 from broker_node.mailbox.reading.group_store import FetchParams
 from broker_node.mailbox.reading.key_places import KeyPlaces
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 from mq9.errors import Mq9Error
 from mq9.protocol.headers import task_in
 from mq9.protocol.message import Fetched

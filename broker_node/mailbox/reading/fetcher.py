@@ -52,8 +52,8 @@ from broker_node.mailbox.reading.repeated_fetches import RepeatedFetches, client
 from broker_node.mailbox.reading.taker import FetchEvents, Taker
 from broker_node.mailbox.reading.waiting import share_of_reader
 from broker_node.mailbox.tasks.staged_tasks import reach_staged
+from mq9.common.config.limits import UNACKED_PER_GROUP_MAX
 from mq9.errors import Mq9Error, NotLoaded, StorageError, error
-from mq9.limits import UNACKED_PER_GROUP_MAX
 from mq9.protocol.headers import TASK_START
 from mq9.protocol.message import Fetched, StoredMessage
 from mq9.protocol.priority import NORMAL

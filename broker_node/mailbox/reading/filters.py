@@ -21,8 +21,8 @@ from sortedcontainers import SortedSet
 
 from broker_node.mailbox.reading.delivery import READY, Delivery
 from broker_node.storage.layout import TIERS
-from mq9.bounds import internal_bound
-from mq9.limits import FAIR_KEYS_MAX
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import FAIR_KEYS_MAX
 
 # The positions that a group keeps besides those of open requests. Each takes about 1 kB.
 FILTERS_KEPT: Final = internal_bound("mailbox.filters.kept", 1024)

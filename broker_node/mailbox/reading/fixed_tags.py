@@ -23,9 +23,9 @@ from broker_node.mailbox.reading.group import AckChanges, Group, TierCursor
 from broker_node.mailbox.reading.reader import MessageReader
 from broker_node.mailbox.reading.snapshots import committed_rows
 from broker_node.storage.layout import TIERS
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import FETCH_BYTES_MAX, GROUP_LAG_COUNT_MAX, SCAN_ROW_BYTES
 from mq9.errors import Mq9Error, NotLoaded, StorageError, error
-from mq9.limits import FETCH_BYTES_MAX, GROUP_LAG_COUNT_MAX, SCAN_ROW_BYTES
 
 if TYPE_CHECKING:
     from broker_node.mailbox.reading.group_store import FetchParams

@@ -107,7 +107,7 @@ from broker_node.mailbox.reading.delivery import (
 )
 from broker_node.mailbox.reading.filters import Filters
 from broker_node.mailbox.reading.reserved import Decline, ReservedDeliveries, WorkerRequirements
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 from mq9.errors import error
 from mq9.protocol.message import Fetched
 

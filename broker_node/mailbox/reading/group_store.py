@@ -44,15 +44,15 @@ from broker_node.storage.layout import (
 )
 from broker_node.storage.receipts import Range, Receipt
 from broker_node.storage.records import seal, unseal
-from mq9.errors import error
-from mq9.limits import (
+from mq9.common.base.shares import has_room
+from mq9.common.config.limits import (
     FETCH_BYTES_MAX,
     GROUP_LAG_COUNT_MAX,
     GROUP_USE_STEP_S,
     GROUPS_PER_MAILBOX_MAX,
 )
+from mq9.errors import error
 from mq9.protocol.message import Fetched
-from mq9.shares import has_room
 
 EARLIEST: Final = "earliest"
 LATEST: Final = "latest"

@@ -28,7 +28,7 @@ from broker_node.mailbox.reading.delivery import DELAYED, LEASED, Delivery, Leas
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.leases import Leases
 from broker_node.mailbox.reading.repeated_fetches import request_key
-from mq9.limits import ACK_WAIT_MS_MAX
+from mq9.common.config.limits import ACK_WAIT_MS_MAX
 
 # Longer leases delay a hand-over: the next leader may not notice soon that a worker has stopped.
 LEASE_S_MAX: Final = 60.0

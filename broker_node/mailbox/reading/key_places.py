@@ -22,7 +22,7 @@ from broker_node.mailbox.reading.delivery import CLAIMED, LEASED, Delivery
 from broker_node.mailbox.reading.fair_index import digest_of
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.held_places import HeldPlaces
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 
 # A heap may keep this many more obsolete entries before it is rebuilt.
 _SLACK: Final = internal_bound("mailbox.key_places.slack", 16)

@@ -30,8 +30,8 @@ from broker_node.mailbox.reading.fetch_batch import FetchBatch
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.mailbox.reading.key_places import KeyPlaces
-from mq9.bounds import internal_bound
-from mq9.limits import FAIR_KEYS_MAX, SCAN_ROWS, UNACKED_PER_GROUP_MAX
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import FAIR_KEYS_MAX, SCAN_ROWS, UNACKED_PER_GROUP_MAX
 
 # How many row keys are read at a time.
 _CHUNK: Final = internal_bound("mailbox.key_turns.chunk", 1024)

@@ -105,9 +105,9 @@ from broker_node.mailbox.writing.replaced import end_replaced
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import TIERS, delivery_key, tier_range, unpack_delivery_key
 from broker_node.storage.records import seal, unseal
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import ATTEMPTS_KEPT, RECONNECT_S, RENEWED_S, UNACKED_PER_GROUP_MAX
 from mq9.errors import Mq9Error, error
-from mq9.limits import ATTEMPTS_KEPT, RECONNECT_S, RENEWED_S, UNACKED_PER_GROUP_MAX
 from mq9.protocol.attempts import NO_ATTEMPTS, Attempts
 from mq9.protocol.message import Fetched
 

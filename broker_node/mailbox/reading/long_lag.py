@@ -10,9 +10,9 @@ from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.reader import MessageReader, has_tags
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, tier_range, unpack_message_key
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import FETCH_BYTES_MAX
 from mq9.errors import NotLoaded
-from mq9.limits import FETCH_BYTES_MAX
 
 _CHUNK: Final = internal_bound("mailbox.long_lag.chunk", 250)
 

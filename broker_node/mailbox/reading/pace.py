@@ -16,7 +16,7 @@ from math import inf
 from typing import Final
 
 from broker_node.base.timers import Timer
-from mq9.limits import RATE_TOLERANCE_S
+from mq9.common.config.limits import RATE_TOLERANCE_S
 
 UNSTORED_S: Final = 1.0
 

@@ -25,9 +25,9 @@ from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import ALL_TIERS
 from broker_node.mailbox.reading.reader import MessageReader
 from broker_node.storage.layout import TIERS
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import SCAN_ROWS
 from mq9.errors import NotLoaded, StorageError
-from mq9.limits import SCAN_ROWS
 
 # With fewer waiting requests in a mailbox, visiting all of them is cheaper than parking.
 _WAITERS_MIN: Final = internal_bound("mailbox.parking.waiters", 4)

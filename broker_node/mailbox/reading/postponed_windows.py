@@ -26,8 +26,12 @@ from functools import partial
 from broker_node.base.holdings import holds
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import ConnectionId
+from mq9.common.config.limits import (
+    POSTPONED_WINDOWS_PER_ROUND,
+    POSTPONED_WINDOWS_ROUND_S,
+    WAITERS_MAX,
+)
 from mq9.errors import Mq9Error
-from mq9.limits import POSTPONED_WINDOWS_PER_ROUND, POSTPONED_WINDOWS_ROUND_S, WAITERS_MAX
 
 
 @dataclass(slots=True, eq=False)

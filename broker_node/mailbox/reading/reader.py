@@ -23,9 +23,9 @@ from broker_node.mailbox.reading.tag_gaps import TagGaps
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, message_key, tier_range
 from broker_node.storage.records import message_size, pack_message, unpack_message
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import FETCH_BYTES_MAX, QUERY_SCAN_MAX, SCAN_ROW_BYTES
 from mq9.errors import NotLoaded, StorageError
-from mq9.limits import FETCH_BYTES_MAX, QUERY_SCAN_MAX, SCAN_ROW_BYTES
 from mq9.protocol.headers import without_tokens
 from mq9.protocol.message import Fetched, StoredMessage
 

@@ -13,8 +13,8 @@ from broker_node.mailbox.reading.key_places import KeyPlaces
 from broker_node.mailbox.reading.key_turns import KeyTurns
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import tier_range
+from mq9.common.config.limits import UNACKED_PER_GROUP_MAX
 from mq9.errors import NotLoaded
-from mq9.limits import UNACKED_PER_GROUP_MAX
 
 
 def has_ready(mailbox: Mailbox, group: Group, fair: FairTaker) -> bool:

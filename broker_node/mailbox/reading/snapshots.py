@@ -21,7 +21,7 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import mailbox_range, message_key, tier_range
 from broker_node.storage.records import message_size, pack_message
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 from mq9.errors import error
 from mq9.protocol.headers import object_in
 from mq9.protocol.message import StoredMessage

@@ -11,7 +11,7 @@ from collections import OrderedDict
 from typing import Final
 
 from broker_node.mailbox.reading.filters import filter_key
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 
 # A partition keeps this many lists of gaps, of which each takes up to 1 kB.
 _LISTS_KEPT: Final = internal_bound("mailbox.tag_gaps.lists", 4096)

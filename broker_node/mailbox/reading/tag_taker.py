@@ -17,9 +17,9 @@ from broker_node.mailbox.reading.fetch_batch import FetchBatch
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.reader import MessageReader, has_tags
 from broker_node.mailbox.reading.snapshots import committed_rows
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import SCAN_ROW_BYTES, UNACKED_PER_GROUP_MAX
 from mq9.errors import NotLoaded, StorageError
-from mq9.limits import SCAN_ROW_BYTES, UNACKED_PER_GROUP_MAX
 from mq9.protocol.message import StoredMessage
 
 # The highest number of rows that are read at a time.

@@ -35,8 +35,8 @@ from broker_node.mailbox.reading.snapshots import committed_rows
 from broker_node.mailbox.reading.tag_taker import TagTaker
 from broker_node.storage.layout import TIERS
 from broker_node.storage.records import message_size
+from mq9.common.config.limits import SCAN_ROW_BYTES, UNACKED_PER_GROUP_MAX
 from mq9.errors import NotLoaded, StorageError
-from mq9.limits import SCAN_ROW_BYTES, UNACKED_PER_GROUP_MAX
 from mq9.protocol.headers import TASK_START
 from mq9.protocol.message import Fetched, StoredMessage
 

@@ -10,7 +10,7 @@ from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import FetchParams, GroupStore
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import tier_range
-from mq9.limits import GROUP_LAG_COUNT_MAX
+from mq9.common.config.limits import GROUP_LAG_COUNT_MAX
 
 # Counts are exact for up to this many deliveries. Above it, a deleted message may be included.
 _EXAMINED_MAX: Final = 1000

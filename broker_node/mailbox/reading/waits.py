@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 
 from broker_node.base.holdings import holds
 from broker_node.mailbox.model import ConnectionId, Mailbox
-from mq9.errors import error
-from mq9.limits import (
+from mq9.common.base.shares import Shares, has_room
+from mq9.common.config.limits import (
     FEEDS_MAX,
     FEEDS_PER_MAILBOX_MAX,
     TASK_WAITERS_MAX,
@@ -24,7 +24,7 @@ from mq9.limits import (
     WAITERS_PER_CONNECTION_MAX,
     WAITERS_PER_MAILBOX_MAX,
 )
-from mq9.shares import Shares, has_room
+from mq9.errors import error
 
 if TYPE_CHECKING:
     from broker_node.mailbox.reading.group_store import FetchParams

@@ -11,7 +11,7 @@ from broker_node.mailbox.tasks.task_store import Task
 from broker_node.mailbox.tasks.tree import Node, read_nodes
 from broker_node.mailbox.tasks.versions import terms_of
 from broker_node.mailbox.tasks.wait_terms import SIGNAL, SLEEP
-from mq9.limits import SUBTASKS_MAX
+from mq9.common.config.limits import SUBTASKS_MAX
 from mq9.protocol.task_states import ASKING, TaskState
 
 

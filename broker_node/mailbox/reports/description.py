@@ -9,8 +9,8 @@ import msgspec
 from broker_node.mailbox.model import DeliveryPause, Mailbox
 from broker_node.mailbox.reading.group_store import GroupStore
 from broker_node.storage.layout import TIERS
-from mq9.clock import Clock, shown_ms
-from mq9.limits import GROUP_LAG_COUNT_MAX
+from mq9.common.base.clock import Clock, shown_ms
+from mq9.common.config.limits import GROUP_LAG_COUNT_MAX
 from mq9.protocol.address import HIDDEN
 
 _MAILBOX_ROWS: Final = 10  # Loading a mailbox takes as long as reading this many messages.

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from broker_node.base.counters import Counters
-from mq9.limits import FLOWS_MAX, FLOWS_SPAN_S
+from mq9.common.base.shares import share_of_one
+from mq9.common.config.limits import FLOWS_MAX, FLOWS_SPAN_S
 from mq9.protocol.task_states import ENDED, OUTCOMES, TaskState
-from mq9.shares import share_of_one
 
 if TYPE_CHECKING:
     from broker_node.mailbox.model import Mailbox

@@ -18,12 +18,12 @@ from broker_node.mailbox.model import Definition, Mailbox
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import SEQUENCE_BITS, shard_range
 from broker_node.storage.records import unseal
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 from mq9.errors import StorageError
 
 if TYPE_CHECKING:
     from broker_node.mailbox.reports.waiting import Partition
-    from mq9.clock import Clock
+    from mq9.common.base.clock import Clock
 
 # The percentage of a limit that is reported. It must be above TRIM_FRACTION, from which a mailbox
 # is in `StorageBackend.large`.

@@ -8,7 +8,7 @@ from broker_node.mailbox.reports.unread import dead_letter_reason
 from broker_node.storage.interface import Store, Table
 from broker_node.storage.layout import mailbox_range
 from broker_node.storage.records import unpack_head
-from mq9.limits import SCAN_ROW_BYTES
+from mq9.common.config.limits import SCAN_ROW_BYTES
 
 DEAD_LETTERS: Final = "dead_letters"
 TABLES: Final = {"schedules": Table.SCHEDULE, "webhook": Table.WEBHOOK, DEAD_LETTERS: Table.MESSAGE}

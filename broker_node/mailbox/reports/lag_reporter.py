@@ -63,15 +63,15 @@ from broker_node.storage.layout import (
 )
 from broker_node.storage.purged import read_purged
 from broker_node.storage.records import MailboxState, unpack_state, unseal
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import GROUP_LAG_COUNT_MAX, SLOTS
 from mq9.errors import StorageError
-from mq9.limits import GROUP_LAG_COUNT_MAX, SLOTS
 from mq9.protocol.task_states import ASKING, ENDED, TaskState
 
 if TYPE_CHECKING:
     from broker_node.mailbox.reports.waiting import Partition
     from broker_node.storage.interface import Store
-    from mq9.clock import Clock
+    from mq9.common.base.clock import Clock
 
 log = logging.getLogger("mq9.cluster")
 

@@ -10,8 +10,8 @@ import msgspec
 from sortedcontainers import SortedSet
 
 from broker_node.storage.layout import shard_range
+from mq9.common.config.limits import QUERY_SCAN_MAX
 from mq9.errors import Mq9Error
-from mq9.limits import QUERY_SCAN_MAX
 
 
 class MailboxFilter(msgspec.Struct, array_like=True):

@@ -13,8 +13,8 @@ import msgspec
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.task_store import TaskHead
 from broker_node.mailbox.tasks.tree import open_questions, question_fields, read_node
-from mq9.clock import Clock
-from mq9.limits import TREE_PAGE_BYTES
+from mq9.common.base.clock import Clock
+from mq9.common.config.limits import TREE_PAGE_BYTES
 
 _QUESTIONS_MAX: Final = 100  # The limit of one reply. The rest follow when these are answered.
 

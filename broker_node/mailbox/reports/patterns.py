@@ -17,7 +17,7 @@ from broker_node.mailbox.reports.listing import MailboxFilter, Page
 from broker_node.storage.interface import Row, Store, Table
 from broker_node.storage.layout import slot_range
 from broker_node.storage.records import unseal
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 from mq9.nats.subjects import matches_tokens
 
 _CHUNK: Final = internal_bound("mailbox.patterns.chunk", 128)

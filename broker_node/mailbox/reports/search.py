@@ -23,7 +23,7 @@ from broker_node.mailbox.reports.patterns import find_matches
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import slot_range, unpack_u64
 from broker_node.storage.records import unpack_state, unseal
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 
 _CHUNK: Final = internal_bound("mailbox.search.chunk", 128)
 _ID_BYTES: Final = 8

@@ -30,10 +30,10 @@ from broker_node.mailbox.tasks.task_store import Labels, Task, TaskHead, task_id
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import pack_u64, task_order_key, unpack_task_order_key
 from broker_node.storage.records import unseal
-from mq9.bounds import internal_bound
-from mq9.clock import stored_ms
+from mq9.common.base.clock import stored_ms
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.features import REPAIRS, TASK_LABELS
 from mq9.errors import error
-from mq9.features import REPAIRS, TASK_LABELS
 from mq9.protocol.requests import TaskFilter, milliseconds_since, tag_list
 from mq9.protocol.task_states import ENDED, TaskState
 

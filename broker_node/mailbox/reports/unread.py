@@ -24,7 +24,7 @@ from broker_node.mailbox.reports.watchlist import SEEK_ROWS, Watchlist
 from broker_node.storage.interface import Row, Store, Table
 from broker_node.storage.layout import mailbox_range, tier_range, unpack_u64
 from broker_node.storage.records import MailboxState, MessageHead, unpack_head, unpack_state
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
 from mq9.errors import StorageError
 from mq9.protocol.headers import has, value
 

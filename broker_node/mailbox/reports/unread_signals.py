@@ -12,8 +12,8 @@ from broker_node.mailbox.tasks.signals import read_signals
 from broker_node.mailbox.tasks.step_log import StepLog
 from broker_node.mailbox.tasks.steps import Step, read_steps
 from broker_node.mailbox.tasks.task_store import TaskStore
-from mq9.clock import Clock, shown_ms
-from mq9.limits import SCAN_ROW_BYTES, STEP_PAGE_MAX
+from mq9.common.base.clock import Clock, shown_ms
+from mq9.common.config.limits import SCAN_ROW_BYTES, STEP_PAGE_MAX
 
 _SHOWN_MAX: Final = 100
 _steps: Final = msgspec.json.Decoder(Step)

@@ -35,7 +35,7 @@ from broker_node.mailbox.tasks.wait_terms import CHILDREN, PAUSED, SIGNAL, SLEEP
 from broker_node.mailbox.writing.dead_letters import MOVES
 from broker_node.mailbox.writing.retention import Retention
 from broker_node.mailbox.writing.transfers import Transfers
-from mq9.clock import shown_ms
+from mq9.common.base.clock import shown_ms
 from mq9.protocol.task_states import ASKING, ENDED, TaskState
 
 AGENT_GONE: Final = "agent_gone"

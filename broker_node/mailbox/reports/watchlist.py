@@ -14,7 +14,7 @@ from typing import Final
 
 from broker_node.storage.interface import Batch, Row, Store, Table
 from broker_node.storage.layout import mailbox_range, slot_range
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 
 MAILBOXES_MAX: Final = 10_000  # Sorting more mailboxes for one round would delay the clients.
 SEEK_ROWS: Final = 5  # One lookup in the store takes as long as reading this many rows.

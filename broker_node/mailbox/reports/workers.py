@@ -12,7 +12,7 @@ import msgspec
 
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.delivery import NO_CONNECTION
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
 
 _EXAMINED_MAX: Final = 2000  # Waiting requests, and leases: one step of the event loop reads them.
 

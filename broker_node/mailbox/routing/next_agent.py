@@ -15,7 +15,7 @@ from broker_node.mailbox.model import RouteRequest, RoutingChoice
 from broker_node.mailbox.routing.survey import Load, Survey
 from broker_node.registry.fit.query import FITS, Candidate
 from broker_node.registry.fit.successors import is_replica, matches_record
-from mq9.limits import ALTERNATIVES_MAX
+from mq9.common.config.limits import ALTERNATIVES_MAX
 from mq9.protocol.routing import Reason, RoutingCandidate, Verdict
 
 _PASSED_OVER: Final = (Verdict.LESS_FIT, Verdict.BELOW_THRESHOLD, Verdict.RULED_OUT)

@@ -35,9 +35,9 @@ from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, pin_key, slot_of
 from broker_node.storage.records import seal, unseal
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import CONVERSATION_AGENTS_MAX, CONVERSATION_PIN_S
 from mq9.errors import Mq9Error
-from mq9.limits import CONVERSATION_AGENTS_MAX, CONVERSATION_PIN_S
 
 PIN: Final = b"$mq9.IN.ROUTING.PIN"
 PERMANENT: Final = 0  # A holder that never withdraws.

@@ -10,8 +10,8 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.task_store import Task, TaskHead, TaskStore, latest_row, put_row
 from broker_node.mailbox.tasks.wait_terms import PAUSED
 from broker_node.storage.layout import TaskRow
-from mq9.clock import Clock, shown_ms
-from mq9.limits import TASK_ATTEMPTS_KEPT, TRACEBACK_BYTES_MAX
+from mq9.common.base.clock import Clock, shown_ms
+from mq9.common.config.limits import TASK_ATTEMPTS_KEPT, TRACEBACK_BYTES_MAX
 from mq9.protocol.task_states import TaskState
 
 _GAP: Final = "\n...\n"

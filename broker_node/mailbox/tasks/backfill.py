@@ -17,7 +17,7 @@ from broker_node.mailbox.tasks.inputs import Inputs
 from broker_node.mailbox.tasks.labels import add_labels, id_in_header, is_chosen
 from broker_node.mailbox.tasks.task_store import TaskStore, task_ids
 from broker_node.mailbox.writing.delay_queue import DelayQueue
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 from mq9.errors import Mq9Error, StorageError, error
 
 # So many changes delay other requests for some milliseconds.

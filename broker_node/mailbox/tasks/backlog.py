@@ -12,7 +12,7 @@ from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import mailbox_range, unpack_task_order_key
 from broker_node.storage.records import unseal
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 from mq9.protocol.task_states import TaskState
 
 _ROWS_PER_TURN: Final = internal_bound("mailbox.backlog.rows_per_turn", 256)

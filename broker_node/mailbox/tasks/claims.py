@@ -17,8 +17,8 @@ from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.task_store import Task, TaskStore
 from broker_node.mailbox.writing.transfers import ReplyDone, Transfers
+from mq9.common.config.limits import CLAIMS_MAX
 from mq9.errors import Mq9Error
-from mq9.limits import CLAIMS_MAX
 from mq9.protocol.usage import Usage
 
 CLAIM: Final = b"$mq9.IN.CLAIM"  # The subject of a request to the leader of an ancestor.

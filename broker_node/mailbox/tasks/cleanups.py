@@ -21,8 +21,8 @@ from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskHead, Task
 from broker_node.mailbox.writing.admission import BROKER, Offer, admit
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.object_rows import ObjectRow, message_link_key
+from mq9.common.config.limits import CLEANUP_PAUSE_S
 from mq9.errors import StorageError, error
-from mq9.limits import CLEANUP_PAUSE_S
 from mq9.protocol.address import new_secret
 from mq9.protocol.headers import with_lines, with_task
 from mq9.protocol.message import Fetched

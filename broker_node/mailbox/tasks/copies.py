@@ -24,8 +24,8 @@ from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TIERS, ExpiryKind, StepRow, step_key
 from broker_node.storage.records import seal, unseal
+from mq9.common.config.limits import RECLAIM_PER_TICK, SCAN_ROW_BYTES
 from mq9.errors import NotFound, NotLoaded
-from mq9.limits import RECLAIM_PER_TICK, SCAN_ROW_BYTES
 from mq9.protocol.headers import value, values
 from mq9.protocol.message import StoredMessage
 

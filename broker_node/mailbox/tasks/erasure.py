@@ -26,9 +26,9 @@ from broker_node.mailbox.tasks.tree import read_nodes
 from broker_node.mailbox.writing.opened_tasks import remember_task
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import FETCH_BYTES_MAX, TASK_EVENTS_MAX
 from mq9.errors import NotFound
-from mq9.limits import FETCH_BYTES_MAX, TASK_EVENTS_MAX
 from mq9.protocol.headers import value
 from mq9.protocol.task_states import TaskState
 

@@ -14,8 +14,8 @@ from broker_node.mailbox.tasks.task_rights import COPIES, may_pass_on
 from broker_node.mailbox.tasks.task_store import Task, TaskEvent
 from broker_node.mailbox.writing.admission import TASK_SESSION, NewMessage, Offer, copy_for_session
 from broker_node.mailbox.writing.transfers import Transfers
-from mq9.clock import Clock, shown_ms
-from mq9.limits import SESSION_RESULT_BYTES_MAX
+from mq9.common.base.clock import Clock, shown_ms
+from mq9.common.config.limits import SESSION_RESULT_BYTES_MAX
 from mq9.protocol.headers import cleaned
 from mq9.protocol.options import SendOptions
 

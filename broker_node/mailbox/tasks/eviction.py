@@ -30,9 +30,9 @@ from broker_node.mailbox.tasks.task_store import Task, keep_ms
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import mailbox_range, unpack_task_order_key
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import RECLAIM_PER_TICK, RESULT_GRACE_S
 from mq9.errors import StorageError
-from mq9.limits import RECLAIM_PER_TICK, RESULT_GRACE_S
 
 _TASK_ROWS: Final = 8  # The work for one task, as the reclaimer counts it.
 # Results in their grace period, and tombstones, each get a sixteenth of the limit.

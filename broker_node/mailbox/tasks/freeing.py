@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from broker_node.mailbox.tasks.step_log import NUMBER_MAX
 from broker_node.mailbox.tasks.wait_terms import parse_nodes
+from mq9.common.config.limits import FREED_RANGES_MAX, TASK_SIGNALS_MAX
 from mq9.errors import error
-from mq9.limits import FREED_RANGES_MAX, TASK_SIGNALS_MAX
 from mq9.protocol.requests import FreeRequest
 
 

@@ -16,8 +16,8 @@ from broker_node.mailbox.tasks.task_store import Task, TaskStore, latest_row, pu
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.layout import TaskRow
 from broker_node.storage.object_rows import ObjectLink, ObjectRow
+from mq9.common.config.limits import TASK_EVENT_BYTES_MAX, TASK_MESSAGES_MAX
 from mq9.errors import NotLoaded, StorageError
-from mq9.limits import TASK_EVENT_BYTES_MAX, TASK_MESSAGES_MAX
 from mq9.protocol.headers import TRACE_HEADERS, values, with_lines, without
 from mq9.protocol.message import Fetched, StoredMessage
 

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from mq9.limits import OUTPUT_TEXT_BYTES_MAX, OUTPUT_TEXT_PARTS_MAX
+from mq9.common.config.limits import OUTPUT_TEXT_BYTES_MAX, OUTPUT_TEXT_PARTS_MAX
 
 _PART_BYTES: Final = 24  # The memory of the number, the position and the label reference of a part.
 _LABEL_BYTES: Final = 256  # The memory of the objects of a label, without its texts.

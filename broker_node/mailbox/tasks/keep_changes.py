@@ -11,8 +11,8 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.tasks import Tasks
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, mailbox_range, pack_u64, unpack_task_order_key
-from mq9.bounds import internal_bound
-from mq9.limits import RECLAIM_PER_TICK
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import RECLAIM_PER_TICK
 
 # So many changes delay other requests for some milliseconds.
 _STEP_TASKS: Final = internal_bound("mailbox.keep_changes.step_tasks", 100)

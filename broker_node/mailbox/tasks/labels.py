@@ -29,8 +29,8 @@ from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, StepRow, owner_of_ids, pack_u64, without_owner
 from broker_node.storage.records import seal, unseal
+from mq9.common.config.limits import TASK_DEDUP_WINDOW_S
 from mq9.errors import error
-from mq9.limits import TASK_DEDUP_WINDOW_S
 from mq9.protocol.headers import value
 
 TAG_TIME_BYTES: Final = 8

@@ -26,7 +26,7 @@ from broker_node.mailbox.writing.staged_rows import Rows, read_row, stage_rows
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, StepRow, pack_u64, unpack_u64
 from broker_node.storage.records import seal, unseal
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 from mq9.errors import Mq9Error, error
 
 TOMBSTONE_BYTES: Final = 128  # The estimated size of the three rows of a tombstone.

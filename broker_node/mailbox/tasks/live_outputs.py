@@ -20,8 +20,8 @@ from broker_node.base.loop_hooks import Cancellable, LoopHooks
 from broker_node.mailbox.eviction_log import Evicted, EvictionLog
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.output import Hold, Output, Part
-from mq9.limits import OUTPUT_KEEP_S, OUTPUT_MEMORY_BYTES
-from mq9.shares import Shares
+from mq9.common.base.shares import Shares
+from mq9.common.config.limits import OUTPUT_KEEP_S, OUTPUT_MEMORY_BYTES
 
 _AUDITED_MAX: Final = 8  # Each request of any further client has its own event in the audit log.
 

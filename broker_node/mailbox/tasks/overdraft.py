@@ -10,7 +10,7 @@ from __future__ import annotations
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.task_store import Task
 from broker_node.mailbox.writing.writer import MessageWriter
-from mq9.limits import (
+from mq9.common.config.limits import (
     DISK_ALLOWANCE_FRACTION,
     DISK_FLOOR_FRACTION,
     DISK_SMALL_WRITE_BYTES,

@@ -18,9 +18,9 @@ from broker_node.mailbox.tasks.task_store import Task, TaskStore
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import StepRow, TaskRow, step_key, task_key
 from broker_node.storage.records import seal
+from mq9.common.config.features import CONVERSATIONS
+from mq9.common.config.limits import PACK_BYTES_MAX, STEP_PAGE_MAX
 from mq9.errors import StorageError
-from mq9.features import CONVERSATIONS
-from mq9.limits import PACK_BYTES_MAX, STEP_PAGE_MAX
 
 _TASK_ROWS: Final = 8  # The fixed work of one round, as the reclaimer counts it.
 _BYTES_PER_ROW: Final = 128  # Compressing so many bytes takes as long as deleting a row.

@@ -29,15 +29,15 @@ from broker_node.mailbox.writing.retention import Retention
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import mailbox_range, shard_range, unpack_task_order_key, unpack_u64
 from mq9.access.principal import Principal
-from mq9.errors import Mq9Error
-from mq9.features import EVICTED_TASKS
-from mq9.limits import (
+from mq9.common.config.features import EVICTED_TASKS
+from mq9.common.config.limits import (
     DISK_HARD_FLOOR_FRACTION,
     EVICT_FRACTION,
     RECLAIM_PER_TICK,
     TRIM_FRACTION,
     UNREAD_FRACTION,
 )
+from mq9.errors import Mq9Error
 
 _WATERMARKS: Final = ((Rank.STEPS, TRIM_FRACTION), (Rank.READ, EVICT_FRACTION))
 # A round keeps a sixteenth of a quota free.

@@ -6,16 +6,16 @@ from typing import Final
 
 import msgspec
 
-from mq9.clock import Clock, shown_ms
-from mq9.errors import error
-from mq9.exact_json import verbatim
-from mq9.json_depth import shallow
-from mq9.limits import (
+from mq9.common.base.clock import Clock, shown_ms
+from mq9.common.config.limits import (
     QUESTION_CHOICES_MAX,
     QUESTION_FORM_BYTES_MAX,
     TASK_EVENT_BYTES_MAX,
     TTL_S_MAX,
 )
+from mq9.common.files.exact_json import verbatim
+from mq9.common.files.json_depth import shallow
+from mq9.errors import error
 from mq9.policy.checks import is_sealed_value
 from mq9.protocol.headers import header_dict
 from mq9.protocol.reason import short_reason

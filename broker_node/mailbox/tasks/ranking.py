@@ -22,7 +22,7 @@ from broker_node.mailbox.tasks.ledger import (
 )
 from broker_node.mailbox.tasks.step_log import estimate_older_log
 from broker_node.mailbox.tasks.task_store import Task, TaskHead, TaskStore
-from mq9.limits import SUBTASK_CHECK_S
+from mq9.common.config.limits import SUBTASK_CHECK_S
 from mq9.protocol.task_states import TaskState
 
 _CHECK_MS_MIN: Final = 1000

@@ -30,8 +30,8 @@ from broker_node.mailbox.tasks.task_store import (
 )
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import MessageWriter
+from mq9.common.config.limits import SUBTASK_CHECK_S
 from mq9.errors import NotFound
-from mq9.limits import SUBTASK_CHECK_S
 from mq9.protocol.task_states import ENDED, TaskState
 
 

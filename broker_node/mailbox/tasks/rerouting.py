@@ -37,7 +37,12 @@ from broker_node.mailbox.tasks.task_store import Task, TaskHead, TaskStore
 from broker_node.mailbox.writing.transfers import ReplyDone
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.registry.pulses import NEVER_MS
-from mq9.limits import AGENT_GONE_S, ROUTED_MOVES_MAX, START_WITHIN_S_DEFAULT, TASK_MESSAGES_MAX
+from mq9.common.config.limits import (
+    AGENT_GONE_S,
+    ROUTED_MOVES_MAX,
+    START_WITHIN_S_DEFAULT,
+    TASK_MESSAGES_MAX,
+)
 from mq9.protocol.routing import Reason
 from mq9.protocol.task_states import TaskState
 

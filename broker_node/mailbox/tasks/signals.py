@@ -20,8 +20,13 @@ from broker_node.mailbox.writing.staged_rows import Rows, read_row, stage_rows
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import StepRow, pack_u64, step_key, unpack_u64
 from broker_node.storage.records import seal, unseal
+from mq9.common.config.limits import (
+    STEP_PAGE_BYTES,
+    STEP_PAGE_MAX,
+    TASK_MESSAGES_MAX,
+    TASK_SIGNALS_MAX,
+)
 from mq9.errors import error
-from mq9.limits import STEP_PAGE_BYTES, STEP_PAGE_MAX, TASK_MESSAGES_MAX, TASK_SIGNALS_MAX
 
 _decode: Final = msgspec.msgpack.Decoder(Signal).decode
 

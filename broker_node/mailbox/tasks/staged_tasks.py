@@ -15,7 +15,7 @@ from broker_node.mailbox.reading.fair_index import last_fair_ids
 from broker_node.mailbox.reading.fetch_batch import FetchBatch
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import ALL_TIERS
-from mq9.limits import UNACKED_PER_GROUP_MAX
+from mq9.common.config.limits import UNACKED_PER_GROUP_MAX
 from mq9.protocol.message import StoredMessage
 from mq9.protocol.priority import NORMAL
 

@@ -29,8 +29,8 @@ from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, StepRow, pack_u64, step_key, unpack_u64
 from broker_node.storage.object_rows import step_link_key
-from mq9.bounds import internal_bound
-from mq9.limits import RECLAIM_PER_TICK, STEP_PAGE_BYTES
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import RECLAIM_PER_TICK, STEP_PAGE_BYTES
 from mq9.protocol.usage import Usage
 
 JOURNAL_FORMAT: Final = 2  # The newest format: see docs/design/replay.md#journal.

@@ -22,10 +22,15 @@ from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import StepRow, step_key, unpack_u64
 from broker_node.storage.object_rows import ObjectLink, step_link_key
 from broker_node.storage.records import seal, unseal
-from mq9.clock import Clock, shown_ms, stored_ms
+from mq9.common.base.clock import Clock, shown_ms, stored_ms
+from mq9.common.config.features import JOURNALS, KEPT_ERRORS, REPAIRS, RESUMED_TASKS
+from mq9.common.config.limits import (
+    STEP_KEY_BYTES_MAX,
+    STEP_PAGE_BYTES,
+    STEP_PAGE_MAX,
+    TASK_STEPS_MAX,
+)
 from mq9.errors import Mq9Error, error
-from mq9.features import JOURNALS, KEPT_ERRORS, REPAIRS, RESUMED_TASKS
-from mq9.limits import STEP_KEY_BYTES_MAX, STEP_PAGE_BYTES, STEP_PAGE_MAX, TASK_STEPS_MAX
 from mq9.protocol.reason import short_reason
 from mq9.protocol.repairs import REPAIR
 from mq9.protocol.requests import StepItem, check_utf8

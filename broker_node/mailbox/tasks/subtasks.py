@@ -51,10 +51,10 @@ from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import StepRow, TaskRow, step_key
 from broker_node.storage.records import seal
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.features import STEPS
+from mq9.common.config.limits import SUBTASK_CHECK_S, SUBTASK_DEPTH_MAX, SUBTASKS_MAX
 from mq9.errors import Mq9Error, StorageError, error
-from mq9.features import STEPS
-from mq9.limits import SUBTASK_CHECK_S, SUBTASK_DEPTH_MAX, SUBTASKS_MAX
 from mq9.protocol.task_states import ENDED, TaskState
 from mq9.protocol.usage import Usage
 

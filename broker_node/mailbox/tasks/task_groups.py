@@ -37,10 +37,10 @@ from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, TaskGroupRow, pack_u64, task_key
 from broker_node.storage.records import seal, unseal
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.features import GROUP_QUESTIONS, STEPS
+from mq9.common.config.limits import RECLAIM_PER_TICK, TASK_DEDUP_WINDOW_S
 from mq9.errors import Mq9Error, StorageError, error
-from mq9.features import GROUP_QUESTIONS, STEPS
-from mq9.limits import RECLAIM_PER_TICK, TASK_DEDUP_WINDOW_S
 from mq9.protocol.address import new_secret
 from mq9.protocol.options import is_task_id
 from mq9.protocol.task_states import ASKING, ENDED, TaskState

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from mq9.common.config.limits import TAGS_MAX
 from mq9.errors import error
-from mq9.limits import TAGS_MAX
 from mq9.protocol.headers import values, with_lines, without
 from mq9.protocol.options import SendOptions, Trait, headers_with
 from mq9.protocol.priority import tier_of

@@ -62,10 +62,9 @@ from broker_node.storage.layout import (
 )
 from broker_node.storage.object_rows import ObjectLink, ObjectRow, link_key
 from broker_node.storage.records import seal, unseal
-from mq9.bounds import internal_bound
-from mq9.errors import Mq9Error
-from mq9.features import EVICTED_TASKS
-from mq9.limits import (
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.features import EVICTED_TASKS
+from mq9.common.config.limits import (
     START_WITHIN_S_DEFAULT,
     SUBTASK_CHECK_S,
     SUBTASKS_MAX,
@@ -73,6 +72,7 @@ from mq9.limits import (
     TASK_EVENTS_MAX,
     TASK_KEEP_S_DEFAULT,
 )
+from mq9.errors import Mq9Error
 from mq9.protocol.task_states import ASKING, ENDED, TaskState
 from mq9.protocol.usage import Usage
 

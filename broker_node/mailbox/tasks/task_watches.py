@@ -19,8 +19,8 @@ from broker_node.base.timers import RUN_MAX
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import ConnectionId, Mailbox
 from broker_node.mailbox.tasks.task_store import TaskStore
+from mq9.common.config.limits import TASK_REPLIES_PER_TURN
 from mq9.errors import Mq9Error, error
-from mq9.limits import TASK_REPLIES_PER_TURN
 
 if TYPE_CHECKING:
     from broker_node.base.timers import Timer

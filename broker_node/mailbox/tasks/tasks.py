@@ -127,9 +127,9 @@ from broker_node.mailbox.writing.admission import BROKER, NewMessage, Offer, adm
 from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter
 from broker_node.storage.object_rows import ObjectLink, ObjectRow
+from mq9.common.config.features import STEPS, SUBTASKS, TASK_LABELS
+from mq9.common.config.limits import RECLAIM_PER_TICK, TASK_MESSAGES_MAX
 from mq9.errors import Mq9Error, StorageError, error
-from mq9.features import STEPS, SUBTASKS, TASK_LABELS
-from mq9.limits import RECLAIM_PER_TICK, TASK_MESSAGES_MAX
 from mq9.protocol.headers import is_sealed, task_in, with_lines, with_task, without_task
 from mq9.protocol.message import Fetched, StoredMessage
 from mq9.protocol.options import SendOptions

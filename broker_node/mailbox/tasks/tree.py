@@ -18,8 +18,8 @@ from broker_node.mailbox.tasks.wait_terms import PAUSED
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import TaskRow, task_key
 from broker_node.storage.records import unseal
-from mq9.clock import Clock
-from mq9.limits import TREE_PAGE_BYTES, TREE_TIMES_KEPT
+from mq9.common.base.clock import Clock
+from mq9.common.config.limits import TREE_PAGE_BYTES, TREE_TIMES_KEPT
 from mq9.policy.checks import Action, Check
 from mq9.protocol.task_states import ASKING, ENDED, TaskState
 from mq9.protocol.usage import Usage

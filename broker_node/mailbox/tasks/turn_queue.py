@@ -23,9 +23,9 @@ from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import StepRow, pack_u64
 from broker_node.storage.records import seal, unseal
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.config.limits import OPEN_TURNS_MAX
 from mq9.errors import error
-from mq9.limits import OPEN_TURNS_MAX
 from mq9.protocol.task_states import TaskState
 
 _SIGNAL: Final = "previous turn"

@@ -18,7 +18,12 @@ from broker_node.mailbox.reading.parking import polls_of_worker
 from broker_node.mailbox.reading.reserved import WorkerRequirements
 from broker_node.mailbox.tasks.task_store import Task, TaskEvent, TaskHead, TaskStore
 from broker_node.mailbox.tasks.wait_terms import Pause
-from mq9.limits import DECLINED_TASK_WAIT_MS, PAUSED_VERSIONS_KEPT, STICKY_MS, STICKY_STEPS_MIN
+from mq9.common.config.limits import (
+    DECLINED_TASK_WAIT_MS,
+    PAUSED_VERSIONS_KEPT,
+    STICKY_MS,
+    STICKY_STEPS_MIN,
+)
 from mq9.protocol.task_states import TaskState
 
 

@@ -7,9 +7,14 @@ from typing import Final
 
 import msgspec
 
-from mq9.clock import Clock, stored_ms
+from mq9.common.base.clock import Clock, stored_ms
+from mq9.common.config.limits import (
+    DELAY_S_MAX,
+    STEP_NAME_BYTES_MAX,
+    SUBTASKS_MAX,
+    WAIT_SIGNALS_MAX,
+)
 from mq9.errors import error
-from mq9.limits import DELAY_S_MAX, STEP_NAME_BYTES_MAX, SUBTASKS_MAX, WAIT_SIGNALS_MAX
 from mq9.protocol.requests import WaitRequest
 
 SLEEP: Final = "sleep"

@@ -32,8 +32,13 @@ from broker_node.mailbox.tasks.wait_terms import Wait
 from broker_node.mailbox.writing.admission import BROKER, Offer, admit
 from broker_node.mailbox.writing.writer import MessageWriter
 from broker_node.storage.records import message_size
+from mq9.common.config.limits import (
+    CHILD_PAUSE_S,
+    CHILD_PAUSE_S_MAX,
+    CHILD_PROBE_S_MIN,
+    SUBTASK_CHECK_S,
+)
 from mq9.errors import Mq9Error, error
-from mq9.limits import CHILD_PAUSE_S, CHILD_PAUSE_S_MAX, CHILD_PROBE_S_MIN, SUBTASK_CHECK_S
 from mq9.protocol.headers import with_lines, with_task
 from mq9.protocol.message import StoredMessage
 from mq9.protocol.options import SendOptions

@@ -50,10 +50,10 @@ from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import message_key, tier_range
 from broker_node.storage.records import message_size
-from mq9.backoff import next_pause
-from mq9.clock import Clock, shown_ms
+from mq9.common.base.backoff import next_pause
+from mq9.common.base.clock import Clock, shown_ms
+from mq9.common.config.features import TASKS
 from mq9.errors import CapacityError, Mq9Error, NotLoaded
-from mq9.features import TASKS
 from mq9.protocol.headers import dead_letter_header, task_in
 from mq9.protocol.message import Fetched
 from mq9.protocol.options import SendOptions

@@ -47,9 +47,9 @@ from broker_node.storage.layout import (
     unpack_delayed_key,
 )
 from broker_node.storage.records import pack_message, seal, unpack_message, unseal
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.features import DEBOUNCE
 from mq9.errors import Mq9Error, StorageError, error
-from mq9.features import DEBOUNCE
 from mq9.protocol.headers import task_in
 from mq9.protocol.message import StoredMessage
 from mq9.protocol.options import is_task_id

@@ -55,10 +55,15 @@ from broker_node.storage.object_rows import (
     part_key,
 )
 from broker_node.storage.records import seal, unseal
-from mq9.bounds import internal_bound
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import (
+    OBJECT_PARTS_MAX,
+    OBJECT_UNUSED_S,
+    POLICY_SEARCH_BYTES_MAX,
+    RECLAIM_PER_TICK,
+)
 from mq9.errors import Mq9Error, StorageError, error
-from mq9.limits import OBJECT_PARTS_MAX, OBJECT_UNUSED_S, POLICY_SEARCH_BYTES_MAX, RECLAIM_PER_TICK
 
 # The changes of a hold. These values are stored and sent, in `Transfer.hold_change`.
 HOLD_BEGINS: Final = 1

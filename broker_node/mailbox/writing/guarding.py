@@ -14,8 +14,8 @@ from broker_node.access.control import AccessControl
 from broker_node.access.guards import GuardQuestion, GuardTicket
 from broker_node.access.referees import Answer
 from broker_node.access.searches import Lane
+from mq9.common.config.limits import GUARD_CHARS_MAX
 from mq9.errors import UnavailableError, error
-from mq9.limits import GUARD_CHARS_MAX
 from mq9.policy.checks import (
     GUARD,
     PARTIAL,

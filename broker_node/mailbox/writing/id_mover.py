@@ -17,7 +17,7 @@ from typing import Final
 from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import OF_SHARD, ids_range, ids_scope
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 from mq9.errors import Mq9Error, StorageError
 
 # Ids stay in their slots for this time, which exceeds the pause between two tries of a hand-over.

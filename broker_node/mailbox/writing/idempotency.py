@@ -51,11 +51,11 @@ from broker_node.storage.layout import (
     without_owner,
 )
 from broker_node.storage.records import seal, unseal
-from mq9.bounds import internal_bound
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.features import DELAY_IDS, OWNED_IDS, SLOT_IDS
+from mq9.common.config.limits import SLOTS
 from mq9.errors import Mq9Error, StorageError
-from mq9.features import DELAY_IDS, OWNED_IDS, SLOT_IDS
-from mq9.limits import SLOTS
 
 ENTRY: Final = struct.Struct(">BqQQ")  # the last character of the id, msg_id, until_ms, mailbox
 ENTRIES_MAX: Final = 128  # in a row that mailboxes share

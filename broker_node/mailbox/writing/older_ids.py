@@ -30,7 +30,7 @@ from broker_node.storage.layout import (
     without_owner,
 )
 from broker_node.storage.records import seal, unseal
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
 
 _ENTRY: Final = struct.Struct(">BqQ")  # the last character of the id, msg_id, until_ms
 _SINGLE: Final = struct.Struct(">qQ")  # msg_id, until_ms

@@ -21,8 +21,8 @@ from broker_node.mailbox.writing.staged_rows import read_row, stage_rows
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import ExpiryKind, StepRow, step_key
 from broker_node.storage.records import seal, unseal
-from mq9.features import EVICTED_TASKS
-from mq9.limits import TASK_DEDUP_WINDOW_S
+from mq9.common.config.features import EVICTED_TASKS
+from mq9.common.config.limits import TASK_DEDUP_WINDOW_S
 from mq9.protocol.headers import task_in, without_idempotency_id
 
 _BLOCK_IDS: Final = 32  # message ids that share a row

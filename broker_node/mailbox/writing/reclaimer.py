@@ -47,9 +47,9 @@ from broker_node.storage.layout import (
     unpack_u64,
 )
 from broker_node.storage.records import MessageHead, unpack_head, unseal
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import RECLAIM_PER_TICK
 from mq9.errors import Mq9Error, StorageError
-from mq9.limits import RECLAIM_PER_TICK
 
 log = logging.getLogger("mq9.reclaim")
 

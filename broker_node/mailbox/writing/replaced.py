@@ -13,7 +13,7 @@ from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.delivery import LEASED, Delivery, StoredDelivery
 from broker_node.mailbox.reading.group import Group
 from broker_node.mailbox.reading.group_store import GroupStore
-from mq9.features import REPLACED_FILES
+from mq9.common.config.features import REPLACED_FILES
 
 
 def mark_replaced(

@@ -18,8 +18,8 @@ from broker_node.mailbox.model import StorageBackend, Transfer
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import Direction, slot_range, unpack_transfer_key
 from broker_node.storage.records import unseal
+from mq9.common.config.limits import COPY_BYTES, COPY_ROWS
 from mq9.errors import Mq9Error, StorageError
-from mq9.limits import COPY_BYTES, COPY_ROWS
 
 log = logging.getLogger("mq9.transfers")
 

@@ -52,10 +52,15 @@ from broker_node.mailbox.writing.unused import read_unused, unused_of
 from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import TIERS, mailbox_range, shard_range, tier_range, unpack_u64
 from broker_node.storage.records import MessageHead, unpack_head, unpack_message
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.features import COUNTED_USERS
+from mq9.common.config.limits import (
+    ACCOUNT_SHARE,
+    GROUP_LAG_COUNT_MAX,
+    RECLAIM_PER_TICK,
+    TRIM_FRACTION,
+)
 from mq9.errors import Mq9Error, StorageError, error
-from mq9.features import COUNTED_USERS
-from mq9.limits import ACCOUNT_SHARE, GROUP_LAG_COUNT_MAX, RECLAIM_PER_TICK, TRIM_FRACTION
 from mq9.protocol.headers import TASK_START, is_for_archive, task_in
 
 _SPARE: Final = 16  # the reclaimer keeps a sixteenth of a mailbox free

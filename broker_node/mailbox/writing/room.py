@@ -21,7 +21,7 @@ from __future__ import annotations
 from broker_node.mailbox.host import PartitionHost
 from broker_node.mailbox.model import Mailbox, StorageBackend
 from broker_node.mailbox.quota_use import Fill
-from mq9.limits import (
+from mq9.common.config.limits import (
     FOLLOWER_RESERVE_FRACTION,
     OVERDRAFT_BYTES_MIN,
     OVERDRAFT_FRACTION,

@@ -32,9 +32,9 @@ from broker_node.access.searches import Lane, Reading, SearchTicket
 from broker_node.base.callbacks import Done
 from broker_node.base.subjects import STREAM_PREFIX
 from broker_node.mailbox.writing.guarding import Arrival, ask_guards
-from mq9 import editions
 from mq9.access.policy import OPERATOR
 from mq9.access.principal import Author, Principal
+from mq9.common.config import editions
 from mq9.errors import Forbidden, Mq9Error, NotLoaded, UnavailableError, error
 from mq9.policy.checks import (
     GUARD,
@@ -60,7 +60,7 @@ if TYPE_CHECKING:
     from broker_node.mailbox.mailboxes import Mailboxes
     from broker_node.mailbox.writing.admission import Offer
     from broker_node.storage.object_rows import ObjectLink
-    from mq9.settings import Settings
+    from mq9.common.config.settings import Settings
 
 BROKER_USER: Final = "$broker"  # in the lanes of content that no client waits for
 

@@ -58,8 +58,8 @@ from broker_node.mailbox.writing.transfers import Transfers
 from broker_node.mailbox.writing.writer import DELAYED_ID, MessageWriter, SendDone
 from broker_node.storage.layout import TIERS
 from broker_node.storage.object_rows import ObjectLink, message_link_key
+from mq9.common.config.features import CONVERSATIONS, TASK_LABELS
 from mq9.errors import Mq9Error, NotLoaded, UnavailableError, error
-from mq9.features import CONVERSATIONS, TASK_LABELS
 from mq9.protocol.address import new_secret
 from mq9.protocol.broker_headers import SCHEDULE_LINES
 from mq9.protocol.headers import (

@@ -13,8 +13,8 @@ from broker_node.base.callbacks import Done
 from broker_node.mailbox.model import StorageBackend
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import Direction, transfer_key, unpack_transfer_key
+from mq9.common.base.shares import Shares
 from mq9.errors import Mq9Error
-from mq9.shares import Shares
 
 
 class SlotPair(NamedTuple):

@@ -74,11 +74,15 @@ from broker_node.storage.layout import (
 from broker_node.storage.object_rows import ObjectLink, message_link_key
 from broker_node.storage.records import seal, unseal
 from mq9.access.principal import Principal
+from mq9.common.base.shares import Shares
+from mq9.common.config.features import OWNED_IDS, TRANSFERS
+from mq9.common.config.limits import (
+    TRANSFER_BYTES_MAX,
+    TRANSFER_MESSAGES_MAX,
+    TRANSFERS_WAITING_MAX,
+)
 from mq9.errors import Mq9Error, StorageError, error
-from mq9.features import OWNED_IDS, TRANSFERS
-from mq9.limits import TRANSFER_BYTES_MAX, TRANSFER_MESSAGES_MAX, TRANSFERS_WAITING_MAX
 from mq9.protocol.headers import without_object
-from mq9.shares import Shares
 
 log = logging.getLogger("mq9.transfers")
 

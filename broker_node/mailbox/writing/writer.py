@@ -52,9 +52,9 @@ from broker_node.storage.layout import (
     unpack_compaction_value,
 )
 from broker_node.storage.records import LONG_HEADER, pack_message, seal, unpack_message, unseal
+from mq9.common.config.features import FAIR_KEYS
+from mq9.common.config.limits import COMMIT_OPS_MAX, TASK_DEDUP_WINDOW_S
 from mq9.errors import Mq9Error, error
-from mq9.features import FAIR_KEYS
-from mq9.limits import COMMIT_OPS_MAX, TASK_DEDUP_WINDOW_S
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import (
     TASK_START,

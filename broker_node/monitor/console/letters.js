@@ -78,7 +78,7 @@ const isNew = (letter) => ["policy", "refused"].includes(letter.headers[`${DEAD}
 const headerOf = (letter, name) =>
   Object.entries(letter.headers).find(([each]) => each.toLowerCase() === name)?.[1];
 
-/** The headers with which a message goes back, as in mq9/cli/redrive.py. With the same id, a repeated request stores it once. */
+/** The headers with which a message goes back, as in mq9/cli/mailboxes/redrive.py. With the same id, a repeated request stores it once. */
 function headersOf(address, letter) {
   const headers = Object.fromEntries(
     Object.entries(letter.headers).filter(([name]) => !NOT_RETURNED.test(name)),

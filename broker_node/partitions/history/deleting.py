@@ -33,8 +33,8 @@ from broker_node.partitions.history.walk import (
 )
 from broker_node.partitions.partition import Partition
 from broker_node.storage.commit import GroupCommit
+from mq9.common.config.limits import RECLAIM_PER_TICK
 from mq9.errors import Mq9Error, StorageError
-from mq9.limits import RECLAIM_PER_TICK
 
 log = logging.getLogger("mq9.reclaim")
 

@@ -17,10 +17,10 @@ from broker_node.partitions.partition import Partition
 from broker_node.storage.interface import Table
 from broker_node.storage.layout import mailbox_range, shard_range, unpack_u64
 from broker_node.storage.records import unpack_state
-from mq9.bounds import internal_bound
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import DISK_UNREAD_FRACTION
 from mq9.errors import StorageError
-from mq9.limits import DISK_UNREAD_FRACTION
 
 # The ids under which the jobs take turns. Connections and partitions have higher ones.
 COUNTING_OWNER: Final = -(1 << 32)

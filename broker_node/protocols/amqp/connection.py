@@ -57,7 +57,7 @@ from mq9 import __version__
 from mq9.access.identities import API_KEY_PREFIX
 from mq9.access.principal import Identity
 from mq9.access.tenants import NO_TENANT, Names
-from mq9.limits import (
+from mq9.common.config.limits import (
     AMQP_CHANNELS_MAX,
     AMQP_FRAME_BYTES_MAX,
     AMQP_HEARTBEAT_S,

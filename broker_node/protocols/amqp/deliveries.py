@@ -32,8 +32,8 @@ from broker_node.protocols.amqp.unacked import Consumer
 from broker_node.protocols.amqp.wire.codec import PublishTarget, deliver_frame, method_frame
 from broker_node.protocols.amqp.wire.messages import delivery_of
 from broker_node.protocols.amqp.wire.properties import read_table, write_properties, write_table
+from mq9.common.config.limits import AMQP_RETRY_S, AMQP_RUN_MAX, AMQP_UNACKED_MAX
 from mq9.errors import Mq9Error, NotFound
-from mq9.limits import AMQP_RETRY_S, AMQP_RUN_MAX, AMQP_UNACKED_MAX
 from mq9.protocol.headers import task_in, value
 from mq9.protocol.message import Fetched
 

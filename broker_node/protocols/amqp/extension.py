@@ -8,7 +8,7 @@ from typing import Final
 
 from broker_node.core import Measure, Page, Server, ServerExtension, ServerHost, url_address
 from broker_node.protocols.amqp.routing.requests import RoutingExtension
-from mq9.settings import Settings
+from mq9.common.config.settings import Settings
 
 
 class AmqpExtension(RoutingExtension, ServerExtension):

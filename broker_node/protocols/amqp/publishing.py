@@ -32,8 +32,8 @@ from broker_node.protocols.amqp.tasks import RESULT_PREFIX, AwaitedTask, send_an
 from broker_node.protocols.amqp.wire.codec import Content, PublishTarget, ack_frame, method_frame
 from broker_node.protocols.amqp.wire.messages import header_of, more_keys_in
 from broker_node.protocols.amqp.wire.properties import Values, read_properties
+from mq9.common.config.limits import AMQP_RUN_MAX
 from mq9.errors import RequestError
-from mq9.limits import AMQP_RUN_MAX
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import value
 from mq9.protocol.options import NEW_TASK

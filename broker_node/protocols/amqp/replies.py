@@ -22,8 +22,8 @@ from broker_node.protocols.amqp.wire.codec import deliver_frame
 from broker_node.protocols.amqp.wire.messages import delivery_of
 from broker_node.protocols.amqp.wire.properties import Values, write_properties
 from mq9.access.tenants import inbox_prefix
+from mq9.common.config.limits import AMQP_HEADERS_BYTES_MAX
 from mq9.errors import Mq9Error
-from mq9.limits import AMQP_HEADERS_BYTES_MAX
 from mq9.nats.frames import Publish
 from mq9.nats.subjects import is_valid_publication
 from mq9.protocol.address import public_address

@@ -24,8 +24,8 @@ from broker_node.protocols.amqp.replies import TaskQuestion, answer_queue, asked
 from broker_node.protocols.amqp.wire.codec import PublishTarget
 from broker_node.protocols.amqp.wire.messages import delivery_of, header_of
 from broker_node.protocols.amqp.wire.properties import text_entry, write_table
+from mq9.common.config.limits import AMQP_AWAITED_TASKS_MAX, AMQP_RETRY_S, FETCH_WAIT_MS_MAX
 from mq9.errors import Mq9Error, NotFound, TaskChanged, TaskEnded, error
-from mq9.limits import AMQP_AWAITED_TASKS_MAX, AMQP_RETRY_S, FETCH_WAIT_MS_MAX
 from mq9.nats.frames import Publish
 from mq9.protocol.priority import NORMAL
 from mq9.protocol.task_states import ENDED, TaskState

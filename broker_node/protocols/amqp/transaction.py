@@ -14,7 +14,7 @@ from pamqp.commands import Tx
 from broker_node.core import Outcome
 from broker_node.protocols.amqp.errors import AmqpError, Code
 from broker_node.protocols.amqp.wire.codec import Content, Method
-from mq9.limits import AMQP_RUN_MAX, AMQP_TRANSACTION_BYTES_MAX
+from mq9.common.config.limits import AMQP_RUN_MAX, AMQP_TRANSACTION_BYTES_MAX
 
 if TYPE_CHECKING:
     from broker_node.protocols.amqp.channel import Channel

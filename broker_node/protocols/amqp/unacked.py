@@ -20,8 +20,8 @@ from pamqp.commands import Basic
 from broker_node.core import FeedFetch, MailboxReader, Outcome, Result
 from broker_node.protocols.amqp.errors import AmqpError, Code
 from broker_node.protocols.amqp.routing.client import OpenedQueue
+from mq9.common.config.limits import AMQP_RETRY_S, AMQP_UNACKED_MAX, FETCH_MESSAGES_MAX
 from mq9.errors import Mq9Error
-from mq9.limits import AMQP_RETRY_S, AMQP_UNACKED_MAX, FETCH_MESSAGES_MAX
 from mq9.protocol.message import Fetched
 
 if TYPE_CHECKING:

@@ -24,11 +24,11 @@ from broker_node.core import ClientPort, Port, ServerHost, Tenant, failure_in
 from broker_node.protocols.http.connections import HttpConnection
 from broker_node.protocols.http.login import unauthorized
 from mq9.access.principal import Identity
+from mq9.common.base.shares import Shares
+from mq9.common.config.limits import HTTP_HEAD_BYTES_MAX, MSG_ID_HEADER_BYTES_MAX
 from mq9.errors import Mq9Error, RequestError, error
-from mq9.limits import HTTP_HEAD_BYTES_MAX, MSG_ID_HEADER_BYTES_MAX
 from mq9.nats.subjects import is_valid_publication
 from mq9.protocol.task_names import quote_msg_id
-from mq9.shares import Shares
 
 HEADERS: Final = {
     "Cache-Control": "no-store",

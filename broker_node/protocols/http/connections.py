@@ -14,8 +14,8 @@ from typing import Final, cast
 from aiohttp import StreamReader, web
 
 from broker_node.core.listeners import Arrival, Usage
-from mq9.clock import Clock
-from mq9.limits import (
+from mq9.common.base.clock import Clock
+from mq9.common.config.limits import (
     CONTROL_LINE_BYTES_MAX,
     HEADERS_BYTES_MAX,
     HTTP_CONNECTIONS_MAX,

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, ClassVar, Final
 
 from broker_node.core import Measure, Route, ServerExtension, ServerHost, url_address
 from broker_node.protocols.http import task_token
-from mq9.limits import HTTP_CONNECTIONS_MAX
-from mq9.settings import Settings
+from mq9.common.config.limits import HTTP_CONNECTIONS_MAX
+from mq9.common.config.settings import Settings
 
 if TYPE_CHECKING:
     from broker_node.protocols.http.server import HttpServer

@@ -18,9 +18,9 @@ from broker_node.core.listeners import ConnectOptions, options_of
 from mq9.access.passwords import PasswordCheck
 from mq9.access.policy import ANONYMOUS
 from mq9.access.principal import Actor, Identity
+from mq9.common.base.shares import network_of
+from mq9.common.config.settings import is_own_host, split_list, url_host
 from mq9.errors import Mq9Error, error
-from mq9.settings import is_own_host, split_list, url_host
-from mq9.shares import network_of
 
 log = logging.getLogger("mq9.http")
 

@@ -23,10 +23,10 @@ from broker_node.protocols.http.task_token import Opened, Permit, opening_reques
 from broker_node.protocols.http.tasks import find_task, follow
 from mq9.access.policy import ANONYMOUS
 from mq9.access.principal import Identity, Principal
+from mq9.common.base.shares import Shares
+from mq9.common.config.settings import Settings, is_listed_origin
 from mq9.errors import Mq9Error, error, from_reply
 from mq9.protocol.address import HIDDEN
-from mq9.settings import Settings, is_listed_origin
-from mq9.shares import Shares
 
 PATH: Final = "/v1/pages/{token}"
 _LOGIN_METHOD: Final = "task token"  # in the audit log

@@ -7,8 +7,8 @@ from msgspec.structs import asdict
 
 from broker_node.protocols.http import shapes
 from broker_node.protocols.http.caller import HttpCaller
+from mq9.common.config.features import REPAIRS, TASK_LABELS
 from mq9.errors import error
-from mq9.features import REPAIRS, TASK_LABELS
 
 
 async def search(caller: HttpCaller, body: shapes.Search) -> bytes:

@@ -30,9 +30,9 @@ from broker_node.protocols.http.login import identify
 from broker_node.protocols.http.openapi import description
 from broker_node.protocols.http.operations import OPERATIONS, Operation
 from broker_node.protocols.http.shapes import error_body
+from mq9.common.base.shares import Shares
+from mq9.common.config.limits import FETCH_BYTES_MAX, HTTP_MEMORY_SHARE, HTTP_REQUESTS_MAX
 from mq9.errors import RETRY_AFTER, CapacityError, Mq9Error, error
-from mq9.limits import FETCH_BYTES_MAX, HTTP_MEMORY_SHARE, HTTP_REQUESTS_MAX
-from mq9.shares import Shares
 
 log = logging.getLogger("mq9.http")
 

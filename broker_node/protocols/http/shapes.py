@@ -11,8 +11,8 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 
+from mq9.common.config.limits import OBJECT_PARTS_MAX
 from mq9.errors import Mq9Error
-from mq9.limits import OBJECT_PARTS_MAX
 from mq9.protocol.repairs import Decision
 from mq9.protocol.requests import AskRequest, CreateRequest, SendItem, TaskCountRequest
 from mq9.protocol.routing import Routing, RoutingCandidate

@@ -23,7 +23,7 @@ from broker_node.protocols.http.headers import (
     message_header,
 )
 from broker_node.protocols.http.tasks import find_task
-from mq9.clock import shown_ms
+from mq9.common.base.clock import shown_ms
 from mq9.errors import TaskEnded, error
 from mq9.protocol.repairs import RETRY_HEADER
 from mq9.protocol.requests import decode

@@ -38,9 +38,9 @@ from broker_node.core import (
     unseal,
 )
 from mq9.access.principal import Author
+from mq9.common.config.features import TASK_TOKENS
+from mq9.common.config.limits import TOKEN_TTL_S, TOKEN_TTL_S_MAX
 from mq9.errors import Mq9Error, NotFound, error
-from mq9.features import TASK_TOKENS
-from mq9.limits import TOKEN_TTL_S, TOKEN_TTL_S_MAX
 from mq9.nats.frames import Publish
 from mq9.nats.subjects import is_valid_publication
 from mq9.protocol.replies import success

@@ -20,8 +20,8 @@ from msgspec.json import decode, encode
 
 from broker_node.protocols.http.caller import HEADERS, HttpCaller
 from broker_node.protocols.http.shapes import Follow, Wait, error_body
+from mq9.common.config.limits import ALTERNATIVES_MAX, FETCH_WAIT_MS_MAX, HTTP_HEARTBEAT_MS
 from mq9.errors import Mq9Error, error
-from mq9.limits import ALTERNATIVES_MAX, FETCH_WAIT_MS_MAX, HTTP_HEARTBEAT_MS
 from mq9.protocol.address import public_address
 from mq9.protocol.task_states import ENDED
 

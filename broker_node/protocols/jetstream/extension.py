@@ -33,7 +33,7 @@ from broker_node.protocols.jetstream.streams.config import stored_config
 from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.host import StreamHost
 from broker_node.protocols.jetstream.streams.streams import Streams
-from mq9.limits import STREAM_BATCH_BYTES_MAX
+from mq9.common.config.limits import STREAM_BATCH_BYTES_MAX
 
 if TYPE_CHECKING:
     from broker_node.core.cluster import ClusterView, MailboxRouter, PeerLink

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Final
 
 from broker_node.core import Broker, Measure, Page, Query, Server, broker_name
 from broker_node.protocols.jetstream.streams.streams import Streams
+from mq9.common.config.limits import SCAN_ROWS
+from mq9.common.config.settings import is_local
 from mq9.errors import StorageError
-from mq9.limits import SCAN_ROWS
 from mq9.monitor.queries import is_set
-from mq9.settings import is_local
 
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.streams.stream import Stream

@@ -17,7 +17,7 @@ from crc32c import crc32c
 
 from broker_node.protocols.kafka.messages import ErrorCode
 from broker_node.protocols.kafka.records import FORMAT_VERSION, Record
-from mq9.limits import KAFKA_BATCH_RECORDS_MAX, KAFKA_RECORD_HEADERS_MAX
+from mq9.common.config.limits import KAFKA_BATCH_RECORDS_MAX, KAFKA_RECORD_HEADERS_MAX
 
 # Size, format version, checksum, attributes, id and epoch of the producer, first sequence, and
 # number of records.

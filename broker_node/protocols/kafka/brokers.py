@@ -8,8 +8,8 @@ from zlib import crc32
 
 from broker_node.core import Partition, slot_of
 from broker_node.protocols.kafka.messages import BrokerAddress
-from mq9.features import FEATURE_LEVEL
-from mq9.limits import SLOTS
+from mq9.common.config.features import FEATURE_LEVEL
+from mq9.common.config.limits import SLOTS
 
 if TYPE_CHECKING:
     from broker_node.core import Broker

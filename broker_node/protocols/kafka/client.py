@@ -35,9 +35,9 @@ from broker_node.protocols.kafka.topic_names import TopicNames
 from mq9.access.policy import ANONYMOUS
 from mq9.access.principal import Identity
 from mq9.access.tenants import NO_TENANT
+from mq9.common.base.shares import network_of
+from mq9.common.config.limits import KAFKA_MEMBERS_PER_CONNECTION_MAX
 from mq9.errors import Mq9Error, NotLoaded
-from mq9.limits import KAFKA_MEMBERS_PER_CONNECTION_MAX
-from mq9.shares import network_of
 
 if TYPE_CHECKING:
     from broker_node.core import Broker, Mailbox, Partition

@@ -23,7 +23,7 @@ from functools import cache
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, NamedTuple, get_args, get_origin, get_type_hints
 
-from mq9.limits import KAFKA_REQUEST_ELEMENTS_MAX
+from mq9.common.config.limits import KAFKA_REQUEST_ELEMENTS_MAX
 
 Int8 = Annotated[int, struct.Struct(">b")]
 Int16 = Annotated[int, struct.Struct(">h")]

@@ -43,8 +43,8 @@ from broker_node.protocols.kafka.messages import (
 )
 from mq9.access.passwords import PasswordCheck
 from mq9.access.principal import Identity
-from mq9.bounds import internal_bound
-from mq9.limits import (
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import (
     KAFKA_IDLE_S,
     KAFKA_LOGIN_BYTES_MAX,
     KAFKA_LOGIN_S,

@@ -19,8 +19,8 @@ from broker_node.core import (
     TenantItems,
     url_address,
 )
-from mq9.limits import KAFKA_CONNECTIONS_MAX, SLOTS
-from mq9.settings import Settings, host_port
+from mq9.common.config.limits import KAFKA_CONNECTIONS_MAX, SLOTS
+from mq9.common.config.settings import Settings, host_port
 
 if TYPE_CHECKING:
     from broker_node.protocols.kafka.server import KafkaServer

@@ -44,15 +44,15 @@ from broker_node.protocols.kafka.offsets import Offset, Place, StoredOffsets, de
 from broker_node.protocols.kafka.stored_members import delete_abandoned, store_members, take_members
 from broker_node.protocols.kafka.topic_requests import error_code
 from broker_node.protocols.kafka.topics import AUDIT
-from mq9.errors import Mq9Error, StorageError, UnavailableError, error
-from mq9.features import KAFKA_MEMBERS, KAFKA_OFFSETS
-from mq9.limits import (
+from mq9.common.config.features import KAFKA_MEMBERS, KAFKA_OFFSETS
+from mq9.common.config.limits import (
     ADDRESS_BYTES_MAX_EXTENDED,
     GROUP_NAME_BYTES_MAX,
     KAFKA_OFFSET_METADATA_BYTES_MAX,
     KAFKA_OFFSETS_GRACE_S,
     KAFKA_OFFSETS_PER_GROUP_MAX,
 )
+from mq9.errors import Mq9Error, StorageError, UnavailableError, error
 from mq9.protocol.address import public_address
 
 if TYPE_CHECKING:

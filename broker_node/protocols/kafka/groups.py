@@ -35,7 +35,8 @@ from broker_node.protocols.kafka.messages import (
     SyncGroupRequest,
     SyncGroupResponse,
 )
-from mq9.limits import (
+from mq9.common.base.shares import has_room
+from mq9.common.config.limits import (
     KAFKA_FIRST_JOIN_S,
     KAFKA_MEMBER_BYTES_MAX,
     KAFKA_MEMBERS_MAX,
@@ -43,7 +44,6 @@ from mq9.limits import (
     KAFKA_SESSION_S_MAX,
     KAFKA_SESSION_S_MIN,
 )
-from mq9.shares import has_room
 
 T = TypeVar("T")
 

@@ -15,7 +15,7 @@ from urllib.parse import unquote_to_bytes
 
 from broker_node.protocols.kafka.batches import invalid
 from broker_node.protocols.kafka.records import Record
-from mq9.limits import HEADERS_BYTES_MAX
+from mq9.common.config.limits import HEADERS_BYTES_MAX
 from mq9.protocol.headers import converted_line
 from mq9.protocol.message import Fetched
 

@@ -13,7 +13,7 @@ from typing import Final
 from broker_node.protocols.kafka.batches import HEAD_BYTES
 from broker_node.protocols.kafka.codec import ProtocolError
 from broker_node.protocols.kafka.messages import PRODUCE
-from mq9.limits import KAFKA_REQUEST_BYTES_MAX
+from mq9.common.config.limits import KAFKA_REQUEST_BYTES_MAX
 
 _SKIPPED_BYTES: Final = 256 * 1024  # in one step
 

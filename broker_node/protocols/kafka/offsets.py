@@ -40,14 +40,14 @@ from broker_node.protocols.kafka.offset_keys import (
     unpack_kafka_offset_key,
 )
 from mq9.access.tenants import stream_prefixes
-from mq9.errors import error
-from mq9.limits import (
+from mq9.common.base.shares import has_room
+from mq9.common.config.limits import (
     KAFKA_GROUPS_PER_SLOT_MAX,
     KAFKA_GROUPS_PER_USER_MAX,
     KAFKA_OFFSETS_KEPT_DAYS,
     KAFKA_OFFSETS_PER_GROUP_MAX,
 )
-from mq9.shares import has_room
+from mq9.errors import error
 
 _DAY_MS: Final = 86_400_000
 _DAY_BITS: Final = 32

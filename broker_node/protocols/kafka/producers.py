@@ -60,18 +60,18 @@ from broker_node.protocols.kafka.screening import Screening
 from broker_node.protocols.kafka.sequences import ID_BYTES_MAX, Sequence, SequenceGaps, new_producer
 from broker_node.protocols.kafka.topics import AUDIT
 from mq9.access.principal import Author
-from mq9.bounds import internal_bound
-from mq9.errors import Mq9Error, RequestError, UnavailableError, error
-from mq9.limits import (
+from mq9.common.base.shares import Shares
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import (
     HEADERS_BYTES_MAX,
     KAFKA_BATCH_BYTES_MAX,
     KAFKA_BATCHES_BYTES_MAX,
     KAFKA_STEP_RECORDS,
 )
+from mq9.errors import Mq9Error, RequestError, UnavailableError, error
 from mq9.nats.frames import Publish
 from mq9.nats.subjects import is_valid_publication, matches
 from mq9.protocol.headers import with_lines
-from mq9.shares import Shares
 
 _CODES: Final = {
     "MAILBOX_NOT_FOUND": ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,

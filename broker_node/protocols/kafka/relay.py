@@ -35,8 +35,8 @@ from broker_node.protocols.kafka.messages import (
     parse_request,
 )
 from broker_node.protocols.kafka.topics import AUDIT
+from mq9.common.config.limits import PEER_QUEUE_BYTES_MAX
 from mq9.errors import Mq9Error, error
-from mq9.limits import PEER_QUEUE_BYTES_MAX
 
 if TYPE_CHECKING:
     from broker_node.protocols.kafka.connection import Connection

@@ -21,8 +21,8 @@ from broker_node.core import Done, Mailbox, Partition
 from broker_node.protocols.kafka.batches import Batch, Refusal
 from broker_node.protocols.kafka.headers import ID_START
 from broker_node.protocols.kafka.messages import ErrorCode
-from mq9.clock import Clock, stored_ms
-from mq9.limits import KAFKA_GAP_S, KAFKA_GAPS_MAX, KAFKA_PRODUCER_KEPT_S
+from mq9.common.base.clock import Clock, stored_ms
+from mq9.common.config.limits import KAFKA_GAP_S, KAFKA_GAPS_MAX, KAFKA_PRODUCER_KEPT_S
 
 _SEQUENCES: Final = 1 << 31  # then they begin with 0 again
 _RANDOM_BITS: Final = 31  # below the second in which the producer has got its id

@@ -36,8 +36,8 @@ from broker_node.protocols.kafka.producers import Producers
 from broker_node.protocols.kafka.relay import KafkaRelay
 from broker_node.protocols.kafka.topic_requests import TopicRequests
 from mq9.access.principal import NO_ACCOUNT, Actor, Principal
-from mq9.limits import KAFKA_CONNECTIONS_MAX, KAFKA_MEMORY_SHARE
-from mq9.shares import has_room
+from mq9.common.base.shares import has_room
+from mq9.common.config.limits import KAFKA_CONNECTIONS_MAX, KAFKA_MEMORY_SHARE
 
 if TYPE_CHECKING:
     from broker_node.core import Broker

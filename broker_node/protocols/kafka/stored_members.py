@@ -14,7 +14,7 @@ import msgspec
 from broker_node.core import Partition, Table, ignore_result, seal, unseal
 from broker_node.protocols.kafka.groups import Group, GroupName, Member, MemberOwner
 from broker_node.protocols.kafka.offset_keys import kafka_members_key, kafka_members_range
-from mq9.limits import KAFKA_MEMBERS_MAX
+from mq9.common.config.limits import KAFKA_MEMBERS_MAX
 
 
 class StoredMember(msgspec.Struct, array_like=True, frozen=True):

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 from broker_node.core import wait
 from broker_node.protocols.kafka.codec import ProtocolError
 from mq9.access.tenants import Names
+from mq9.common.config.limits import ADDRESS_BYTES_MAX_EXTENDED, KAFKA_TOPICS_LISTED_MAX
 from mq9.errors import Mq9Error
-from mq9.limits import ADDRESS_BYTES_MAX_EXTENDED, KAFKA_TOPICS_LISTED_MAX
 from mq9.protocol.address import public_address
 
 if TYPE_CHECKING:

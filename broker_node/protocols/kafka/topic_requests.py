@@ -38,16 +38,16 @@ from broker_node.protocols.kafka.messages import (
 )
 from broker_node.protocols.kafka.records import Record, encode_batch, encode_gap
 from broker_node.protocols.kafka.topics import AUDIT, Topic, Topics
-from mq9.bounds import internal_bound
-from mq9.errors import Mq9Error, StorageError, UnavailableError
-from mq9.features import MAILBOX_PATTERNS, PATTERN_PAGES
-from mq9.limits import (
+from mq9.common.base.shares import network_of
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.features import MAILBOX_PATTERNS, PATTERN_PAGES
+from mq9.common.config.limits import (
     FETCH_BYTES_MAX,
     KAFKA_TOPICS_LISTED_MAX,
     KAFKA_WAIT_MS_MAX,
     QUERY_MESSAGES_MAX,
 )
-from mq9.shares import network_of
+from mq9.errors import Mq9Error, StorageError, UnavailableError
 
 if TYPE_CHECKING:
     from broker_node.core import Broker

@@ -31,9 +31,9 @@ from broker_node.protocols.kafka.brokers import Brokers
 from broker_node.protocols.kafka.client import KafkaClient
 from broker_node.protocols.kafka.headers import record_of
 from broker_node.protocols.kafka.records import Record
-from mq9.clock import stored_ms
+from mq9.common.base.clock import stored_ms
+from mq9.common.config.limits import QUERY_MESSAGES_MAX
 from mq9.errors import Mq9Error, NotLoaded, error
-from mq9.limits import QUERY_MESSAGES_MAX
 from mq9.protocol.message import Fetched, shifted
 
 AUDIT: Final = "mq9.audit"

@@ -51,7 +51,7 @@ from broker_node.protocols.mqtt.wire.packets import (
 )
 from mq9.access.identities import API_KEY_PREFIX
 from mq9.access.principal import Identity
-from mq9.limits import (
+from mq9.common.config.limits import (
     CONTROL_LINE_BYTES_MAX,
     MQTT_LEVELS_PER_FILTER,
     MQTT_LOGIN_S,

@@ -40,14 +40,14 @@ from broker_node.protocols.mqtt.wire.packets import (
     Subscribe,
 )
 from broker_node.protocols.mqtt.wire.topics import BRIDGE_PREFIX, is_reserved
-from mq9.errors import CapacityError, Mq9Error
-from mq9.limits import (
+from mq9.common.base.shares import Shares
+from mq9.common.config.limits import (
     MQTT_ALL_WAITING_BYTES_MAX,
     MQTT_CLIENT_ID_BYTES_MAX,
     MQTT_RECEIVE_MAX,
     MQTT_TOPIC_ALIASES_MAX,
 )
-from mq9.shares import Shares
+from mq9.errors import CapacityError, Mq9Error
 
 if TYPE_CHECKING:
     from broker_node.core import Broker

@@ -24,7 +24,7 @@ from broker_node.protocols.mqtt.mailbox_topics import need_of_reply
 from broker_node.protocols.mqtt.sessions.session_rows import key_in_usual_slot
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
 from broker_node.protocols.mqtt.sessions.shard_sessions import ShardSessions
-from mq9.settings import Settings
+from mq9.common.config.settings import Settings
 
 if TYPE_CHECKING:
     from broker_node.core.cluster import ClusterView, MailboxRouter, PeerLink

@@ -27,9 +27,9 @@ from broker_node.protocols.mqtt.mailbox_topics import (
 )
 from broker_node.protocols.mqtt.pacing import longer
 from broker_node.protocols.mqtt.wire.packets import Filter
-from mq9.backoff import next_pause
+from mq9.common.base.backoff import next_pause
+from mq9.common.config.limits import FETCH_BYTES_MAX, FETCH_MESSAGES_MAX
 from mq9.errors import Mq9Error, error
-from mq9.limits import FETCH_BYTES_MAX, FETCH_MESSAGES_MAX
 from mq9.protocol.message import Fetched
 
 if TYPE_CHECKING:

@@ -45,9 +45,9 @@ from broker_node.protocols.mqtt.pacing import MqttSteps
 from broker_node.protocols.mqtt.subscriptions import Subscriptions
 from broker_node.protocols.mqtt.wire.messages import packet_of, with_checked_response, with_delivery
 from broker_node.protocols.mqtt.wire.packets import Filter, Publish, Reason
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import MQTT_MAILBOXES_PER_CLIENT_MAX, MQTT_QUEUE_WINDOW, MQTT_WINDOW
 from mq9.errors import Mq9Error, error
-from mq9.limits import MQTT_MAILBOXES_PER_CLIENT_MAX, MQTT_QUEUE_WINDOW, MQTT_WINDOW
 from mq9.protocol.message import Fetched
 from mq9.protocol.priority import CRITICAL, NAMES
 

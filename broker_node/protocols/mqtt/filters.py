@@ -37,8 +37,8 @@ from broker_node.protocols.mqtt.wire.packets import (
     Unsubscribe,
 )
 from broker_node.protocols.mqtt.wire.topics import SHARE_PREFIX, split_share, to_subjects
+from mq9.common.config.limits import MQTT_FILTER_LEVELS_MAX, MQTT_FILTERS_MAX
 from mq9.errors import CapacityError, Mq9Error, RequestError
-from mq9.limits import MQTT_FILTER_LEVELS_MAX, MQTT_FILTERS_MAX
 from mq9.protocol.address import hide_owner_tokens
 
 if TYPE_CHECKING:

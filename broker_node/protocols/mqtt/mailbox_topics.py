@@ -22,9 +22,9 @@ from broker_node.core import ALL_TIERS, Done, Need, Port, Result, Sent
 from broker_node.protocols.mqtt.pacing import longer
 from broker_node.protocols.mqtt.wire.packets import MqttError
 from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, split_share, to_topic
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import GROUP_NAME_BYTES_MAX
 from mq9.errors import Mq9Error, error
-from mq9.limits import GROUP_NAME_BYTES_MAX
 from mq9.nats.frames import Publish as Message
 from mq9.protocol.address import check_public_address, check_token
 from mq9.protocol.priority import NAMES, WORDS, tier_of

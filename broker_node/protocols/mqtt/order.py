@@ -19,11 +19,11 @@ from broker_node.protocols.mqtt.interfaces import Session
 from broker_node.protocols.mqtt.outbox import Outbox, size_of
 from broker_node.protocols.mqtt.pacing import MqttSteps
 from broker_node.protocols.mqtt.wire.packets import Publish
-from mq9.bounds import internal_bound
-from mq9.limits import MQTT_ORDER_WAIT_S, MQTT_WAITING_BYTES_MAX
+from mq9.common.base.shares import Shares
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import MQTT_ORDER_WAIT_S, MQTT_WAITING_BYTES_MAX
 from mq9.protocol.message import Fetched
 from mq9.protocol.priority import NORMAL
-from mq9.shares import Shares
 
 if TYPE_CHECKING:
     from broker_node.core import Broker

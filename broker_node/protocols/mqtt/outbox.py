@@ -37,15 +37,15 @@ from broker_node.protocols.mqtt.wire.packets import (
     Publish,
     Reason,
 )
-from mq9.clock import Clock
-from mq9.errors import Mq9Error
-from mq9.limits import (
+from mq9.common.base.clock import Clock
+from mq9.common.base.shares import Shares
+from mq9.common.config.limits import (
     MQTT_IN_FLIGHT_MAX,
     MQTT_RETAINED_PAGE_BYTES,
     MQTT_TOPIC_ALIASES_MAX,
     MQTT_WAITING_BYTES_MAX,
 )
-from mq9.shares import Shares
+from mq9.errors import Mq9Error
 
 Received = Callable[[int], None]  # gets the reason code of the client
 

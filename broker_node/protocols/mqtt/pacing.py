@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final, TypeVar
 
 from broker_node.core import StepQueue
-from mq9.backoff import next_pause
-from mq9.limits import MQTT_RETRY_S
+from mq9.common.base.backoff import next_pause
+from mq9.common.config.limits import MQTT_RETRY_S
 
 T = TypeVar("T")
 

@@ -17,10 +17,10 @@ from broker_node.protocols.mqtt.wire.packets import MqttError, Publish
 from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, is_reserved, to_subject
 from mq9.access.policy import ANONYMOUS
 from mq9.access.principal import Actor, Author
+from mq9.common.base.shares import network_of
+from mq9.common.config.limits import STREAM_SUBJECT_BYTES_MAX, TTL_S_MAX
 from mq9.errors import Mq9Error, error
-from mq9.limits import STREAM_SUBJECT_BYTES_MAX, TTL_S_MAX
 from mq9.nats.frames import Publish as Message
-from mq9.shares import network_of
 
 if TYPE_CHECKING:
     from broker_node.core import Broker

@@ -41,8 +41,8 @@ from broker_node.protocols.mqtt.wire.packets import (
     Reason,
 )
 from broker_node.protocols.mqtt.wire.topics import MAILBOX_PREFIX, is_reserved, to_subject
+from mq9.common.config.limits import MQTT_RECEIVE_MAX, MQTT_TOPIC_ALIASES_MAX
 from mq9.errors import CODES, CapacityError, Forbidden, Mq9Error, RequestError
-from mq9.limits import MQTT_RECEIVE_MAX, MQTT_TOPIC_ALIASES_MAX
 from mq9.nats.frames import Publish as Message
 
 if TYPE_CHECKING:

@@ -20,8 +20,8 @@ from broker_node.protocols.jetstream.api.retained import Page, Read, read_page
 from broker_node.protocols.mqtt.pacing import MqttSteps, longer, portions
 from broker_node.protocols.mqtt.wire.packets import Filter
 from broker_node.protocols.mqtt.wire.topics import to_subjects
+from mq9.common.config.limits import MQTT_RETAINED_RETRY_S, SCANS_S
 from mq9.errors import Mq9Error
-from mq9.limits import MQTT_RETAINED_RETRY_S, SCANS_S
 from mq9.nats.frames import Publish as Message
 
 if TYPE_CHECKING:

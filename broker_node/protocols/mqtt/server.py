@@ -17,7 +17,7 @@ from broker_node.core.listeners import Connection, ConnectionManager, TlsFirst, 
 from broker_node.protocols.mqtt.connection import MqttConnection
 from broker_node.protocols.mqtt.conversation import Hub
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
-from mq9.limits import MQTT_CONNECT_BYTES_MAX, MQTT_LOGIN_S
+from mq9.common.config.limits import MQTT_CONNECT_BYTES_MAX, MQTT_LOGIN_S
 
 if TYPE_CHECKING:
     from broker_node.core import Broker

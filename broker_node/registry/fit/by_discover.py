@@ -29,8 +29,8 @@ from broker_node.registry.fit.query import (
 from broker_node.registry.fit.verdicts import confidence, decide
 from broker_node.registry.requests import ANY_STATUS, DiscoverParams
 from broker_node.registry.visibility import Visibility
+from mq9.common.config.limits import DISCOVER_LIMIT_MAX
 from mq9.errors import Mq9Error, error
-from mq9.limits import DISCOVER_LIMIT_MAX
 
 # A cosine of DISCOVER is about this much higher than a score, because it has no handicaps.
 DISCOVER_EXCESS: Final = 0.1

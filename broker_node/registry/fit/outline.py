@@ -12,7 +12,7 @@ from broker_node.registry.fit.details import conditions, directions
 from broker_node.registry.fit.words import opening, phrase, stems
 from broker_node.registry.flatten import CardText, first_sentence
 from broker_node.registry.ranking import affirmed, meaning_texts, skill_text
-from mq9.limits import JUDGE_DESCRIPTION_CHARS_MAX, JUDGE_SKILL_CHARS_MAX
+from mq9.common.config.limits import JUDGE_DESCRIPTION_CHARS_MAX, JUDGE_SKILL_CHARS_MAX
 
 SKILL_NAME_CHARS_MAX: Final = 128
 DESCRIPTION_CHARS_MAX: Final = 2000

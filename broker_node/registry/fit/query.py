@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from broker_node.registry.jobs import QueryVectors
 from broker_node.registry.visibility import PUBLIC, Visibility
+from mq9.common.config.settings import Settings
 from mq9.errors import Mq9Error
 from mq9.protocol.agent_names import clean_name
 from mq9.protocol.judge import Judgement
-from mq9.settings import Settings
 
 CONFIDENCE_DEFAULT: Final = Settings().routing_min_confidence
 FITTING_MAX: Final = 64  # equally fit agents in one answer

@@ -26,7 +26,7 @@ from broker_node.registry.fit.outline import Ability
 from broker_node.registry.fit.query import Evidence
 from broker_node.registry.fit.readable import has_english_words
 from broker_node.registry.fit.words import phrase, stems, weight
-from mq9.limits import JUDGE_SKILLS_MAX
+from mq9.common.config.limits import JUDGE_SKILLS_MAX
 
 # An example whose cosine to the mean of its ability is lower would be lost in that mean. So it
 # also counts alone, with a handicap.

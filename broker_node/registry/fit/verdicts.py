@@ -35,7 +35,7 @@ from broker_node.registry.fit.query import (
     Match,
     Option,
 )
-from mq9.limits import JUDGE_KEYWORD_OPTIONS_MAX, JUDGE_OPTIONS_MAX
+from mq9.common.config.limits import JUDGE_KEYWORD_OPTIONS_MAX, JUDGE_OPTIONS_MAX
 
 EVEN_SCORE: Final = 0.325  # has the confidence 0.5 without a lead
 SCORE_PER_LOGIT: Final = 0.1

@@ -41,7 +41,6 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypedDict, TypeVar
 
 import anyio
 
-from mq9.bounds import internal_bound
 from mq9.client.consumers.acks import AckSender
 from mq9.client.consumers.inflight import STALLED_S, InflightMessages, Returned
 from mq9.client.consumers.leases import Lease
@@ -57,8 +56,9 @@ from mq9.client.requests.commands import CommandClient
 from mq9.client.runtime.background import Signal, call_on, run_on
 from mq9.client.runtime.calls import Call
 from mq9.client.transport.retry import Closed, backoff_s
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import ACK_WAIT_MS_DEFAULT, DRAIN_STEPS_S, FETCH_MESSAGES_MAX
 from mq9.errors import DeliveryLost, Forbidden, Mq9Error, RequestError, error
-from mq9.limits import ACK_WAIT_MS_DEFAULT, DRAIN_STEPS_S, FETCH_MESSAGES_MAX
 
 if TYPE_CHECKING:
     from mq9.client.consumers.reading import Reading

@@ -19,8 +19,8 @@ from collections.abc import Callable
 from typing import Final
 
 from mq9.client.requests.commands import CommandClient
+from mq9.common.config.limits import RECONNECT_S
 from mq9.errors import DeliveryLost, Mq9Error, NotFound, TaskEnded
-from mq9.limits import RECONNECT_S
 
 log = logging.getLogger("mq9.client")
 

@@ -27,6 +27,7 @@ from mq9.client.data.sealing import refusal
 from mq9.client.requests.commands import CommandClient, Leased
 from mq9.client.runtime.background import process_number, run_on
 from mq9.client.transport.retry import Closed, backoff_s
+from mq9.common.config.limits import ACK_WAIT_MS_DEFAULT
 from mq9.errors import (
     CapacityError,
     DeliveryLost,
@@ -36,7 +37,6 @@ from mq9.errors import (
     UnavailableError,
     error,
 )
-from mq9.limits import ACK_WAIT_MS_DEFAULT
 from mq9.protocol.address import public_address
 
 log = logging.getLogger("mq9.client")

@@ -21,8 +21,8 @@ from mq9.client.data.wire import StartOptions, listed_tags
 from mq9.client.requests.commands import CommandClient, Leased
 from mq9.client.requests.queries import Query, QueryPages
 from mq9.client.transport.retry import Closed, backoff_s
+from mq9.common.config.limits import FETCH_MESSAGES_MAX
 from mq9.errors import NotFound, RequestError, UnavailableError
-from mq9.limits import FETCH_MESSAGES_MAX
 from mq9.protocol.address import public_address
 
 log = logging.getLogger("mq9.client")

@@ -34,10 +34,10 @@ from functools import partial
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
-from mq9 import editions
 from mq9.client.runtime import green
 from mq9.client.runtime.background import call_on, process_number
 from mq9.client.runtime.calls import Call
+from mq9.common.config import editions
 from mq9.errors import Mq9Error
 
 if TYPE_CHECKING:

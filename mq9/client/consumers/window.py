@@ -33,7 +33,7 @@ from typing import TYPE_CHECKING, Final
 from mq9.client.consumers.inflight import STALLED_S
 from mq9.client.data.wire import TagsField
 from mq9.client.runtime.background import Signal
-from mq9.limits import FETCH_MESSAGES_MAX
+from mq9.common.config.limits import FETCH_MESSAGES_MAX
 
 if TYPE_CHECKING:
     from mq9.client.requests.channel import Batch

@@ -15,10 +15,10 @@ from typing import Any
 
 import msgspec
 
-from mq9 import editions
 from mq9.client.data.content import Content, Download, ObjectSource, may_block
 from mq9.client.data.reference import Reference, read_reference
 from mq9.client.runtime.blocking import FinishedBytes, also_blocking
+from mq9.common.config import editions
 from mq9.errors import Mq9Error, error
 
 

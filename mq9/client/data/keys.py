@@ -18,9 +18,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from mq9.common.base.extras import install_command
+from mq9.common.files.text_files import lines_of, read_text
 from mq9.errors import Mq9Error, error
-from mq9.extras import install_command
-from mq9.text_files import lines_of, read_text
 
 try:
     from cryptography.hazmat.primitives import hpke

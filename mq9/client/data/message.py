@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeVar
 
 import msgspec
 
-from mq9 import exact_json
 from mq9.client.data.content import Content, Download, ObjectSource, may_block
 from mq9.client.data.files import File, stored_file, with_files
 from mq9.client.data.older_forms import RenamedAttribute
@@ -24,8 +23,9 @@ from mq9.client.data.values import decode_payload
 from mq9.client.runtime.background import running_loop
 from mq9.client.runtime.blocking import Finished, FinishedFlag, also_blocking, finished
 from mq9.client.runtime.calls import BackgroundLoop
+from mq9.common.config.limits import GROUP_LAG_COUNT_MAX
+from mq9.common.files import exact_json
 from mq9.errors import Mq9Error, error
-from mq9.limits import GROUP_LAG_COUNT_MAX
 from mq9.protocol.address import public_address
 
 if TYPE_CHECKING:

@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from mq9 import exact_json
 from mq9.client.data.message import Capability, Message
 from mq9.client.data.missing_keys import NO_KEYS
 from mq9.client.data.plain_sends import PlainSends
 from mq9.client.data.reference import FILES, OBJECT, Reference, read_reference
 from mq9.client.data.values import TYPE
+from mq9.common.files import exact_json
 from mq9.errors import Mq9Error, error
 from mq9.protocol.address import public_address
 

@@ -32,10 +32,10 @@ from uuid import UUID
 
 import msgspec
 
-from mq9 import exact_json
 from mq9.client.data.files import File
 from mq9.client.data.hidden_fields import warn_of_hidden_fields
 from mq9.client.data.older_forms import warn_program
+from mq9.common.files import exact_json
 from mq9.errors import Mq9Error, RequestError, error
 
 TYPE: Final = "mq9-type"  # the header

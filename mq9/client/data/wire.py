@@ -30,7 +30,6 @@ from typing import Any, Final, TypedDict
 
 import msgspec
 
-from mq9 import exact_json
 from mq9.client.data.capabilities import capability_headers, with_candidates
 from mq9.client.data.message import (
     Capability,
@@ -46,8 +45,9 @@ from mq9.client.data.sealing import Sealer, header, new_head, new_id
 from mq9.client.data.spans import add_context
 from mq9.client.data.times import Duration, Moment, seconds, seconds_list
 from mq9.client.data.values import TYPE, encode_payload
+from mq9.common.config.limits import ACK_WAIT_MS_DEFAULT, FETCH_MESSAGES_MAX
+from mq9.common.files import exact_json
 from mq9.errors import RETRY_AFTER, Mq9Error, RateLimited, error, from_reply
-from mq9.limits import ACK_WAIT_MS_DEFAULT, FETCH_MESSAGES_MAX
 from mq9.protocol.duration import milliseconds
 from mq9.protocol.headers import HIDDEN_HEADERS, USUAL_DELIVERY
 

@@ -13,7 +13,6 @@ import secrets
 from copy import deepcopy
 from typing import Any, Final
 
-from mq9 import editions, exact_json
 from mq9.client.data.sealing import new_id
 from mq9.client.data.values import encode_json
 from mq9.client.durable.questions import AnswerRules, AskOptions
@@ -33,6 +32,8 @@ from mq9.client.runs.waits import Wait
 from mq9.client.tasks.refusals import false_if_refusal, has_refusal, is_refusal
 from mq9.client.tasks.task import TaskFailed
 from mq9.client.tasks.task_records import check_name, result_in
+from mq9.common.config import editions
+from mq9.common.files import exact_json
 
 log = logging.getLogger("mq9.client")
 

@@ -14,7 +14,6 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final
 
-from mq9 import editions
 from mq9.client.consumers.leases import Lease
 from mq9.client.durable.steps import StepPlan, call_of
 from mq9.client.replay.journal import CLEANUP
@@ -24,6 +23,7 @@ from mq9.client.runs.step_store import StepStore
 from mq9.client.runs.task_link import TaskLink
 from mq9.client.tasks.refusals import with_refusals
 from mq9.client.tasks.task import TaskFailed
+from mq9.common.config import editions
 from mq9.errors import Mq9Error
 
 CLEANUP_OF: Final = "mq9-cleanup"  # This header names the first task.

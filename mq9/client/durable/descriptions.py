@@ -36,7 +36,6 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
-from mq9 import exact_json
 from mq9.client.data.hidden_fields import is_excluded, is_secret
 from mq9.client.data.values import encode_json, is_plain
 from mq9.client.durable.exact_copies import is_exact_copy
@@ -52,6 +51,7 @@ from mq9.client.tasks.inputs import (
 )
 from mq9.client.tasks.refusals import false_if_refusal, has_refusal, is_refusal
 from mq9.client.tasks.unions import name_of, only_closest
+from mq9.common.files import exact_json
 
 Description = dict[str, Any]
 

@@ -8,8 +8,8 @@ step can be expected to end in time.
 from __future__ import annotations
 
 from mq9.client.runs.run import Run
+from mq9.common.config.limits import DRAIN_OTHER_STEP_S_MAX, DRAIN_RESERVE_S
 from mq9.errors import Mq9Error
-from mq9.limits import DRAIN_OTHER_STEP_S_MAX, DRAIN_RESERVE_S
 
 
 async def must_hand_over(run: Run, step_name: str) -> bool:

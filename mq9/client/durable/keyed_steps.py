@@ -16,7 +16,6 @@ from typing import Any, Final
 
 import msgspec
 
-from mq9 import exact_json
 from mq9.client.data.sealing import stored_name
 from mq9.client.durable.asking import notify_of_refusal
 from mq9.client.durable.running_task import RunningTask
@@ -27,6 +26,7 @@ from mq9.client.runs.history import digest
 from mq9.client.runs.row_writer import Write
 from mq9.client.runs.run import branch_of, current_branch
 from mq9.client.runs.step_store import StepStore
+from mq9.common.files import exact_json
 from mq9.protocol.usage import Usage
 
 # The `ref` of a checkpoint says what it contains.

@@ -14,13 +14,13 @@ from typing import Any, Final, Literal, TypedDict, get_args, get_origin, is_type
 
 import msgspec
 
-from mq9 import exact_json
 from mq9.client.data.times import Duration, seconds
 from mq9.client.data.values import encode_json
 from mq9.client.data.wire import check_options
 from mq9.client.inspection.answer_use import AnswerUse, required_consent
 from mq9.client.tasks.inputs import received_converter
 from mq9.client.tasks.json_schemas import schema_of
+from mq9.common.files import exact_json
 from mq9.errors import error
 from mq9.protocol.duration import milliseconds
 

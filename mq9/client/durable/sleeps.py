@@ -11,8 +11,8 @@ from mq9.client.inspection.step_functions import Argument
 from mq9.client.replay.journal import CALLS, SLEEP, Row
 from mq9.client.runs.run import OpenCall, Run
 from mq9.client.tasks.task_records import check_name
+from mq9.common.config.limits import DELAY_S_MAX
 from mq9.errors import error
-from mq9.limits import DELAY_S_MAX
 from mq9.protocol.duration import milliseconds
 
 _CLOCK_ERROR_MS: Final = 2000  # The clocks of two workers may differ by this much.

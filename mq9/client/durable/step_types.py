@@ -24,7 +24,6 @@ from weakref import WeakKeyDictionary
 import msgspec
 import msgspec.inspect
 
-from mq9 import exact_json
 from mq9.client.data.hidden_fields import has_own_serializer, is_hidden, is_secret
 from mq9.client.data.values import is_plain
 from mq9.client.durable.descriptions import Describer, Description, restored, shown
@@ -41,6 +40,7 @@ from mq9.client.tasks.inputs import (
 from mq9.client.tasks.task_records import result_in
 from mq9.client.tasks.type_hints import IMPORT_ADVICE, MISSING_NAME, annotations_of, resolve
 from mq9.client.tasks.unions import AMBIGUOUS, name_of
+from mq9.common.files import exact_json
 from mq9.errors import Mq9Error, error
 
 _JSON_CLASSES: Final = (dict, list, str, int, float)

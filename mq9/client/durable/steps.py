@@ -31,7 +31,6 @@ from typing import Any, Final
 
 import msgspec
 
-from mq9 import exact_json
 from mq9.client.data.spans import trace_step
 from mq9.client.data.times import Duration, seconds, seconds_list
 from mq9.client.durable.call_checks import checked
@@ -67,6 +66,7 @@ from mq9.client.runtime.background import call_on
 from mq9.client.tasks.task import RetryLater, TaskFailed
 from mq9.client.tasks.task_records import check_name
 from mq9.client.tasks.type_hints import signature_of
+from mq9.common.files import exact_json
 from mq9.errors import error
 from mq9.protocol.duration import milliseconds
 from mq9.protocol.reason import describe, short_reason

@@ -27,8 +27,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from mq9 import exact_json
-from mq9.backoff import next_pause
 from mq9.client.data.capabilities import (
     NO_AGENT,
     capability_headers,
@@ -58,8 +56,10 @@ from mq9.client.runs.sends import address_of
 from mq9.client.runs.waits import Wait
 from mq9.client.tasks.task import ENDED, Task, TaskFailed, TaskReader, TaskStatus, submitted_task
 from mq9.client.tasks.task_records import Part, check_name
+from mq9.common.base.backoff import next_pause
+from mq9.common.config.limits import KEY_BYTES_MAX
+from mq9.common.files import exact_json
 from mq9.errors import Mq9Error, NotFound, RequestError, RequestTimeout, error, from_reply
-from mq9.limits import KEY_BYTES_MAX
 from mq9.protocol.address import public_address
 from mq9.protocol.reason import short_reason
 

@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from mq9 import exact_json
 from mq9.client.data.missing_keys import is_missing_key
 from mq9.client.data.sealing import TaskSeal
 from mq9.client.data.times import Duration, seconds
@@ -24,6 +23,7 @@ from mq9.client.runs.waits import Wait
 from mq9.client.tasks.inputs import received_converter
 from mq9.client.tasks.task import WAIT_S
 from mq9.client.tasks.task_records import check_name
+from mq9.common.files import exact_json
 from mq9.errors import Mq9Error
 from mq9.protocol.duration import milliseconds
 

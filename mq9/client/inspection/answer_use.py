@@ -11,8 +11,8 @@ from typing import Any
 
 import msgspec
 
-from mq9 import editions
 from mq9.client.tasks.refusals import false_if_refusal, parsed, with_false_consent
+from mq9.common.config import editions
 from mq9.protocol.consent import CONSENT_FIELDS, consent_in
 
 

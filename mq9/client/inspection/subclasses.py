@@ -12,9 +12,9 @@ from typing import Any
 
 import msgspec
 
-from mq9 import exact_json
 from mq9.client.replay.classes import subclasses_of
 from mq9.client.tasks.inputs import json_converter
+from mq9.common.files import exact_json
 
 
 def with_subclass_parts(converted: Any, parts: Iterable[Sequence[Any]]) -> Any:

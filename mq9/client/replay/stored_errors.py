@@ -25,7 +25,6 @@ from uuid import UUID
 
 import msgspec
 
-from mq9 import exact_json
 from mq9.client.replay.classes import (
     UnknownClass,
     class_name,
@@ -35,6 +34,7 @@ from mq9.client.replay.classes import (
     namesakes_of,
     stand_in,
 )
+from mq9.common.files import exact_json
 
 _DEPTH_MAX: Final = 24
 _CHARS_MAX: Final = 256_000  # The limit for all values of one exception together.

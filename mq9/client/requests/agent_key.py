@@ -13,7 +13,7 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-from mq9.text_files import read_text
+from mq9.common.files.text_files import read_text
 
 log = logging.getLogger("mq9.client")
 

@@ -77,6 +77,7 @@ from mq9.client.requests.objects import ObjectStore
 from mq9.client.requests.queries import Query, QueryOptions, all_messages, first_messages
 from mq9.client.requests.repeats import RepeatedMessages
 from mq9.client.transport.connection import Connection, ConnectOptions, server_list
+from mq9.common.config.limits import FETCH_MESSAGES_DEFAULT
 from mq9.errors import (
     AlreadyExists,
     DeliveryLost,
@@ -87,7 +88,6 @@ from mq9.errors import (
     UnavailableError,
     from_reply,
 )
-from mq9.limits import FETCH_MESSAGES_DEFAULT
 from mq9.protocol.address import public_address
 from mq9.protocol.duration import milliseconds
 from mq9.protocol.reason import short_reason

@@ -24,7 +24,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from mq9.bounds import internal_bound
 from mq9.client.data.content import Download
 from mq9.client.data.files import File, cluster_of, is_stored
 from mq9.client.data.message import Capability
@@ -42,8 +41,9 @@ from mq9.client.data.values import encode_with_files, is_file
 from mq9.client.data.wire import SendOptions, json_body, reply_fields, send_headers, subject
 from mq9.client.requests.agent_addresses import finds_agent
 from mq9.client.runtime.background import running_loop
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import OBJECT_BYTES_MAX
 from mq9.errors import Mq9Error, error
-from mq9.limits import OBJECT_BYTES_MAX
 from mq9.protocol.address import public_address
 from mq9.protocol.routing import ROUTE_ID
 

@@ -10,8 +10,8 @@ import msgspec
 from mq9.client.data.message import Message
 from mq9.client.data.wire import check_options, json_body, json_messages, listed_tags
 from mq9.client.requests.agent_addresses import finds_agent
+from mq9.common.config.limits import QUERY_MESSAGES_DEFAULT, QUERY_MESSAGES_MAX
 from mq9.errors import RequestError, error
-from mq9.limits import QUERY_MESSAGES_DEFAULT, QUERY_MESSAGES_MAX
 
 if TYPE_CHECKING:
     from mq9.client.requests.commands import CommandClient

@@ -11,9 +11,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 
-from mq9 import editions
 from mq9.client.replay.calls import Call, record_of
 from mq9.client.replay.journal import CALLS, FAILURE, WARNING, Row
+from mq9.common.config import editions
 
 
 class FailedAgents:

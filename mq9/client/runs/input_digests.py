@@ -11,7 +11,7 @@ import hashlib
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 
 DIGITS: Final = 16
 _BLOCK_BYTES: Final = internal_bound("client.input_digests.block_bytes", 16 * 1024)

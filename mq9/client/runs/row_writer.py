@@ -19,14 +19,14 @@ from typing import Any, Final
 
 import msgspec
 
-from mq9 import exact_json
-from mq9.bounds import internal_bound
 from mq9.client.replay.journal import CALLS, FORMAT, WARNING, Ended, Event, Row, Wrote
 from mq9.client.replay.unordered_journal import take_marker_rows
 from mq9.client.runs.step_store import INLINE_BYTES_MAX, StepStore
 from mq9.client.runs.task_link import TaskLink
 from mq9.client.runs.waits import Waits
 from mq9.client.tasks.task import TaskFailed
+from mq9.common.config.bounds import internal_bound
+from mq9.common.files import exact_json
 from mq9.errors import Mq9Error
 
 # The broker's limit for one request.

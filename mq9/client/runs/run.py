@@ -71,8 +71,8 @@ from mq9.client.runs.task_link import TaskLink
 from mq9.client.runs.waits import Wait, Waits
 from mq9.client.runtime.background import running_loop
 from mq9.client.tasks.task import RetryLater, TaskFailed
+from mq9.common.config.limits import KEY_BYTES_MAX
 from mq9.errors import Mq9Error
-from mq9.limits import KEY_BYTES_MAX
 from mq9.protocol.reason import short_reason
 from mq9.protocol.usage import Usage
 
@@ -817,7 +817,7 @@ class OpenCall:
         """Record the span of a wait. Only the first run that has its outcome calls this."""
         run = self._run
         if is_tracing() and not run.is_collecting:
-            from mq9.tracing import record_wait  # noqa: PLC0415  # needs OpenTelemetry
+            from mq9.common.process.tracing import record_wait  # noqa: PLC0415  # needs OpenTelemetry
 
             stored_ms = run.call_times_ms.get(record_of(self.call).began.id)
             record_wait(run.link.current, kind, name, stored_ms or round(self._began_s * 1000))

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from mq9 import exact_json
 from mq9.client.data.capabilities import recipient_name, selection_of
 from mq9.client.data.message import Capability
 from mq9.client.data.sealing import stored_name
@@ -26,6 +25,7 @@ from mq9.client.requests.agent_addresses import resolve
 from mq9.client.runs.history import digest
 from mq9.client.runs.run import Run
 from mq9.client.runs.task_link import TaskLink
+from mq9.common.files import exact_json
 
 
 class Send(NamedTuple):

@@ -12,14 +12,14 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from mq9 import exact_json
-from mq9.bounds import internal_bound
 from mq9.client.data.reference import OBJECT
 from mq9.client.data.sealing import Head, TaskSeal, new_head, new_id
 from mq9.client.runs.step_store import INLINE_BYTES_MAX
 from mq9.client.runs.task_link import TaskLink
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import STEP_PAGE_MAX
+from mq9.common.files import exact_json
 from mq9.errors import Mq9Error
-from mq9.limits import STEP_PAGE_MAX
 from mq9.protocol.usage import Usage
 
 log = logging.getLogger("mq9.client")

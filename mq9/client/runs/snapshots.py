@@ -23,7 +23,6 @@ from typing import Any, Final, TypeGuard
 
 import msgspec
 
-from mq9 import exact_json
 from mq9.client.data.message import Message, exact_value
 from mq9.client.data.sealing import Head, TaskSeal, header, is_sealed_value
 from mq9.client.data.wire import message_from, message_item, take_context
@@ -32,6 +31,7 @@ from mq9.client.runs.history import unnamed_question
 from mq9.client.runs.step_store import result_value
 from mq9.client.runs.task_link import TaskLink
 from mq9.client.tasks.refusals import refusal_paths, with_refusals
+from mq9.common.files import exact_json
 from mq9.errors import error
 
 RECORD: Final = "$mq9"  # This key distinguishes a record from the value of a function.

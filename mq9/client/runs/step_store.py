@@ -14,12 +14,12 @@ from typing import Any, Final
 
 import msgspec
 
-from mq9 import exact_json
 from mq9.client.data.sealing import TaskSeal, new_head, new_id
 from mq9.client.data.values import encode_json
 from mq9.client.replay.journal import FORMAT, Event, Row
 from mq9.client.replay.unordered_journal import discard_incomplete_order, restore_markers
 from mq9.client.runs.task_link import TaskLink
+from mq9.common.files import exact_json
 from mq9.errors import error
 from mq9.protocol.repairs import REPAIR, RUN
 

@@ -20,7 +20,6 @@ from typing import Any, Final, TypeGuard, TypeVar
 
 import msgspec
 
-from mq9 import exact_json
 from mq9.client.consumers.leases import Lease
 from mq9.client.data.content import Content, Download
 from mq9.client.data.message import Message
@@ -34,6 +33,7 @@ from mq9.client.requests.objects import read_file
 from mq9.client.runs.live_output import BATCH_S
 from mq9.client.runs.unawaited import UnawaitedCalls
 from mq9.client.transport.retry import Closed, backoff_s
+from mq9.common.files import exact_json
 from mq9.errors import DeliveryLost, Mq9Error, RequestError, TaskEnded, UnavailableError, error
 from mq9.protocol.task_states import ASKING, ENDED_WITHOUT_RESULT
 

@@ -12,8 +12,8 @@ from mq9.client.data.files import File, is_stored
 from mq9.client.data.reference import BYTES
 from mq9.client.data.values import JSON, TEXT, FileInValue, encode_json, encode_with_files, is_file
 from mq9.client.runs.task_link import TaskLink
+from mq9.common.config.limits import PAYLOAD_BYTES_HARD_MAX
 from mq9.errors import RequestError
-from mq9.limits import PAYLOAD_BYTES_HARD_MAX
 
 
 async def store_result(link: TaskLink, result: Any, sends: list[dict[str, Any]] | None) -> None:

@@ -26,13 +26,13 @@ from typing import Annotated, Any, Final, TypeVar, Union, get_args, get_origin
 
 import msgspec
 
-from mq9 import exact_json
 from mq9.client.data.files import File
 from mq9.client.data.message import Message, exact_value
 from mq9.client.tasks.received_values import ReceivedType, may_have_long_number
 from mq9.client.tasks.status import TaskFailed
 from mq9.client.tasks.type_hints import IMPORT_ADVICE
 from mq9.client.tasks.unions import Records, competing_records, name_of, only_closest
+from mq9.common.files import exact_json
 from mq9.errors import error
 
 Convert = Callable[[Message], Any]

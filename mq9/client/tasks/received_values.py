@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from msgspec import inspect
 
-from mq9.exact_json import LongFloat, significant_digits
+from mq9.common.files.exact_json import LongFloat, significant_digits
 
 _INTEGERS_END: Final = 2**53  # Below it, each integer is a float.
 _ZONED_TIME: Final = re.compile(r"\A([-+\d]+T[-+\d:.Z]+)\[[^\[\]]+\]")

@@ -14,8 +14,8 @@ from typing import Any
 import msgspec
 
 from mq9.client.data.values import json_key
+from mq9.common.files.json_depth import shallow
 from mq9.errors import Mq9Error
-from mq9.json_depth import shallow
 from mq9.protocol.consent import CONSENT_FIELDS, consent_in
 
 

@@ -10,7 +10,6 @@ from typing import Any, Final, Literal, Unpack
 
 import msgspec
 
-from mq9 import exact_json
 from mq9.client.data.sealing import new_id
 from mq9.client.data.times import moment_s
 from mq9.client.data.wire import TaskFilters, TaskSelection, check_options
@@ -18,6 +17,7 @@ from mq9.client.requests.agent_addresses import knows_agent
 from mq9.client.requests.commands import CommandClient
 from mq9.client.tasks.status import TaskPage, task_status
 from mq9.client.tasks.task import Task, submitted_task
+from mq9.common.files import exact_json
 from mq9.errors import NotFound, error
 from mq9.protocol.address import public_address
 from mq9.protocol.task_names import quote_msg_id

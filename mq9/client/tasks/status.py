@@ -9,8 +9,8 @@ from typing import Any, Final
 import msgspec
 
 from mq9.client.data.times import Duration, Moment, moment_s
+from mq9.common.config.limits import DELAY_S_MAX
 from mq9.errors import Mq9Error
-from mq9.limits import DELAY_S_MAX
 from mq9.protocol import task_states
 from mq9.protocol.routing import Routing
 from mq9.protocol.usage import Usage

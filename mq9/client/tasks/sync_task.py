@@ -13,7 +13,7 @@ from mq9.client.data.times import Duration, Moment
 from mq9.client.data.wire import Payload
 from mq9.client.tasks.task import Task, TaskEvent, TaskStatus
 from mq9.client.tasks.task_records import Attempt, Part, Question, Step, TaskNode
-from mq9.limits import TOKEN_TTL_S
+from mq9.common.config.limits import TOKEN_TTL_S
 from mq9.protocol.repairs import Decision
 
 Result = TypeVar("Result")

@@ -19,8 +19,6 @@ from typing import Any, Final, TypeVar, overload
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from mq9 import exact_json
-from mq9.bounds import internal_bound
 from mq9.client.data.content import Content
 from mq9.client.data.sealing import (
     SEALED,
@@ -69,8 +67,10 @@ from mq9.client.tasks.task_records import (
     check_name,
     step_from,
 )
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import TOKEN_TTL_S
+from mq9.common.files import exact_json
 from mq9.errors import NotFound, RequestError, TaskChanged, TaskEnded, error
-from mq9.limits import TOKEN_TTL_S
 from mq9.protocol.address import public_address
 from mq9.protocol.duration import milliseconds
 from mq9.protocol.reason import short_reason

@@ -22,7 +22,6 @@ from typing import Any, Final
 
 import msgspec
 
-from mq9.bounds import internal_bound
 from mq9.client.data.capabilities import capability_headers
 from mq9.client.data.message import Capability
 from mq9.client.data.sealing import new_head, new_id
@@ -38,6 +37,7 @@ from mq9.client.data.wire import (
 from mq9.client.requests.commands import CommandClient, EncodedMessage
 from mq9.client.requests.objects import all_results
 from mq9.client.tasks.task import WAIT_S, Task, TaskFailed, follow, split_id
+from mq9.common.config.bounds import internal_bound
 from mq9.errors import Mq9Error, RequestTimeout, TaskEnded, error
 from mq9.protocol.address import public_address
 from mq9.protocol.reason import short_reason

@@ -18,7 +18,6 @@ from typing import Any, Final
 
 import msgspec
 
-from mq9 import exact_json
 from mq9.client.data.content import Content, Download
 from mq9.client.data.files import File, cluster_of, name_cluster, with_files
 from mq9.client.data.reference import BYTES, OBJECT, read_reference
@@ -35,6 +34,7 @@ from mq9.client.tasks.status import (
 )
 from mq9.client.tasks.task_records import Part, Question
 from mq9.client.transport.retry import Closed
+from mq9.common.files import exact_json
 from mq9.errors import Mq9Error, RequestTimeout, UnavailableError, error
 from mq9.protocol import labels
 

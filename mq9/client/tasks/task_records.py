@@ -11,9 +11,9 @@ from typing import Any, Final
 
 import msgspec
 
-from mq9 import exact_json
+from mq9.common.config.limits import KEY_BYTES_MAX
+from mq9.common.files import exact_json
 from mq9.errors import error
-from mq9.limits import KEY_BYTES_MAX
 from mq9.protocol.labels import TEXT
 from mq9.protocol.usage import Usage
 

@@ -15,8 +15,8 @@ from typing import Any, Final, get_args, get_origin, is_typeddict
 
 import msgspec
 
-from mq9 import exact_json
 from mq9.client.data.values import encode_json
+from mq9.common.files import exact_json
 
 AMBIGUOUS: Final = (
     "JSON cannot tell the members of a union in it apart: give each a tag, such as a `Literal` "

@@ -47,8 +47,8 @@ from mq9.client.transport.monitoring.health import HealthMonitor
 from mq9.client.transport.pubsub import Msg, PubSub
 from mq9.client.transport.retry import Attempts, Closed, LinkRejected, ResponseLost
 from mq9.client.transport.servers import Server, other_server, redacted, server_list
+from mq9.common.config.limits import HEADERS_BYTES_MAX, PAYLOAD_BYTES_MAX
 from mq9.errors import Mq9Error, UnavailableError, error
-from mq9.limits import HEADERS_BYTES_MAX, PAYLOAD_BYTES_MAX
 from mq9.nats.replies import Delivery, header_block, publish, read_headers
 from mq9.protocol.address import hide_owner_tokens
 from mq9.protocol.moves import LEAVE

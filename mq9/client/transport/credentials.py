@@ -19,11 +19,11 @@ from typing import Any, Final, NamedTuple
 
 from mq9.client.runtime.background import as_coroutine, run_on
 from mq9.client.runtime.threads import FunctionThreads
+from mq9.common.config.limits import SECRET_FILE_BYTES_MAX
+from mq9.common.files.text_files import MARK, lines_of, read_text
 from mq9.errors import error
-from mq9.limits import SECRET_FILE_BYTES_MAX
 from mq9.nats.seeds import private_key, sign
 from mq9.protocol.reason import describe
-from mq9.text_files import MARK, lines_of, read_text
 
 TokenFunction = Callable[[], str | Awaitable[str]]
 

@@ -28,7 +28,6 @@ from os import PathLike
 from typing import Any, Final, NamedTuple, TypedDict
 from weakref import WeakValueDictionary
 
-from mq9.certificates import Files, Renewed, client_tls
 from mq9.client.transport.credentials import (
     LinkToken,
     TokenFunction,
@@ -42,6 +41,7 @@ from mq9.client.transport.monitoring.health import HealthMonitor, Listener
 from mq9.client.transport.paths import Servers
 from mq9.client.transport.race import Race
 from mq9.client.transport.servers import Server, redacted
+from mq9.common.net.certificates import Files, Renewed, client_tls
 from mq9.errors import Forbidden, Mq9Error, error
 from mq9.nats.frames import CONTROL_LINE_TOO_LONG
 from mq9.nats.tls_first import GREETING_WAIT_S, NO_GREETING

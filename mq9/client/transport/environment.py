@@ -11,7 +11,7 @@ from typing import Final, cast
 
 from mq9.client.transport.connection import DEFAULT_URL, ConnectOptions
 from mq9.client.transport.servers import are_among
-from mq9.text_files import is_copy_of_file
+from mq9.common.files.text_files import is_copy_of_file
 
 _LOGIN: Final = {
     "token": "MQ9_TOKEN",

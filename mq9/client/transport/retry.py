@@ -24,8 +24,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
-from mq9.backoff import next_pause
 from mq9.client.transport.monitoring.congestion import Congestion
+from mq9.common.base.backoff import next_pause
 from mq9.errors import Mq9Error, UnavailableError, error
 
 PAUSE_FIRST_S = 0.05

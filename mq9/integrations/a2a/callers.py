@@ -25,9 +25,9 @@ from starlette.requests import HTTPConnection
 
 from mq9.client.client import Client
 from mq9.client.transport.connection import ConnectOptions
+from mq9.common.config.limits import A2A_CALLER_S, A2A_CALLERS_MAX
+from mq9.common.files.json_depth import shallow
 from mq9.errors import Forbidden, Mq9Error, NotFound, RequestError, error
-from mq9.json_depth import shallow
-from mq9.limits import A2A_CALLER_S, A2A_CALLERS_MAX
 
 NO_TASK: Final = "0"
 

@@ -69,6 +69,10 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from starlette.types import Message as AsgiMessage
 
 from mq9.client.client import Client
+from mq9.common.config.limits import A2A_BODY_TIMEOUT_S, PAYLOAD_BYTES_MAX
+from mq9.common.config.settings import is_own_host, url_host
+from mq9.common.files.json_depth import shallow
+from mq9.common.files.text_files import utf8
 from mq9.integrations.a2a.callers import Callers
 from mq9.integrations.a2a.cards import find_agent
 from mq9.integrations.a2a.push_configs import PushConfigs
@@ -80,10 +84,6 @@ from mq9.integrations.a2a.version_0_3 import (
     ends_subscription,
     is_0_3,
 )
-from mq9.json_depth import shallow
-from mq9.limits import A2A_BODY_TIMEOUT_S, PAYLOAD_BYTES_MAX
-from mq9.settings import is_own_host, url_host
-from mq9.text_files import utf8
 
 CARD_MAX_AGE_S: Final = 60
 SERVICE_PARAMETERS: Final = ("a2a-version", "a2a-extensions")

@@ -15,10 +15,10 @@ from starlette.types import ASGIApp
 from uvicorn import Config, Server
 from uvicorn.protocols.http.h11_impl import H11Protocol, RequestResponseCycle
 
-from mq9.certificates import Contents, Files, Renewed
-from mq9.dual_stack import is_dual_stack
-from mq9.limits import A2A_CONNECTIONS_MAX, A2A_HEADER_TIMEOUT_S
-from mq9.shares import has_room, network_of
+from mq9.common.base.shares import has_room, network_of
+from mq9.common.config.limits import A2A_CONNECTIONS_MAX, A2A_HEADER_TIMEOUT_S
+from mq9.common.net.certificates import Contents, Files, Renewed
+from mq9.common.net.dual_stack import is_dual_stack
 
 SHUTDOWN_S: Final = 5
 

@@ -25,10 +25,14 @@ from google.protobuf.json_format import MessageToDict, ParseDict
 
 from mq9.client.data.message import Message
 from mq9.client.requests.commands import CommandClient
+from mq9.common.config.limits import (
+    A2A_PUSH_CONFIG_BYTES_MAX,
+    A2A_PUSH_CONFIGS_MAX,
+    A2A_PUSH_RETRY_S,
+)
+from mq9.common.net.networks import Networks, check_url
 from mq9.errors import Mq9Error, NotFound
 from mq9.integrations.a2a.remote_agent import SESSION_KEEP_S
-from mq9.limits import A2A_PUSH_CONFIG_BYTES_MAX, A2A_PUSH_CONFIGS_MAX, A2A_PUSH_RETRY_S
-from mq9.networks import Networks, check_url
 from mq9.protocol.agent_names import owner_token
 
 FLAG: Final = "--push-networks"

@@ -21,26 +21,26 @@ from a2a.server.events import Event
 from a2a.types import Task
 from msgspec.structs import replace
 
-from mq9.backoff import pause_after
 from mq9.client.client import Client
 from mq9.client.data.message import Message
 from mq9.client.requests.agent_key import VARIABLE, own_key
 from mq9.client.tasks.task import ENDED, RetryLater
-from mq9.errors import Forbidden, Mq9Error, NotFound
-from mq9.http_post import Outcome, post
-from mq9.integrations.a2a.push_configs import Job, Progress, PushConfigs, Subscription
-from mq9.integrations.a2a.records import encode, read_task
-from mq9.integrations.a2a.remote_agent import HISTORY_EVENTS_MAX
-from mq9.integrations.a2a.task_log import WAIT_S, NewEvents, Position, next_events
-from mq9.integrations.a2a.version_0_3 import encode_task
-from mq9.limits import (
+from mq9.common.base.backoff import pause_after
+from mq9.common.base.shares import Shares
+from mq9.common.config.limits import (
     A2A_PUSH_ACTIVE_MAX,
     A2A_PUSH_RETRY_S,
     WEBHOOK_CALLS_PER_USER_MAX,
     WEBHOOK_PAUSE_S_MAX,
 )
-from mq9.networks import Networks
-from mq9.shares import Shares
+from mq9.common.net.http_post import Outcome, post
+from mq9.common.net.networks import Networks
+from mq9.errors import Forbidden, Mq9Error, NotFound
+from mq9.integrations.a2a.push_configs import Job, Progress, PushConfigs, Subscription
+from mq9.integrations.a2a.records import encode, read_task
+from mq9.integrations.a2a.remote_agent import HISTORY_EVENTS_MAX
+from mq9.integrations.a2a.task_log import WAIT_S, NewEvents, Position, next_events
+from mq9.integrations.a2a.version_0_3 import encode_task
 
 log = logging.getLogger("mq9.integrations")
 

@@ -39,11 +39,11 @@ from a2a.utils.errors import ContentTypeNotSupportedError
 from a2a.utils.proto_utils import parse_lenient, to_stream_response
 from google.protobuf.json_format import MessageToDict, ParseError
 
-from mq9 import exact_json
 from mq9.client.data.values import decode_payload
 from mq9.client.data.wire import Payload, message_payload
-from mq9.json_depth import shallow
-from mq9.limits import TASK_EVENT_BYTES_MAX
+from mq9.common.config.limits import TASK_EVENT_BYTES_MAX
+from mq9.common.files import exact_json
+from mq9.common.files.json_depth import shallow
 
 # names the transport of requests through a mailbox, in the cards of agents
 BINDING: Final = "urn:mq9:a2a:v1"

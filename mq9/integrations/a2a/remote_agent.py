@@ -48,6 +48,7 @@ from mq9.client.requests.agent_key import VARIABLE
 from mq9.client.requests.commands import CommandClient
 from mq9.client.tasks.task import ENDED
 from mq9.client.tasks.task_records import Question
+from mq9.common.config.limits import A2A_CONTEXT_BYTES_MAX, A2A_STREAM_S_MAX, A2A_WAIT_S_MAX
 from mq9.errors import CapacityError, Forbidden, Mq9Error, NotFound, RequestError, TaskEnded
 from mq9.integrations.a2a.records import (
     as_updates,
@@ -63,7 +64,6 @@ from mq9.integrations.a2a.records import (
 )
 from mq9.integrations.a2a.task_log import WAIT_S, Position, follow, list_tasks
 from mq9.integrations.answers import answer_in
-from mq9.limits import A2A_CONTEXT_BYTES_MAX, A2A_STREAM_S_MAX, A2A_WAIT_S_MAX
 from mq9.protocol.options import is_task_id
 
 log = logging.getLogger("mq9.client")

@@ -21,9 +21,9 @@ from a2a.utils.task import (
     validate_page_size,
 )
 
-from mq9.bounds import internal_bound
 from mq9.client.requests.commands import CommandClient
 from mq9.client.tasks.task import ENDED
+from mq9.common.config.bounds import internal_bound
 from mq9.integrations.a2a.records import (
     SHORTENED,
     a2a_state,

@@ -29,13 +29,13 @@ from celery.exceptions import ChordError
 from celery.result import GroupResult, allow_join_result
 from kombu.utils.encoding import ensure_bytes
 
-from mq9.backoff import next_pause
-from mq9.bounds import internal_bound
 from mq9.client.data.wire import MailboxOptions
 from mq9.client.requests.objects import all_results
 from mq9.client.runtime.background import process_number
 from mq9.client.runtime.green import Handover
 from mq9.client.transport.pubsub import Msg, Subscription
+from mq9.common.base.backoff import next_pause
+from mq9.common.config.bounds import internal_bound
 from mq9.errors import Mq9Error, NotFound, UnavailableError
 from mq9.integrations.celery.chords import ChordLog
 from mq9.integrations.celery.link import BrokerUnavailable, Link, for_celery, lifetime_s

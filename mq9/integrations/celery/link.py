@@ -35,9 +35,9 @@ from mq9.client.transport.dialer import CredentialsRejected
 from mq9.client.transport.direct import Direct
 from mq9.client.transport.pubsub import PubSub
 from mq9.client.transport.retry import Attempts
+from mq9.common.config.limits import FETCH_MESSAGES_MAX, TTL_S_MAX
 from mq9.errors import Mq9Error, NotFound, UnavailableError, error
 from mq9.integrations.celery.target import Target
-from mq9.limits import FETCH_MESSAGES_MAX, TTL_S_MAX
 
 # for the whole package, which uses one log
 logging.getLogger("mq9.celery").addFilter(log_in_program)

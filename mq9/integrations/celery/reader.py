@@ -30,10 +30,10 @@ from mq9.client.consumers.leases import Lease, LeaseKeeper
 from mq9.client.data.message import Message
 from mq9.client.data.wire import MailboxOptions
 from mq9.client.transport.retry import PAUSE_MAX_S
+from mq9.common.config.limits import FETCH_MESSAGES_MAX
 from mq9.errors import CapacityError, Mq9Error, NotFound, UnavailableError
 from mq9.integrations.celery.link import Link, for_celery
 from mq9.integrations.celery.pushes import Pushes
-from mq9.limits import FETCH_MESSAGES_MAX
 
 log = logging.getLogger("mq9.celery")
 

@@ -39,11 +39,16 @@ from mq9.client.requests.objects import FileReader, all_results
 from mq9.client.requests.purge import mailbox_purge
 from mq9.client.transport.pubsub import Msg, Subscription
 from mq9.client.transport.retry import PAUSE_MAX_S
+from mq9.common.config.limits import (
+    DELAY_S_MAX,
+    FETCH_MESSAGES_MAX,
+    GROUP_LAG_COUNT_MAX,
+    RECONNECT_S,
+)
 from mq9.errors import Forbidden, Mq9Error, NotFound, RequestError
 from mq9.integrations.celery.link import Link, lifetime_s
 from mq9.integrations.celery.reader import GROUP, Envelope, read_envelope
 from mq9.integrations.celery.target import digest
-from mq9.limits import DELAY_S_MAX, FETCH_MESSAGES_MAX, GROUP_LAG_COUNT_MAX, RECONNECT_S
 
 log = logging.getLogger("mq9.celery")
 

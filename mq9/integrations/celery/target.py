@@ -18,8 +18,8 @@ from celery.exceptions import ImproperlyConfigured
 
 from mq9.client.transport.connection import ConnectOptions
 from mq9.client.transport.servers import server_list
+from mq9.common.config.limits import ACK_WAIT_MS_MAX
 from mq9.errors import Mq9Error
-from mq9.limits import ACK_WAIT_MS_MAX
 
 NAMESPACE: Final = "celery"
 # with the namespace, the kind and a number, an address stays below 128 characters

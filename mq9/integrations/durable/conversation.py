@@ -18,8 +18,9 @@ from typing import Any, Final
 
 import msgspec
 
-from mq9 import RetryLater, RunningTask, TaskFailed, exact_json
+from mq9 import RetryLater, RunningTask, TaskFailed
 from mq9.adapters import KeyedSteps, SessionLink, StoredConversation, header, is_missing_key
+from mq9.common.files import exact_json
 from mq9.errors import Mq9Error
 from mq9.integrations.durable.checkpointed import Earlier, read_earlier, store_history
 from mq9.integrations.durable.turns import (

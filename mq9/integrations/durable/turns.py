@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from mq9 import exact_json
+from mq9.common.files import exact_json
 
 # for the model
 NO_RESULT: Final = "The turn ended before this call had a result. The tool may or may not have run."

@@ -36,8 +36,9 @@ from langgraph.checkpoint.base import (
 )
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
-from mq9 import RunningTask, exact_json
+from mq9 import RunningTask
 from mq9.adapters import GRAPH, KeyedSteps, running_loop
+from mq9.common.files import exact_json
 from mq9.errors import error
 from mq9.integrations.langgraph.earlier_items import EarlierItems
 

@@ -21,7 +21,7 @@ from langgraph.checkpoint.serde.types import ERROR, INTERRUPT, RESUME
 from langgraph.errors import GraphInterrupt
 from langgraph.types import Command, Interrupt
 
-from mq9 import TaskFailed, exact_json
+from mq9 import TaskFailed
 from mq9.adapters import (
     QUESTION_NOTE,
     AnswerUse,
@@ -32,6 +32,7 @@ from mq9.adapters import (
     parsed,
     running_loop,
 )
+from mq9.common.files import exact_json
 from mq9.integrations.durable.agent_run import AgentRun
 from mq9.integrations.langgraph.answers import answer_rules, question_of, resume_value
 from mq9.integrations.langgraph.breakpoints import AnyGraph

@@ -28,7 +28,8 @@ from langgraph.graph.state import CompiledStateGraph
 from langgraph.pregel import Pregel
 from langgraph.types import StateSnapshot
 
-from mq9 import RunningTask, exact_json
+from mq9 import RunningTask
+from mq9.common.files import exact_json
 from mq9.errors import error
 from mq9.integrations.agent_output import AgentOutput, Hold
 from mq9.integrations.durable.agent_run import AgentRun, Framework, open_run, split_options

@@ -38,8 +38,8 @@ from pydantic import TypeAdapter
 from pydantic_core import to_jsonable_python
 
 from mq9 import RetryLater, TaskFailed
+from mq9.common.files.exact_json import with_plain_floats
 from mq9.errors import Mq9Error
-from mq9.exact_json import with_plain_floats
 from mq9.integrations.durable.agent_run import (
     REFUSAL,
     AgentRun,

@@ -1,4 +1,4 @@
-/** MQ9_EDITION switches off the rules of later releases. The table of all rules is mq9/editions.py. */
+/** MQ9_EDITION switches off the rules of later releases. The table of all rules is mq9/common/config/editions.py. */
 
 import { invalidRequest } from "./errors.js";
 import { variable } from "./files.js";

@@ -1,5 +1,5 @@
 //! `MQ9_EDITION` switches off the rules of later releases. The table of all rules is
-//! `mq9/editions.py`. Here, each rule is the minor version of the first edition that has it.
+//! `mq9/common/config/editions.py`. Here, each rule is the minor version of the first edition that has it.
 
 use crate::environment::variable;
 use crate::errors::Error;

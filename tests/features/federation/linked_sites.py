@@ -11,7 +11,7 @@ from broker_node.features.federation.link import FederationLink
 from broker_node.storage.interface import Batch, Store, Table
 from broker_node.storage.memory_store import MemoryStore
 from mq9.access.principal import Actor, Identity, Principal
-from mq9.peer_status import PeerStatus
+from mq9.common.config.peer_status import PeerStatus
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from mq9.testing.clock import ManualClock, ManualLoop
 from tests.cluster.in_process_cluster import SLOTS, ClusterBroker, InProcessCluster

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from mq9.limits import PEER_PATTERNS_MAX
+from mq9.common.config.limits import PEER_PATTERNS_MAX
 from tests.access.trusted_cards import SIGNED, TRUST
 from tests.features.federation.linked_sites import FederatedSite, Wire
 from tests.registry.steps import register

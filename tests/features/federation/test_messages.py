@@ -9,8 +9,8 @@ import pytest
 from broker_node.features.federation.rows import Kind
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.memory_store import MemoryStore
+from mq9.common.config.limits import PEER_KEEP_S, PEER_MARK_KEEP_S
 from mq9.errors import error
-from mq9.limits import PEER_KEEP_S, PEER_MARK_KEEP_S
 from tests.cluster.in_process_cluster import SLOTS
 from tests.features.federation.conftest import MakeSite
 from tests.features.federation.link_requests import ack_with_sends

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 import mq9
-from mq9.peers import Endpoint, parse_peers
-from mq9.settings import resolve
+from mq9.common.config.peers import Endpoint, parse_peers
+from mq9.common.config.settings import resolve
 from tests.client.proxy import Proxy
 from tests.conftest import MakeServer
 from tests.deploy.composition import ROOT, Composition, program_path

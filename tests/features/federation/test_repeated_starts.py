@@ -7,7 +7,7 @@ import pytest
 
 from broker_node.features.federation.task_wire import Lane, Start, with_start
 from broker_node.features.federation.wire import STORE, Call, Letter, MessageBatch, Receipt
-from mq9.limits import GENERATED_ADDRESS_CHARS, PEER_KEEP_S_MAX
+from mq9.common.config.limits import GENERATED_ADDRESS_CHARS, PEER_KEEP_S_MAX
 from mq9.testing.broker import header_block
 from tests.features.federation.conftest import MakeSite
 from tests.features.federation.link_requests import call

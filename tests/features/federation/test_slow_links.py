@@ -8,8 +8,8 @@ import pytest
 
 from broker_node.features.federation.link import FederationLink
 from broker_node.features.federation.wire import Answered, Call
+from mq9.common.config.limits import PEER_CALL_S_MAX
 from mq9.errors import Mq9Error
-from mq9.limits import PEER_CALL_S_MAX
 from mq9.testing.broker import header_block
 from tests.features.federation.linked_sites import FederatedSite, Wire
 from tests.features.federation.slow_network import SLOW, SlowNetwork

@@ -13,7 +13,7 @@ from broker_node.features.federation.wire import Call, Letter, MessageBatch, Rec
 from broker_node.mailbox.tasks.notes import Cancel, DropCopies, Erase, Report
 from broker_node.mailbox.tasks.tree import Node
 from broker_node.storage.interface import Table
-from mq9.limits import OBJECT_UNUSED_S, SUBTASK_CHECK_S, SUBTASK_DEPTH_MAX
+from mq9.common.config.limits import OBJECT_UNUSED_S, SUBTASK_CHECK_S, SUBTASK_DEPTH_MAX
 from mq9.protocol.task_states import TaskState
 from mq9.testing.broker import header_block
 from tests.features.federation.conftest import MakeSite

@@ -9,7 +9,11 @@ from typing import Any, Final
 import pytest
 
 from broker_node.storage.interface import Batch, Table
-from mq9.limits import SCHEDULE_CATCH_UP_MAX, SCHEDULE_LATE_S, SCHEDULES_PER_MAILBOX_MAX
+from mq9.common.config.limits import (
+    SCHEDULE_CATCH_UP_MAX,
+    SCHEDULE_LATE_S,
+    SCHEDULES_PER_MAILBOX_MAX,
+)
 from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
 from tests.features.schedules.scheduling_broker import START_S, SchedulingBroker
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from broker_node.features.schedules.places import SchedulePlaces
-from mq9.limits import SCHEDULE_RETRY_S_MAX
+from mq9.common.config.limits import SCHEDULE_RETRY_S_MAX
 from tests.mailbox.later_situations import take
 from tests.mailbox.mailbox_with_users import MailboxWithUsers, good, on_both
 

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import pytest
 
-from mq9.limits import SCHEDULE_CATCH_UP_MAX, SCHEDULE_LATE_S
+from mq9.common.config.limits import SCHEDULE_CATCH_UP_MAX, SCHEDULE_LATE_S
 from tests.base.calendar_model import END_S, START_S, ZONES, changes_s, times_s
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.cluster.random_shards import reshape_at_random

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from broker_node.features.webhooks.calls import WebhookCall, WebhookCalls
-from mq9.http_post import Outcome
+from mq9.common.net.http_post import Outcome
 from mq9.testing.broker import InProcessBroker, InProcessClient
 
 NETWORKS = "127.0.0.1"

@@ -15,9 +15,9 @@ from broker_node.features.webhooks.calls import WebhookCalls
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.memory_store import MemoryStore
 from mq9.access.principal import Identity, Principal
+from mq9.common.config.limits import RECONNECT_S, WEBHOOK_CALLS_PER_USER_MAX
+from mq9.common.net.http_post import Outcome
 from mq9.errors import error
-from mq9.http_post import Outcome
-from mq9.limits import RECONNECT_S, WEBHOOK_CALLS_PER_USER_MAX
 from mq9.testing.broker import InProcessBroker
 from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
 from tests.features.webhooks.recorded_calls import (

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from mq9.http_post import NO_ADDRESS, Outcome, _tls_context, post
-from mq9.limits import WEBHOOK_RESPONSE_BYTES_MAX
-from mq9.networks import parse_networks
+from mq9.common.config.limits import WEBHOOK_RESPONSE_BYTES_MAX
+from mq9.common.net.http_post import NO_ADDRESS, Outcome, _tls_context, post
+from mq9.common.net.networks import parse_networks
 from tests.support.certificates import Authority
 from tests.support.receiver import Receiver
 

@@ -8,8 +8,8 @@ from math import inf
 
 import pytest
 
-from mq9.http_post import Outcome
-from mq9.limits import WEBHOOK_GAP_S, WEBHOOK_PAUSE_S
+from mq9.common.config.limits import WEBHOOK_GAP_S, WEBHOOK_PAUSE_S
+from mq9.common.net.http_post import Outcome
 from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.cluster.random_shards import reshape_at_random

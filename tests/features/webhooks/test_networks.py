@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from mq9.common.config.settings import resolve
+from mq9.common.net.networks import check_url, is_allowed, parse_networks
 from mq9.errors import Mq9Error
-from mq9.networks import check_url, is_allowed, parse_networks
-from mq9.settings import resolve
 
 NOT_PUBLIC = """
     0.0.0.0 0.1.2.3 10.0.0.1 100.64.0.1 100.127.255.255 127.0.0.1 127.255.0.9 169.254.0.1 169.254.169.254 168.63.129.16 172.16.0.1

@@ -12,7 +12,7 @@ import pytest
 from standardwebhooks import Webhook, WebhookVerificationError
 
 import mq9
-from mq9.http_post import NO_ADDRESS
+from mq9.common.net.http_post import NO_ADDRESS
 from tests.cli.conftest import ROOT, Cli, environment
 from tests.cluster.processes import Cluster
 from tests.conftest import MakeServer

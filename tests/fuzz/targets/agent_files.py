@@ -9,8 +9,8 @@ import msgspec
 from broker_node.registry.flatten import flatten
 from broker_node.registry.requests import parse_agent
 from mq9.cards.agent_definitions import definitions, next_page
+from mq9.common.files.text_files import decode_text
 from mq9.errors import RequestError
-from mq9.text_files import decode_text
 
 SEEDS = [
     b'a.json\n{"name":"a","protocolVersion":"1.0","mailbox":"mq9://h/b~c","skills":[{"id":"s","tags":["x"]}],"token":"t"}',

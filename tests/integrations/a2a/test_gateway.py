@@ -22,9 +22,9 @@ from starlette.routing import Route
 import mq9
 from mq9.access.identities import new_api_key
 from mq9.access.passwords import hash_password
+from mq9.common.config.limits import PAYLOAD_BYTES_MAX
 from mq9.integrations.a2a import serve
 from mq9.integrations.a2a.gateway import Parameters
-from mq9.limits import PAYLOAD_BYTES_MAX
 from tests.conftest import MakeServer
 from tests.integrations.a2a.gateway import DEADLINE_S, VERSION, StartGateway, start_gateway
 from tests.integrations.a2a.scenario_requests import request

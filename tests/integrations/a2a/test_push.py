@@ -31,11 +31,11 @@ from google.protobuf.json_format import Parse
 
 import mq9
 from mq9.access.identities import new_api_key
-from mq9.http_post import NO_ADDRESS
+from mq9.common.config.limits import A2A_PUSH_CONFIGS_MAX
+from mq9.common.net.http_post import NO_ADDRESS
 from mq9.integrations.a2a import serve
 from mq9.integrations.a2a.push_configs import PushConfigs, Subscription
 from mq9.integrations.a2a.push_sender import _post
-from mq9.limits import A2A_PUSH_CONFIGS_MAX
 from tests.cli.conftest import environment
 from tests.conftest import MakeServer
 from tests.integrations.a2a.scenario_requests import request

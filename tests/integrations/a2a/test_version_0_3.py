@@ -17,11 +17,11 @@ from a2a.types import AgentCard
 from sse_starlette.sse import AppStatus
 
 import mq9
+from mq9.common.net.networks import parse_networks
 from mq9.integrations.a2a import serve
 from mq9.integrations.a2a.callers import Callers
 from mq9.integrations.a2a.gateway import gateway
 from mq9.integrations.a2a.push_sender import push_notifications
-from mq9.networks import parse_networks
 from tests.integrations.a2a.gateway import DEADLINE_S, VERSION
 from tests.integrations.a2a.scenarios import ScenarioExecutor
 from tests.support.receiver import receiving

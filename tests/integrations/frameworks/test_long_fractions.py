@@ -9,7 +9,7 @@ from langgraph.types import interrupt
 from pydantic_ai import Agent
 from pydantic_ai.models.test import TestModel
 
-from mq9.exact_json import decode
+from mq9.common.files.exact_json import decode
 from mq9.integrations import openai_agents
 from mq9.integrations.langgraph import graph_worker
 from mq9.integrations.pydantic_ai import agent_worker

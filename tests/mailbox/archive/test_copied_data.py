@@ -9,7 +9,7 @@ from pathlib import Path
 import boto3
 
 from broker_node.storage.interface import Table
-from mq9.limits import UNUSED_OBJECT_S
+from mq9.common.config.limits import UNUSED_OBJECT_S
 from tests.mailbox.archiving_broker import ArchivingBroker
 from tests.support.s3 import BUCKET
 

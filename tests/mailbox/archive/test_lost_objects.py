@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from mq9.limits import UNUSED_OBJECT_S
+from mq9.common.config.limits import UNUSED_OBJECT_S
 from tests.mailbox.archiving_broker import ArchivingBroker
 from tests.support.awkward_s3 import awkward_store
 from tests.support.s3 import BUCKET

@@ -11,8 +11,8 @@ import pytest
 
 from broker_node.storage.interface import Table
 from broker_node.storage.s3_archive import S3Objects
+from mq9.common.config.limits import ARCHIVE_CONTENT_BYTES_MAX
 from mq9.errors import Mq9Error
-from mq9.limits import ARCHIVE_CONTENT_BYTES_MAX
 from mq9.testing.clock import ManualClock, ManualLoop
 from tests.mailbox.archiving_broker import ArchivingBroker
 from tests.support.awkward_s3 import CUT, HANG, AwkwardStore, awkward_store

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from mq9.limits import HEADERS_BYTES_MAX, SESSION_RESULT_BYTES_MAX
+from mq9.common.config.limits import HEADERS_BYTES_MAX, SESSION_RESULT_BYTES_MAX
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from tests.mailbox.context.contexts import ask, fill, message_at, open_broker, texts
 from tests.mailbox.writing.sends import ack, fetch, stored

@@ -13,7 +13,7 @@ from bench.context import conversations, replay
 from broker_node.mailbox.context.histories import Histories
 from broker_node.registry.embedder import Embedder
 from mq9.access.principal import Identity, Principal
-from mq9.limits import CONTEXT_EMBEDDING_S
+from mq9.common.config.limits import CONTEXT_EMBEDDING_S
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from tests.mailbox.audit_events import events
 from tests.mailbox.context.contexts import ask, fill, open_broker, texts

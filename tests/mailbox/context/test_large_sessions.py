@@ -11,7 +11,11 @@ from broker_node.registry.jobs import TextVectors
 from broker_node.registry.passage import Passage
 from broker_node.registry.passage_index import PassageIndex
 from broker_node.registry.relevance import words_of
-from mq9.limits import CONTEXT_INDEX_BYTES_MAX, CONTEXT_INDEXING_S, CONTEXT_VECTOR_BYTES_MAX
+from mq9.common.config.limits import (
+    CONTEXT_INDEX_BYTES_MAX,
+    CONTEXT_INDEXING_S,
+    CONTEXT_VECTOR_BYTES_MAX,
+)
 from mq9.testing.broker import InProcessBroker, header_block
 from tests.mailbox.context.talks import Talk, on_broker
 

@@ -10,8 +10,8 @@ import pytest
 
 from broker_node.mailbox.context.excerpts import only_permitted
 from broker_node.mailbox.context.passages import split
-from mq9.features import UTF8_CONTEXTS
-from mq9.limits import CONTEXT_PASSAGE_BYTES_MAX, CONTEXT_PASSAGE_BYTES_MIN
+from mq9.common.config.features import UTF8_CONTEXTS
+from mq9.common.config.limits import CONTEXT_PASSAGE_BYTES_MAX, CONTEXT_PASSAGE_BYTES_MIN
 from mq9.testing.broker import InProcessBroker
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.mailbox.context.talks import Talk, in_cluster, in_tenant, on_broker

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from broker_node.storage.interface import Table
-from mq9.limits import RECONNECT_S, UNACKED_PER_GROUP_MAX
+from mq9.common.config.limits import RECONNECT_S, UNACKED_PER_GROUP_MAX
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.mailbox.reading.attempts import fetch, report
 from tests.mailbox.reading.workers import Box, Worker

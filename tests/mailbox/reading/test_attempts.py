@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from mq9.limits import DELAY_S_MAX
+from mq9.common.config.limits import DELAY_S_MAX
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.cluster.in_process_steps import hand_over

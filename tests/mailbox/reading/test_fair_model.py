@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from broker_node.storage.interface import Table
-from mq9.limits import RATE_TOLERANCE_S
+from mq9.common.config.limits import RATE_TOLERANCE_S
 from mq9.testing.broker import InProcessClient
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.mailbox.crashing_broker import CrashingBroker

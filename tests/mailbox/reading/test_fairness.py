@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from broker_node.storage.interface import Table
-from mq9.limits import FAIR_GAPS_MAX, FAIR_KEYS_MAX, SCAN_ROWS
+from mq9.common.config.limits import FAIR_GAPS_MAX, FAIR_KEYS_MAX, SCAN_ROWS
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.mailbox.archiving_broker import ArchivingBroker
 from tests.mailbox.leaps import leap

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from broker_node.mailbox.reading.filters import FILTERS_KEPT
-from mq9.limits import FAIR_GAPS_MAX, SCAN_ROWS, UNACKED_PER_GROUP_MAX
+from mq9.common.config.limits import FAIR_GAPS_MAX, SCAN_ROWS, UNACKED_PER_GROUP_MAX
 from tests.mailbox.reading.tagged import TaggedBox, box
 
 __all__ = ["box"]

@@ -10,8 +10,8 @@ import pytest
 from broker_node.mailbox.reading.fixed_tags import CHECK_AFTER_S
 from broker_node.mailbox.reports.lag_reporter import REREAD_S, LagReporter
 from broker_node.storage.interface import Table
-from mq9.features import FIXED_TAGS
-from mq9.limits import GROUP_LAG_COUNT_MAX, SLOTS, TAG_BYTES_MAX
+from mq9.common.config.features import FIXED_TAGS
+from mq9.common.config.limits import GROUP_LAG_COUNT_MAX, SLOTS, TAG_BYTES_MAX
 from mq9.testing.broker import header_block
 from tests.access.tenant_clients import call
 from tests.mailbox.mailbox_with_users import good

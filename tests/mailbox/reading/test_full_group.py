@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from mq9.limits import FETCH_MESSAGES_MAX, UNACKED_PER_GROUP_MAX
+from mq9.common.config.limits import FETCH_MESSAGES_MAX, UNACKED_PER_GROUP_MAX
 from mq9.testing.broker import InProcessBroker
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from mq9.limits import FETCH_BYTES_MAX, QUERY_SCAN_MAX, SCAN_ROWS
+from mq9.common.config.limits import FETCH_BYTES_MAX, QUERY_SCAN_MAX, SCAN_ROWS
 from mq9.testing.broker import InProcessBroker, header_block
 from tests.cluster.in_process_cluster import InProcessCluster
 

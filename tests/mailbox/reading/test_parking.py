@@ -9,7 +9,7 @@ from contextlib import closing
 
 import pytest
 
-from mq9.limits import FETCH_MESSAGES_MAX, UNACKED_PER_GROUP_MAX
+from mq9.common.config.limits import FETCH_MESSAGES_MAX, UNACKED_PER_GROUP_MAX
 from tests.mailbox.reading.tagged import TaggedBox, box
 from tests.mailbox.reading.workers import Worker
 

@@ -9,7 +9,7 @@ import pytest
 
 from broker_node.mailbox.model import Mailbox
 from broker_node.storage.interface import Batch, Table
-from mq9.limits import COMMIT_BYTES_MAX, SCAN_ROWS
+from mq9.common.config.limits import COMMIT_BYTES_MAX, SCAN_ROWS
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from tests.protocols.jetstream.clients import JsClient
 

@@ -18,7 +18,7 @@ from broker_node.mailbox.reports.lag_reporter import (
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import mailbox_id, slot_of
 from broker_node.storage.memory_store import MemoryStore
-from mq9.limits import SLOTS
+from mq9.common.config.limits import SLOTS
 from mq9.testing.broker import InProcessBroker, InProcessClient
 
 PRIORITIES = ("critical", "urgent", "normal", "low")

@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 import mq9
-from mq9.limits import GROUP_LAG_COUNT_MAX
+from mq9.common.config.limits import GROUP_LAG_COUNT_MAX
 from mq9.testing.server import MemoryServer
 from tests.cli.conftest import Cli
 from tests.mailbox.reading.tagged import TaggedBox

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from mq9.limits import FLOWS_MAX, FLOWS_SPAN_S, TASK_FIND_MAILBOXES
+from mq9.common.config.limits import FLOWS_MAX, FLOWS_SPAN_S, TASK_FIND_MAILBOXES
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from tests.mailbox.reports.waiting_tasks import backlog, create, fail, why
 from tests.mailbox.tasks.commands import fetch, get, send, update

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from broker_node.mailbox.reports.lag_reporter import LagReporter
-from mq9.limits import SLOTS
+from mq9.common.config.limits import SLOTS
 from mq9.testing.broker import InProcessBroker
 from tests.mailbox.reports.waiting_tasks import backlog, create, fail, why
 from tests.mailbox.tasks.commands import fetch, get, send, update

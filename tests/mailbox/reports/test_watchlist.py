@@ -22,7 +22,7 @@ from broker_node.mailbox.reports.watchlist import MAILBOXES_MAX, ChangedRows, Wa
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import pack_u64
 from broker_node.storage.memory_store import MemoryStore
-from mq9.limits import SLOTS
+from mq9.common.config.limits import SLOTS
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.mailbox.mailbox_with_users import good

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from broker_node.mailbox.reports.lag_reporter import Backlog, LagReporter, total_backlog
-from mq9.limits import SLOTS
+from mq9.common.config.limits import SLOTS
 from mq9.testing.broker import InProcessClient
 from tests.mailbox.tasks.commands import get
 from tests.support.later import BrokersWithUsers

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from broker_node.storage.interface import Table
-from mq9.limits import SUBTASK_CHECK_S
+from mq9.common.config.limits import SUBTASK_CHECK_S
 from mq9.testing.broker import header_block
 from tests.mailbox.leaps import leap
 from tests.mailbox.mailbox_with_users import MailboxWithUsers, good

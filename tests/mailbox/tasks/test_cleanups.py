@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from mq9.limits import CLEANUP_PAUSE_S, SUBTASK_CHECK_S
+from mq9.common.config.limits import CLEANUP_PAUSE_S, SUBTASK_CHECK_S
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.commands import fetch, send
 from tests.mailbox.tasks.journals import REFUND, cleanup_of

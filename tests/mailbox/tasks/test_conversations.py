@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from mq9.limits import STEP_PAGE_BYTES
+from mq9.common.config.limits import STEP_PAGE_BYTES
 from mq9.testing.broker import header_block
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.task_mailboxes import Reply, TaskMailboxes

@@ -2,8 +2,8 @@
 
 import pytest
 
-from mq9.features import REPAIRS
-from mq9.limits import PAUSE_CALL_CHARS_MAX, PAUSE_TEXT_BYTES_MAX
+from mq9.common.config.features import REPAIRS
+from mq9.common.config.limits import PAUSE_CALL_CHARS_MAX, PAUSE_TEXT_BYTES_MAX
 from mq9.testing.broker import header_block
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.task_mailboxes import TaskMailboxes

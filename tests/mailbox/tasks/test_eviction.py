@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from mq9.features import EVICTED_TASKS
+from mq9.common.config.features import EVICTED_TASKS
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.commands import send
 from tests.mailbox.tasks.task_groups import create, fill, status

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import mq9
-from mq9.limits import MAILBOX_BYTES_MAX
+from mq9.common.config.limits import MAILBOX_BYTES_MAX
 
 pytestmark = pytest.mark.anyio
 CALLERS = 32

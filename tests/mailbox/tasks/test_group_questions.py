@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from broker_node.storage.interface import Table
-from mq9.limits import TASK_GROUP_TASKS_MAX
+from mq9.common.config.limits import TASK_GROUP_TASKS_MAX
 from mq9.testing.broker import InProcessClient
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.mailbox.tasks.commands import fetch, send, update

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from mq9.client.data.wire import IdSource
-from mq9.features import TASK_LABELS
+from mq9.common.config.features import TASK_LABELS
 from mq9.protocol.task_names import quote_msg_id
 from mq9.testing.broker import header_block
 from tests.mailbox.mailbox_with_users import good

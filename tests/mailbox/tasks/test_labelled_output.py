@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from mq9 import limits
+from mq9.common.config import limits
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from tests.access.ways import TargetMailbox
 from tests.mailbox.tasks.commands import update

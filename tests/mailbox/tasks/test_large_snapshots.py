@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 from broker_node.storage.interface import Table
-from mq9.limits import OBJECT_PART_BYTES_MAX, PAYLOAD_BYTES_HARD_MAX, TASK_SNAPSHOT_BYTES_MAX
+from mq9.common.config.limits import (
+    OBJECT_PART_BYTES_MAX,
+    PAYLOAD_BYTES_HARD_MAX,
+    TASK_SNAPSHOT_BYTES_MAX,
+)
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.mailbox.leaps import leap
 from tests.mailbox.tasks.commands import fetch, get, send, update

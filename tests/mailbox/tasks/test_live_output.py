@@ -13,8 +13,8 @@ import pytest
 
 from broker_node.mailbox.tasks.output import Output, Part
 from broker_node.storage.interface import Table
-from mq9 import limits
 from mq9.access.principal import Principal
+from mq9.common.config import limits
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from tests.access.ways import TargetMailbox
 from tests.cluster.several_brokers import SeveralBrokers

@@ -8,7 +8,7 @@ from itertools import product
 import pytest
 
 from broker_node.commands.table import COMMANDS
-from mq9.limits import OVERDRAFT_BYTES_MIN, STEP_OVERDRAFT_BYTES
+from mq9.common.config.limits import OVERDRAFT_BYTES_MIN, STEP_OVERDRAFT_BYTES
 from mq9.testing.broker import header_block
 from tests.access.replies import reply_of
 from tests.mailbox.leaps import leap

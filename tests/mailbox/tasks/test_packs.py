@@ -9,8 +9,8 @@ import pytest
 
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import StepRow
-from mq9.features import CONVERSATIONS
-from mq9.limits import OUTPUT_KEEP_S, PACK_BYTES_MAX, RECLAIM_TICK_S
+from mq9.common.config.features import CONVERSATIONS
+from mq9.common.config.limits import OUTPUT_KEEP_S, PACK_BYTES_MAX, RECLAIM_TICK_S
 from mq9.testing.broker import header_block
 from tests.mailbox.leaps import leap
 from tests.mailbox.mailbox_with_users import good

@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from mq9.limits import STEP_PAGE_MAX, TASK_EVENT_BYTES_MAX, TASK_MESSAGES_MAX, TASK_SIGNALS_MAX
+from mq9.common.config.limits import (
+    STEP_PAGE_MAX,
+    TASK_EVENT_BYTES_MAX,
+    TASK_MESSAGES_MAX,
+    TASK_SIGNALS_MAX,
+)
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.journals import signals, submit
 from tests.mailbox.tasks.task_mailboxes import TaskMailboxes

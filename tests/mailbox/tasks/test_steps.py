@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from broker_node.storage.interface import Table
-from mq9.limits import DELAY_S_MAX, STEP_PAGE_BYTES, STEPS_MAX, TASK_STEPS_MAX
+from mq9.common.config.limits import DELAY_S_MAX, STEP_PAGE_BYTES, STEPS_MAX, TASK_STEPS_MAX
 from mq9.testing.broker import header_block
 from mq9.testing.work import WorkCounter
 from tests.mailbox.mailbox_with_users import good

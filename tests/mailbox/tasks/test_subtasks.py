@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from mq9.limits import SUBTASK_CHECK_S, SUBTASK_DEPTH_MAX, SUBTASKS_MAX
+from mq9.common.config.limits import SUBTASK_CHECK_S, SUBTASK_DEPTH_MAX, SUBTASKS_MAX
 from tests.cluster.in_process_cluster import SLOTS
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.commands import fetch, send

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from mq9.limits import SUBTASK_CHECK_S, TASK_FILES_MAX
+from mq9.common.config.limits import SUBTASK_CHECK_S, TASK_FILES_MAX
 from mq9.testing.broker import header_block
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.commands import send

@@ -13,7 +13,7 @@ import pytest
 import mq9
 from broker_node.storage.interface import Batch, Table
 from mq9.access.principal import Identity, Principal
-from mq9.limits import TASK_DEDUP_WINDOW_S
+from mq9.common.config.limits import TASK_DEDUP_WINDOW_S
 from mq9.testing.broker import InProcessClient, header_block
 from tests.conftest import MakeServer
 from tests.fuzz.seeds import seeds

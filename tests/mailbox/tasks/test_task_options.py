@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from mq9.limits import TAGS_MAX
+from mq9.common.config.limits import TAGS_MAX
 from mq9.testing.broker import InProcessBroker, InProcessClient
 from tests.mailbox.leaps import leap
 from tests.mailbox.tasks.commands import fetch, get, send, update

@@ -9,8 +9,12 @@ from typing import Any, Final
 import pytest
 
 from broker_node.mailbox.reading.waits import WaitLimiter
+from mq9.common.config.limits import (
+    SCANS_PER_CONNECTION_MAX,
+    TASK_WAITERS_MAX,
+    WAITERS_PER_CONNECTION_MAX,
+)
 from mq9.errors import CapacityError
-from mq9.limits import SCANS_PER_CONNECTION_MAX, TASK_WAITERS_MAX, WAITERS_PER_CONNECTION_MAX
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.mailbox.tasks.commands import fetch, send

@@ -2,7 +2,7 @@
 
 import pytest
 
-from mq9.limits import PAUSED_VERSIONS_KEPT, STICKY_STEPS_MIN
+from mq9.common.config.limits import PAUSED_VERSIONS_KEPT, STICKY_STEPS_MIN
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.commands import send
 from tests.mailbox.tasks.journals import MISMATCH, REFUND, V1, V2, begin, report

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from mq9.limits import CHILD_PAUSE_S, CHILD_PROBE_S_MIN, DELAY_S_MAX
+from mq9.common.config.limits import CHILD_PAUSE_S, CHILD_PROBE_S_MIN, DELAY_S_MAX
 from mq9.testing.broker import header_block
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.commands import fetch, send, update

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from mq9.limits import OUTPUT_KEEP_S
+from mq9.common.config.limits import OUTPUT_KEEP_S
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.task_mailboxes import Reply, TaskMailboxes
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from broker_node.storage.commit import CHANGES_BUCKETS
-from mq9.limits import COMMIT_OPS_MAX, HEADERS_BYTES_MAX
+from mq9.common.config.limits import COMMIT_OPS_MAX, HEADERS_BYTES_MAX
 from mq9.nats.frames import Publish
 from mq9.testing.broker import InProcessBroker, header_block
 from tests.mailbox.audit_events import brief

@@ -12,7 +12,7 @@ from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import dedup_key, mailbox_id, pack_u64, shared_ids_key, unpack_u64
 from broker_node.storage.memory_store import MemoryStore
 from broker_node.storage.records import seal
-from mq9.limits import SLOTS
+from mq9.common.config.limits import SLOTS
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 
 WINDOW_S = 120

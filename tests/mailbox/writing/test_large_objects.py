@@ -14,7 +14,7 @@ from broker_node.storage.interface import Batch, Table
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.object_rows import ObjectRow
 from broker_node.storage.verify import verify_directory
-from mq9.limits import OBJECT_PART_BYTES_MAX, OBJECT_UNUSED_S
+from mq9.common.config.limits import OBJECT_PART_BYTES_MAX, OBJECT_UNUSED_S
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from tests.mailbox.archiving_broker import ArchivingBroker
 from tests.mailbox.tasks.commands import fetch, get, update

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from broker_node.storage.interface import Table
-from mq9.limits import TASK_KEEP_S_DEFAULT
+from mq9.common.config.limits import TASK_KEEP_S_DEFAULT
 from mq9.testing.broker import InProcessClient
 from tests.mailbox.mailbox_with_users import MailboxWithUsers, good, on_both, purge
 from tests.mailbox.unreliable import rows

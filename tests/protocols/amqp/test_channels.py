@@ -9,7 +9,7 @@ from pamqp.commands import Basic, Channel, Confirm, Connection, Queue, Tx
 from pamqp.heartbeat import Heartbeat
 
 from broker_node.protocols.amqp.replies import REPLY_QUEUE
-from mq9.limits import AMQP_UNCONFIRMED_MAX
+from mq9.common.config.limits import AMQP_UNCONFIRMED_MAX
 from tests.cluster.in_process_cluster import ClusterBroker
 from tests.protocols.amqp.simulated import Port, Program, bodies, encoded, publication
 from tests.support.later import BOSS_KEY, EVE_KEY

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from pamqp.commands import Basic, Channel, Confirm, Queue, Tx
 
-from mq9.limits import AMQP_AWAITED_TASKS_MAX, AMQP_ROOM_S
+from mq9.common.config.limits import AMQP_AWAITED_TASKS_MAX, AMQP_ROOM_S
 from tests.policy.guards import ScriptedGuard
 from tests.protocols.amqp.queues import burst, numbers, with_queue
 from tests.protocols.amqp.simulated import Port, bodies, publication

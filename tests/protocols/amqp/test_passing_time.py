@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 from pamqp.commands import Basic, Queue, Tx
 
-from mq9.limits import AMQP_ROOM_S
+from mq9.common.config.limits import AMQP_ROOM_S
 from tests.protocols.amqp.queues import burst, numbers, with_queue
 from tests.protocols.amqp.simulated import Port, bodies, encoded, publication
 

@@ -15,7 +15,7 @@ import mq9
 from mq9.access.identities import new_api_key
 from mq9.access.passwords import hash_password
 from mq9.access.tenants import grants_of
-from mq9.limits import ACCESS_TOKEN_SKEW_S
+from mq9.common.config.limits import ACCESS_TOKEN_SKEW_S
 from tests.conftest import MakeServer
 from tests.protocols.http.client import Http, read_reply
 from tests.support.certificates import Authority, client_context

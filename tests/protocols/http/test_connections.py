@@ -13,7 +13,7 @@ import pytest
 from aiohttp import web
 
 from broker_node.protocols.http.connections import HttpConnection, HttpConnections
-from mq9.limits import HTTP_HEAD_BYTES_MAX, HTTP_IDLE_S
+from mq9.common.config.limits import HTTP_HEAD_BYTES_MAX, HTTP_IDLE_S
 from mq9.testing.clock import ManualClock
 
 pytestmark = pytest.mark.anyio

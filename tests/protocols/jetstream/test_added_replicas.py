@@ -13,7 +13,7 @@ from broker_node.storage.commit import GroupCommit
 from broker_node.storage.interface import Store, Table
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.verify import verify_directory
-from mq9.features import MEMORY_SIZES
+from mq9.common.config.features import MEMORY_SIZES
 from tests.protocols.jetstream.brokers import Moves, body
 from tests.protocols.jetstream.clients import Message
 

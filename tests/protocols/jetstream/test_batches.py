@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from broker_node.protocols.jetstream.streams.config import timestamp
-from mq9.limits import STREAM_ATOMIC_BATCHES_MAX, STREAM_BATCH_IDLE_S
+from mq9.common.config.limits import STREAM_ATOMIC_BATCHES_MAX, STREAM_BATCH_IDLE_S
 from mq9.testing.broker import InProcessBroker
 from tests.policy.samples import CARD
 from tests.protocols.jetstream.batches import EVERY, create, part, stored

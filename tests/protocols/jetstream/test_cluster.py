@@ -10,7 +10,7 @@ import pytest
 
 from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.host import StreamHost
-from mq9.features import JETSTREAM, MEMORY_SIZES
+from mq9.common.config.features import JETSTREAM, MEMORY_SIZES
 from tests.cluster.in_process_cluster import SLOTS
 from tests.protocols.jetstream.brokers import Brokers, body
 from tests.protocols.jetstream.clients import Message

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from broker_node.protocols.jetstream.streams.host import StreamHost
-from mq9.limits import STREAM_COPY_RETRY_S, STREAM_COPY_WAIT_S
+from mq9.common.config.limits import STREAM_COPY_RETRY_S, STREAM_COPY_WAIT_S
 from mq9.testing.broker import InProcessBroker
 from tests.policy.samples import CARD
 from tests.protocols.jetstream.brokers import Brokers

@@ -13,7 +13,7 @@ import pytest
 from broker_node.protocols.jetstream.streams.streams import Streams
 from broker_node.storage.interface import Table
 from broker_node.storage.verify import verify_directory
-from mq9.features import PURGED_RANGES
+from mq9.common.config.features import PURGED_RANGES
 from mq9.testing.broker import InProcessBroker
 from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
 from tests.protocols.jetstream.brokers import Brokers

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from mq9.limits import CONSUMER_FLOW_BYTES
+from mq9.common.config.limits import CONSUMER_FLOW_BYTES
 from tests.protocols.jetstream.clients import JsClient
 from tests.protocols.jetstream.consuming import (
     SECOND,

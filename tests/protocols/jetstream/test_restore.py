@@ -14,7 +14,7 @@ from broker_node.restoration import mark_restored
 from broker_node.storage.format import COMMIT_KEY
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.lmdb_tables import existing_tables, read_commit_row, write_rows
-from mq9.limits import RESUMPTION_S
+from mq9.common.config.limits import RESUMPTION_S
 from mq9.testing.broker import InProcessBroker
 from tests.mailbox.leaps import leap
 from tests.protocols.jetstream.clients import JsClient, Message

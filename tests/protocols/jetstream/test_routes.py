@@ -14,9 +14,9 @@ from broker_node.protocols.jetstream.streams.host import StreamHost
 from broker_node.protocols.jetstream.streams.overlaps import first_overlap, has_included
 from broker_node.protocols.jetstream.streams.subjects import is_valid
 from mq9.access.principal import Principal
-from mq9.limits import STREAM_DIRECTORY_BYTES_MAX
+from mq9.common.base.shares import share_of_one
+from mq9.common.config.limits import STREAM_DIRECTORY_BYTES_MAX
 from mq9.nats.subjects import matches, overlap
-from mq9.shares import share_of_one
 from tests.protocols.jetstream.clients import JsClient, Message
 
 

@@ -22,7 +22,7 @@ from broker_node.protocols.jetstream.snapshots.archive import (
     encode,
 )
 from broker_node.protocols.jetstream.streams.host import StreamHost
-from mq9.limits import STREAM_SNAPSHOT_IDLE_S
+from mq9.common.config.limits import STREAM_SNAPSHOT_IDLE_S
 from tests.policy.samples import CARD
 from tests.protocols.jetstream.brokers import Brokers
 from tests.protocols.jetstream.clients import JsClient

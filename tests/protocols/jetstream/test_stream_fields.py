@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from mq9.limits import STREAM_CONDITION_STEPS_MAX, STREAM_STEP_ROWS
+from mq9.common.config.limits import STREAM_CONDITION_STEPS_MAX, STREAM_STEP_ROWS
 from tests.protocols.jetstream.brokers import body
 from tests.protocols.jetstream.clients import JsClient
 from tests.protocols.jetstream.streams import create, put

@@ -8,7 +8,7 @@ import pytest
 
 from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.host import StreamHost
-from mq9.limits import (
+from mq9.common.config.limits import (
     DIRECT_SUBJECTS_MAX,
     STREAM_BATCH_MESSAGES_MAX,
     STREAM_SOURCES_MAX,

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from mq9.cli import exits
+from mq9.cli.common import exits
 from tests.cli.conftest import Cli
 from tests.conftest import MakeServer
 from tests.protocols.jetstream.sample_stream import fill

@@ -13,7 +13,7 @@ from broker_node.protocols.kafka.batches import Refusal, parse_batch, records_of
 from broker_node.protocols.kafka.headers import lines_of, record_of
 from broker_node.protocols.kafka.records import Record
 from broker_node.protocols.kafka.sequences import SequenceGaps
-from mq9.limits import KAFKA_GAP_S
+from mq9.common.config.limits import KAFKA_GAP_S
 from mq9.protocol.headers import with_lines
 from mq9.protocol.message import Fetched, StoredMessage
 from mq9.testing.clock import ManualClock

@@ -33,7 +33,7 @@ from broker_node.protocols.kafka.messages import (
 )
 from broker_node.protocols.kafka.records import Record
 from mq9.access.identities import new_api_key
-from mq9.limits import KAFKA_LOGIN_BYTES_MAX, KAFKA_REQUEST_BYTES_MAX
+from mq9.common.config.limits import KAFKA_LOGIN_BYTES_MAX, KAFKA_REQUEST_BYTES_MAX
 from tests.conftest import MakeServer
 from tests.protocols.kafka.clients import ConfluentReader
 from tests.protocols.kafka.raw import RawKafka, batch_of

@@ -16,7 +16,11 @@ from broker_node.protocols.kafka.messages import (
     SyncGroupRequest,
     SyncGroupResponse,
 )
-from mq9.limits import KAFKA_MEMBER_BYTES_MAX, KAFKA_MEMBERS_MAX, KAFKA_MEMBERS_PER_CONNECTION_MAX
+from mq9.common.config.limits import (
+    KAFKA_MEMBER_BYTES_MAX,
+    KAFKA_MEMBERS_MAX,
+    KAFKA_MEMBERS_PER_CONNECTION_MAX,
+)
 from mq9.testing.broker import InProcessBroker
 
 pytestmark = pytest.mark.anyio

@@ -26,8 +26,8 @@ from broker_node.protocols.kafka.stored_members import delete_abandoned
 from broker_node.protocols.kafka.topic_requests import TopicRequests
 from broker_node.storage.interface import Table
 from mq9.access.policy import ANONYMOUS
-from mq9.features import KAFKA_MEMBERS, PATTERN_PAGES
-from mq9.limits import KAFKA_TOPICS_LISTED_MAX
+from mq9.common.config.features import KAFKA_MEMBERS, PATTERN_PAGES
+from mq9.common.config.limits import KAFKA_TOPICS_LISTED_MAX
 from tests.cluster.in_process_cluster import ClusterBroker, InProcessCluster
 
 pytestmark = pytest.mark.anyio

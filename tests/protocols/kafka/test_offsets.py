@@ -8,13 +8,13 @@ import pytest
 
 from broker_node.protocols.kafka.offsets import Offset, Place, StoredOffsets, delete_unused
 from broker_node.storage.interface import Table
-from mq9.errors import Mq9Error
-from mq9.limits import (
+from mq9.common.config.limits import (
     KAFKA_GROUPS_PER_SLOT_MAX,
     KAFKA_GROUPS_PER_USER_MAX,
     KAFKA_OFFSETS_KEPT_DAYS,
     KAFKA_OFFSETS_PER_GROUP_MAX,
 )
+from mq9.errors import Mq9Error
 from mq9.testing.broker import InProcessBroker
 from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
 

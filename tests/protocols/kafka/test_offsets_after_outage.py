@@ -9,7 +9,7 @@ import pytest
 from broker_node.protocols.kafka.brokers import Brokers
 from broker_node.protocols.kafka.group_requests import GroupRequests
 from broker_node.protocols.kafka.offsets import Offset, StoredOffsets
-from mq9.limits import KAFKA_OFFSETS_KEPT_DAYS
+from mq9.common.config.limits import KAFKA_OFFSETS_KEPT_DAYS
 from mq9.testing.broker import InProcessBroker
 
 pytestmark = pytest.mark.anyio

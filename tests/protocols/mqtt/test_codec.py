@@ -34,7 +34,7 @@ from broker_node.protocols.mqtt.wire.packets import (
     UnsubAck,
     Unsubscribe,
 )
-from mq9.limits import MQTT_CONNECT_BYTES_MAX, MQTT_FILTERS_MAX, MQTT_PACKET_ITEMS_MAX
+from mq9.common.config.limits import MQTT_CONNECT_BYTES_MAX, MQTT_FILTERS_MAX, MQTT_PACKET_ITEMS_MAX
 from tests.protocols.mqtt.parsing import BYTES_MAX, parse_in_pieces
 from tests.protocols.mqtt.raw import framed, written
 

@@ -14,8 +14,8 @@ from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
 from broker_node.protocols.mqtt.wire.packets import V3, Ack, Publish, Reason
 from broker_node.pubsub.publisher import Confirmation
 from broker_node.registry.clients import OnMailboxOwner
+from mq9.common.config.limits import FORWARD_WAIT_S, MQTT_ANNOUNCE_WAIT_S, MQTT_LEADER_WAIT_S
 from mq9.errors import Mq9Error, error
-from mq9.limits import FORWARD_WAIT_S, MQTT_ANNOUNCE_WAIT_S, MQTT_LEADER_WAIT_S
 from mq9.nats.frames import Publish as Message
 from mq9.testing.broker import InProcessBroker
 from tests.cluster.in_process_cluster import SLOTS

@@ -28,7 +28,7 @@ from broker_node.protocols.mqtt.wire.packets import (
     Publish,
     Reason,
 )
-from mq9.limits import MQTT_LOGIN_S, MQTT_RUN_MAX
+from mq9.common.config.limits import MQTT_LOGIN_S, MQTT_RUN_MAX
 from tests.broker.hosted import HOST, Hosted
 from tests.protocols.mqtt.raw import Dial, RawDevice, framed, written
 from tests.support.server import ServerProcess

@@ -16,7 +16,7 @@ from broker_node.protocols.mqtt.wire.packets import (
     Subscribe,
     UnsubAck,
 )
-from mq9.limits import MQTT_ORDER_WAIT_S
+from mq9.common.config.limits import MQTT_ORDER_WAIT_S
 from mq9.testing.work import TURN_CALLS_MAX, WorkCounter
 from tests.cluster.in_process_cluster import SLOTS, ClusterBroker
 from tests.protocols.mqtt.simulated import SimulatedDevice

@@ -13,7 +13,7 @@ from broker_node.mailbox.reading.hand_over import LEASE_S_MAX
 from broker_node.protocols.mqtt.sessions.session_rows import address_of
 from broker_node.protocols.mqtt.wire.packets import Publish, Reason
 from mq9.access.policy import ANONYMOUS
-from mq9.limits import (
+from mq9.common.config.limits import (
     ACK_WAIT_MS_MAX,
     FORWARD_WAIT_S,
     MQTT_MAILBOXES_PER_CLIENT_MAX,

@@ -23,8 +23,8 @@ from broker_node.protocols.mqtt.wire.packets import (
 )
 from mq9.access.identities import new_api_key
 from mq9.access.passwords import hash_password
+from mq9.common.config.settings import Settings, check_access
 from mq9.errors import Mq9Error
-from mq9.settings import Settings, check_access
 from tests.broker.hosted import Hosted
 from tests.protocols.mqtt.raw import RawDevice, written
 from tests.support.certificates import Authority, client_context

@@ -9,7 +9,7 @@ import pytest
 
 from broker_node.commands.request import Request
 from broker_node.protocols.mqtt.wire.packets import Publish
-from mq9.limits import FORWARD_WAIT_S, MQTT_ANNOUNCE_WAIT_S, PEER_QUEUE_BYTES_MAX
+from mq9.common.config.limits import FORWARD_WAIT_S, MQTT_ANNOUNCE_WAIT_S, PEER_QUEUE_BYTES_MAX
 from tests.cluster.in_process_cluster import SLOTS
 from tests.protocols.mqtt.clusters import ClusterWithDevice
 

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from mq9.access.passwords import hash_password
-from mq9.cli import exits
-from mq9.cli.cluster_files import assign_ports, load, prepare
+from mq9.cli.clusters.cluster_files import assign_ports, load, prepare
+from mq9.cli.common import exits
 from tests.cli.cluster_up import end, start
 from tests.cli.conftest import Cli
 from tests.protocols.mqtt.raw import Dial, RawDevice

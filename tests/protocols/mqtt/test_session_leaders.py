@@ -12,9 +12,9 @@ from broker_node.dispatch.port import Port
 from broker_node.protocols.mqtt.publishing import DeviceTerms
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
 from broker_node.protocols.mqtt.wire.packets import Filter, Publish, Reason
+from mq9.common.config.features import MQTT
+from mq9.common.config.limits import MQTT_ANNOUNCE_WAIT_S, MQTT_BROKER_LOST_S, MQTT_LEADER_WAIT_S
 from mq9.errors import Mq9Error
-from mq9.features import MQTT
-from mq9.limits import MQTT_ANNOUNCE_WAIT_S, MQTT_BROKER_LOST_S, MQTT_LEADER_WAIT_S
 from mq9.nats.frames import Publish as Message
 from tests.cluster.in_process_cluster import SLOTS
 from tests.protocols.mqtt.clusters import Cluster

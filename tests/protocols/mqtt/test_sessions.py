@@ -15,8 +15,8 @@ from broker_node.protocols.mqtt.wire.packets import Filter, Properties, Publish,
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.memory_store import MemoryStore
 from broker_node.storage.verify import verify_directory
+from mq9.common.config.limits import MQTT_SESSION_EXPIRY_S_MAX
 from mq9.errors import Mq9Error, error
-from mq9.limits import MQTT_SESSION_EXPIRY_S_MAX
 from mq9.nats.frames import Publish as Message
 from mq9.protocol.priority import NORMAL
 from mq9.testing.broker import InProcessBroker, header_block

@@ -20,7 +20,7 @@ from broker_node.protocols.mqtt.wire.topics import (
 )
 from broker_node.pubsub.router import CoreRouter
 from broker_node.pubsub.sublist import Subscription
-from mq9.limits import MQTT_SUBJECT_BYTES_MAX
+from mq9.common.config.limits import MQTT_SUBJECT_BYTES_MAX
 from mq9.nats.subjects import is_valid_publication, is_valid_subscription
 
 LEVELS = st.sampled_from(["", "a", "*", ">", ".", " ", "$x"])

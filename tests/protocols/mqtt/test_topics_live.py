@@ -18,7 +18,11 @@ from broker_node.protocols.mqtt.wire.packets import (
     Reason,
     Subscribe,
 )
-from mq9.limits import MQTT_RECEIVE_MAX, MQTT_TOPIC_ALIASES_MAX, MQTT_WAITING_BYTES_MAX
+from mq9.common.config.limits import (
+    MQTT_RECEIVE_MAX,
+    MQTT_TOPIC_ALIASES_MAX,
+    MQTT_WAITING_BYTES_MAX,
+)
 from tests.protocols.mqtt.raw import Dial, RawDevice
 from tests.support.raw import header_block
 from tests.support.server import ServerProcess

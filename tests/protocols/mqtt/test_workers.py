@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from broker_node.protocols.mqtt.wire.packets import Disconnect, Reason
-from mq9.cli import workers
+from mq9.cli.servers import workers
+from mq9.common.config.settings import Settings
 from mq9.errors import Mq9Error
-from mq9.settings import Settings
 from tests.cli.conftest import COMMAND, environment
 from tests.protocols.mqtt.raw import RawDevice
 from tests.support.ports import free_ports, prepare_cluster

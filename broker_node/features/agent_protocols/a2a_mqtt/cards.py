@@ -17,9 +17,9 @@ import msgspec
 from broker_node.core import LIVE_START, UNAVAILABLE, Broker, Client, Sublist, Subscription
 from broker_node.features.agent_protocols.a2a_mqtt import wire
 from broker_node.features.agent_protocols.proxy import CoroutineQueue, Json, Proxy
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import A2A_MQTT_CARDS_MAX
 from mq9.errors import Mq9Error
-from mq9.limits import A2A_MQTT_CARDS_MAX
 from mq9.nats.frames import Publish
 
 CHANGED: Final = b"$offers.a2a"  # its messages are empty

@@ -30,8 +30,8 @@ from broker_node.features.agent_protocols.a2a_mqtt.cards import CHANGED, CardFee
 from broker_node.features.agent_protocols.a2a_mqtt.requester import MqttWorker
 from broker_node.features.agent_protocols.a2a_mqtt.responder import Responder
 from broker_node.features.agent_protocols.proxy import Json
+from mq9.common.config.limits import TTL_S_MAX
 from mq9.errors import CapacityError, Mq9Error, error
-from mq9.limits import TTL_S_MAX
 from mq9.nats.frames import Publish
 from mq9.protocol.agent_names import address_of
 

@@ -21,8 +21,8 @@ from broker_node.core import Broker, Client, Done
 from broker_node.features.agent_protocols.a2a_mqtt import wire
 from broker_node.features.agent_protocols.offers import Caller
 from broker_node.features.agent_protocols.proxy import Json, once
+from mq9.common.config.limits import GENERATED_ADDRESS_CHARS
 from mq9.errors import CapacityError, Mq9Error
-from mq9.limits import GENERATED_ADDRESS_CHARS
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import with_lines
 from mq9.protocol.task_states import ASKING

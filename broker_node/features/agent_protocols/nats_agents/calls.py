@@ -28,7 +28,7 @@ from broker_node.features.agent_protocols.proxy import (
     hand_to,
     subscription_of,
 )
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 from mq9.errors import Mq9Error, error
 from mq9.nats.frames import Publish
 

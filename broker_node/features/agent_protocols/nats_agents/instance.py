@@ -25,7 +25,7 @@ from broker_node.features.agent_protocols.proxy import (
     subscription_of,
 )
 from broker_node.features.agent_protocols.worker import Worker
-from mq9.limits import FOREIGN_RESULT_BYTES_MAX
+from mq9.common.config.limits import FOREIGN_RESULT_BYTES_MAX
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import header_dict
 

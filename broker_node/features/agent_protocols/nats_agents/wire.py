@@ -8,8 +8,8 @@ from urllib.parse import unquote
 
 import msgspec
 
+from mq9.common.files.json_depth import shallow
 from mq9.errors import error
-from mq9.json_depth import shallow
 from mq9.protocol.headers import converted_line, with_lines
 
 T = TypeVar("T")

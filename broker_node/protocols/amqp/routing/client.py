@@ -55,16 +55,16 @@ from broker_node.protocols.amqp.routing.model import (
 from broker_node.protocols.amqp.routing.requests import RoutingExtension
 from broker_node.protocols.amqp.routing.routes import Envelope, find_queues
 from mq9.access.tenants import Names
-from mq9.bounds import internal_bound
-from mq9.errors import Mq9Error, error, from_reply
-from mq9.features import AMQP, AMQP_ROUTES
-from mq9.limits import (
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.features import AMQP, AMQP_ROUTES
+from mq9.common.config.limits import (
     AMQP_COPIES_BYTES_MAX,
     AMQP_HEADERS_BYTES_MAX,
     AMQP_RUN_MAX,
     HEADERS_BYTES_MAX,
     PAYLOAD_BYTES_MAX,
 )
+from mq9.errors import Mq9Error, error, from_reply
 from mq9.nats.frames import Publish
 from mq9.protocol.address import hash_token, new_secret, split_token
 

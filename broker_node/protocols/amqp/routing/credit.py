@@ -12,7 +12,7 @@ from collections import OrderedDict
 from typing import Final, NamedTuple
 
 from broker_node.core import GroupQueue
-from mq9.limits import AMQP_ROOM_S
+from mq9.common.config.limits import AMQP_ROOM_S
 
 VALID_MS: Final = round(1000 * AMQP_ROOM_S)  # so long may a consumer need for its next FETCH
 

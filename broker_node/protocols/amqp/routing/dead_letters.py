@@ -41,9 +41,9 @@ from broker_node.protocols.amqp.routing.deaths import record_death
 from broker_node.protocols.amqp.routing.exchanges import check_queues
 from broker_node.protocols.amqp.routing.model import Ask, Binding, Declared, need
 from broker_node.protocols.amqp.routing.routes import Envelope, find_queues
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import AMQP_COPIES_BYTES_MAX, AMQP_COPIES_MAX
 from mq9.errors import Mq9Error, NotLoaded, error
-from mq9.limits import AMQP_COPIES_BYTES_MAX, AMQP_COPIES_MAX
 from mq9.protocol.address import split_token
 from mq9.protocol.headers import dead_letter_header, with_lines, without
 from mq9.protocol.message import Fetched

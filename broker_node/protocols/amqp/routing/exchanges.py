@@ -58,14 +58,14 @@ from broker_node.protocols.amqp.routing.model import (
     refused,
     require,
 )
-from mq9.bounds import internal_bound
-from mq9.errors import Mq9Error, NotLoaded, error
-from mq9.limits import (
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import (
     AMQP_BINDINGS_MAX,
     AMQP_COPIES_MAX,
     AMQP_MATCH_STEPS_MAX,
     AMQP_QUEUE_USERS_MAX,
 )
+from mq9.errors import Mq9Error, NotLoaded, error
 from mq9.protocol.headers import with_lines
 from mq9.protocol.message import StoredMessage
 from mq9.protocol.options import SendOptions

@@ -28,9 +28,9 @@ from broker_node.protocols.amqp.wire.properties import (
     TEXT_TYPES,
     read_table,
 )
+from mq9.common.base.shares import Shares
+from mq9.common.config.limits import AMQP_BINDINGS_MAX, AMQP_MATCH_STEPS_MAX
 from mq9.errors import error
-from mq9.limits import AMQP_BINDINGS_MAX, AMQP_MATCH_STEPS_MAX
-from mq9.shares import Shares
 
 # The values of x-match. Only those with "-with-x" compare the arguments that begin with "x-".
 _MODES: Final = ("Sall", "Sany", "Sall-with-x", "Sany-with-x")

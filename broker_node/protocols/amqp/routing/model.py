@@ -18,9 +18,9 @@ import msgspec
 
 from broker_node.core import INTERNAL_PREFIX, Definition, Need, Port, Request, failure_in
 from broker_node.protocols.amqp.errors import AmqpError, Code
-from mq9 import limits
 from mq9.access.principal import Author
 from mq9.access.tenants import Names
+from mq9.common.config import limits
 from mq9.errors import Mq9Error, error
 from mq9.nats.frames import Publish
 from mq9.protocol.headers import with_lines, without

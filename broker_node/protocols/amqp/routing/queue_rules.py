@@ -33,8 +33,8 @@ from broker_node.protocols.amqp.routing.credit import VALID_MS, Credit
 from broker_node.protocols.amqp.routing.dead_letters import STEP, DeadLetters, Reason
 from broker_node.protocols.amqp.routing.model import GROUP, Declared
 from broker_node.protocols.amqp.routing.sizes import BodySizes
+from mq9.common.config.limits import UNACKED_PER_GROUP_MAX
 from mq9.errors import error
-from mq9.limits import UNACKED_PER_GROUP_MAX
 from mq9.protocol.headers import lines
 from mq9.protocol.message import StoredMessage
 

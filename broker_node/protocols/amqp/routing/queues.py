@@ -65,9 +65,9 @@ from broker_node.protocols.amqp.routing.model import (
     require,
 )
 from broker_node.protocols.amqp.routing.queue_rules import QueueRules, needs_rules
+from mq9.common.base.shares import has_room
+from mq9.common.config.limits import AMQP_OWNER_WAIT_S, AMQP_QUEUE_USERS_MAX
 from mq9.errors import Mq9Error, error
-from mq9.limits import AMQP_OWNER_WAIT_S, AMQP_QUEUE_USERS_MAX
-from mq9.shares import has_room
 
 if TYPE_CHECKING:
     from broker_node.protocols.amqp.routing.requests import RoutingExtension

@@ -42,8 +42,8 @@ from broker_node.protocols.amqp.routing.model import (
     success_with,
 )
 from broker_node.protocols.amqp.routing.queues import Queues
+from mq9.common.config.limits import AMQP_OWNER_WAIT_S, AMQP_RETRY_S
 from mq9.errors import Mq9Error, NotFound, error
-from mq9.limits import AMQP_OWNER_WAIT_S, AMQP_RETRY_S
 
 if TYPE_CHECKING:
     from broker_node.core.cluster import ClusterView, MailboxRouter, PeerLink

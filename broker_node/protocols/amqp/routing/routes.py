@@ -17,7 +17,7 @@ from broker_node.protocols.amqp.routing import model
 from broker_node.protocols.amqp.routing.matching import texts_of_table
 from broker_node.protocols.amqp.routing.model import Ask, Binding, refused
 from broker_node.protocols.amqp.wire.messages import delivery_of
-from mq9.limits import AMQP_COPIES_MAX
+from mq9.common.config.limits import AMQP_COPIES_MAX
 from mq9.protocol.priority import NORMAL
 
 

@@ -15,7 +15,7 @@ from itertools import islice
 from typing import Final
 
 from broker_node.core import TIERS, Delivery, GroupQueue
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 from mq9.protocol.message import StoredMessage
 
 # One call reads at most so many rows of each tier, for example after a restart.

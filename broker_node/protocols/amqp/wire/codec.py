@@ -20,7 +20,7 @@ from pamqp.constants import FRAME_BODY, FRAME_END, FRAME_HEADER, FRAME_HEARTBEAT
 
 from broker_node.protocols.amqp.errors import AmqpError, Code
 from broker_node.protocols.amqp.wire.properties import LENGTH_BYTES, SHORT_BYTES_MAX
-from mq9.limits import AMQP_FRAME_BYTES_MAX, AMQP_METHOD_BYTES_MAX
+from mq9.common.config.limits import AMQP_FRAME_BYTES_MAX, AMQP_METHOD_BYTES_MAX
 
 GREETING: Final = b"AMQP\x00\x00\x09\x01"
 HEARTBEAT: Final = b"\x08\x00\x00\x00\x00\x00\x00\xce"

@@ -36,7 +36,7 @@ from broker_node.protocols.amqp.wire.properties import (
     texts_in,
     write_table,
 )
-from mq9.limits import TTL_S_MAX
+from mq9.common.config.limits import TTL_S_MAX
 from mq9.protocol.broker_headers import looks_like_own_bytes
 from mq9.protocol.headers import converted_line, with_lines
 from mq9.protocol.priority import CRITICAL, URGENT

@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from broker_node.protocols.amqp.errors import AmqpError, Code
-from mq9.limits import AMQP_TABLE_DEPTH_MAX
+from mq9.common.config.limits import AMQP_TABLE_DEPTH_MAX
 
 Values = dict[bytes, bytes]
 

@@ -19,13 +19,13 @@ from broker_node.protocols.jetstream.streams.config import fields_in, typed
 from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.errors import bad_request, converted
 from broker_node.protocols.jetstream.streams.subjects import is_valid
-from mq9.errors import Mq9Error, error
-from mq9.limits import (
+from mq9.common.config.limits import (
     STREAM_LIST_PAGE_MAX,
     STREAM_NAMES_PAGE_MAX,
     STREAM_STEP_ROWS,
     STREAM_SUBJECT_BYTES_MAX,
 )
+from mq9.errors import Mq9Error, error
 
 # The numbers in the brief description of a stream. Earlier releases send only the first three.
 _USAGE: Final = ("memory", "storage", "consumers", "reserved_memory", "reserved_storage")

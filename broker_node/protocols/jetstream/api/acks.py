@@ -26,7 +26,7 @@ from broker_node.protocols.jetstream.consumers.resumption import is_undone
 from broker_node.protocols.jetstream.streams.errors import bad_request
 from broker_node.protocols.jetstream.streams.stream_headers import duration_in, number_in
 from broker_node.protocols.jetstream.streams.streams import Streams
-from mq9.json_depth import shallow
+from mq9.common.files.json_depth import shallow
 from mq9.nats.frames import Publish
 
 _NUMBERS: Final = 5  # deliveries, stream sequence, consumer sequence, time, pending

@@ -36,13 +36,13 @@ from broker_node.protocols.jetstream.streams.storing import check_message, stage
 from broker_node.protocols.jetstream.streams.stream_headers import number_in
 from broker_node.protocols.jetstream.streams.stream_trimmer import Job
 from broker_node.protocols.jetstream.streams.stream_writer import Entry
-from mq9.errors import error
-from mq9.limits import (
+from mq9.common.config.limits import (
     STREAM_ATOMIC_BATCHES_MAX,
     STREAM_BATCH_BYTES_MAX,
     STREAM_BATCH_ID_BYTES_MAX,
     STREAM_BATCH_MESSAGES_MAX,
 )
+from mq9.errors import error
 from mq9.protocol.headers import with_lines
 
 if TYPE_CHECKING:

@@ -35,8 +35,8 @@ from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.streams import Streams
 from broker_node.protocols.jetstream.streams.subjects import JS_PREFIX
+from mq9.common.config.limits import STREAM_REMOVED_ROWS, STREAM_SUBJECT_BYTES_MAX
 from mq9.errors import Mq9Error, error
-from mq9.limits import STREAM_REMOVED_ROWS, STREAM_SUBJECT_BYTES_MAX
 from mq9.nats.frames import Publish
 
 log = logging.getLogger("mq9.jetstream")

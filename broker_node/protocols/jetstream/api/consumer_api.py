@@ -34,9 +34,9 @@ from broker_node.protocols.jetstream.consumers.scheduling import Work, advance, 
 from broker_node.protocols.jetstream.streams.config import fields_in
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.streams import Streams
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import CONSUMER_WAITING_MAX
 from mq9.errors import Mq9Error
-from mq9.limits import CONSUMER_WAITING_MAX
 
 _NAMES_PAGE: Final = 1024  # as in nats-server
 _LIST_PAGE: Final = 256

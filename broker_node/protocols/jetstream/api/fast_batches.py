@@ -32,8 +32,8 @@ from broker_node.protocols.jetstream.streams.drafts import (
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.open_batches import Batch, BatchKey
 from broker_node.protocols.jetstream.streams.stream_headers import number_in
+from mq9.common.config.limits import STREAM_BATCH_ID_BYTES_MAX, STREAM_FLOW_MESSAGES_MAX
 from mq9.errors import Mq9Error
-from mq9.limits import STREAM_BATCH_ID_BYTES_MAX, STREAM_FLOW_MESSAGES_MAX
 
 if TYPE_CHECKING:
     from broker_node.core import Request

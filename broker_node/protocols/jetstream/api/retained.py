@@ -35,9 +35,9 @@ from broker_node.protocols.jetstream.streams.stream_reader import Head
 from broker_node.protocols.jetstream.streams.streams import Streams
 from broker_node.protocols.jetstream.streams.subjects import Filter
 from mq9.access.principal import NO_ACCOUNT
+from mq9.common.config.features import MQTT
+from mq9.common.config.limits import MQTT_RETAINED_PAGE_BYTES, STREAM_STEP_ROWS
 from mq9.errors import Mq9Error, from_reply
-from mq9.features import MQTT
-from mq9.limits import MQTT_RETAINED_PAGE_BYTES, STREAM_STEP_ROWS
 from mq9.nats.frames import Publish
 
 

@@ -32,8 +32,8 @@ from broker_node.protocols.jetstream.streams.conditions import OTHER_SUBJECT
 from broker_node.protocols.jetstream.streams.directory import Directory
 from broker_node.protocols.jetstream.streams.errors import JetStreamError, bad_request, converted
 from broker_node.protocols.jetstream.streams.subjects import JS_PUBLISH_PREFIX
+from mq9.common.config.features import JETSTREAM
 from mq9.errors import Mq9Error
-from mq9.features import JETSTREAM
 from mq9.nats.encoder import NO_RESPONDERS
 
 _HANDLERS: Final[dict[str, Callable[[Request, ParsedSubject], None]]] = {

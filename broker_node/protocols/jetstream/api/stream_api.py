@@ -44,13 +44,13 @@ from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.stream_headers import options_in
 from broker_node.protocols.jetstream.streams.stream_trimmer import Purge
 from broker_node.protocols.jetstream.streams.streams import Streams
-from mq9.errors import Mq9Error
-from mq9.limits import (
+from mq9.common.config.limits import (
     STREAM_INFO_BYTES_MAX,
     STREAM_INFO_ENTRIES_MAX,
     STREAM_PURGES_MAX,
     STREAM_STEP_ROWS,
 )
+from mq9.errors import Mq9Error
 
 
 class _Info(msgspec.Struct, forbid_unknown_fields=True):

@@ -37,9 +37,9 @@ from broker_node.protocols.jetstream.streams.stream_headers import with_place
 from broker_node.protocols.jetstream.streams.stream_writer import Entry
 from broker_node.protocols.jetstream.streams.streams import Streams
 from broker_node.protocols.jetstream.streams.subjects import Filter, is_literal, is_valid
-from mq9.bounds import internal_bound
-from mq9.clock import stored_ms
-from mq9.limits import (
+from mq9.common.base.clock import stored_ms
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import (
     DIRECT_BATCH_BYTES_MAX,
     DIRECT_SUBJECTS_MAX,
     DIRECT_WILDCARDS_MAX,

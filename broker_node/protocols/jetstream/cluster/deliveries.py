@@ -29,7 +29,7 @@ from broker_node.core.cluster import (
     Reply,
 )
 from broker_node.protocols.jetstream.consumers.outlet import Outgoing, Outlet, awaited
-from mq9.limits import REMOTE_DELIVERY_BYTES_MAX
+from mq9.common.config.limits import REMOTE_DELIVERY_BYTES_MAX
 
 DELIVERY: Final = b"$mq9.IN.DELIVERY"
 QUESTION: Final = b"$mq9.IN.DELIVERY.READY?"

@@ -23,10 +23,10 @@ import msgspec
 from broker_node.core import Done, InternalRequest, ignore_result
 from broker_node.core.cluster import ClusterView, InternalRequester
 from broker_node.protocols.jetstream.streams.directory import Described, Directory, SlotStreams
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
+from mq9.common.config.features import JETSTREAM
+from mq9.common.config.limits import FORWARD_RETRY_S, STREAM_DIRECTORY_WAIT_S
 from mq9.errors import Mq9Error, error
-from mq9.features import JETSTREAM
-from mq9.limits import FORWARD_RETRY_S, STREAM_DIRECTORY_WAIT_S
 
 TELL: Final = b"$mq9.IN.STREAMS.TELL"
 READ: Final = b"$mq9.IN.STREAMS.READ"

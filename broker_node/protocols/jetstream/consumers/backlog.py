@@ -18,7 +18,7 @@ from broker_node.protocols.jetstream.consumers.scheduling import Work
 from broker_node.protocols.jetstream.consumers.sequences import Sequences
 from broker_node.protocols.jetstream.streams.stream_keys import subject_key
 from broker_node.protocols.jetstream.streams.subjects import Filter
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 from mq9.protocol.priority import NORMAL
 
 if TYPE_CHECKING:

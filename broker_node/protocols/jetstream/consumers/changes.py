@@ -18,7 +18,7 @@ from broker_node.protocols.jetstream.consumers.filter_tree import Node
 from broker_node.protocols.jetstream.consumers.scheduling import Work, finish_later
 from broker_node.protocols.jetstream.consumers.sequences import Sequences
 from broker_node.protocols.jetstream.streams.subjects import Filter
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.consumers.consumer import Consumer

@@ -19,8 +19,8 @@ from broker_node.protocols.jetstream.consumers.filter_tree import Node
 from broker_node.protocols.jetstream.consumers.scheduling import Work, advance, finish
 from broker_node.protocols.jetstream.consumers.sequences import Sequences
 from broker_node.protocols.jetstream.streams.subjects import ALL
+from mq9.common.config.limits import SCAN_ROW_BYTES, STREAM_REMOVED_ROWS, STREAM_STEP_ROWS
 from mq9.errors import Mq9Error
-from mq9.limits import SCAN_ROW_BYTES, STREAM_REMOVED_ROWS, STREAM_STEP_ROWS
 
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.consumers.consumer import Consumer

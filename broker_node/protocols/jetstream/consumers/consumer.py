@@ -36,9 +36,9 @@ from broker_node.protocols.jetstream.consumers.unacked import Delivered, Unacked
 from broker_node.protocols.jetstream.streams.advisories import advise
 from broker_node.protocols.jetstream.streams.stream_headers import with_size
 from broker_node.protocols.jetstream.streams.subjects import Filter
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import CONSUMER_SAVE_S, CONSUMER_UNACKED_MAX, CONSUMER_WAITING_MAX
 from mq9.errors import Mq9Error, StorageError, error
-from mq9.limits import CONSUMER_SAVE_S, CONSUMER_UNACKED_MAX, CONSUMER_WAITING_MAX
 from mq9.protocol.message import StoredMessage
 
 if TYPE_CHECKING:

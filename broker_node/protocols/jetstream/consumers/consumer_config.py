@@ -19,7 +19,7 @@ from broker_node.protocols.jetstream.streams.api_levels import API_LEVEL
 from broker_node.protocols.jetstream.streams.config import decoded, typed
 from broker_node.protocols.jetstream.streams.errors import JetStreamError, invalid_json
 from broker_node.protocols.jetstream.streams.subjects import PatternSet, is_literal, is_valid
-from mq9.limits import CONSUMER_CONFIG_BYTES_MAX, CONSUMER_FILTERS_MAX
+from mq9.common.config.limits import CONSUMER_CONFIG_BYTES_MAX, CONSUMER_FILTERS_MAX
 
 Number = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
 Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]

@@ -25,7 +25,7 @@ from broker_node.core import StorageBackend, Table, seal, unseal
 from broker_node.protocols.jetstream.consumers.consumer_config import ConsumerConfig
 from broker_node.protocols.jetstream.consumers.unacked import Delivered, Unacked
 from mq9.access.principal import Author
-from mq9.clock import Clock
+from mq9.common.base.clock import Clock
 
 _KIND: Final = struct.Struct(">QB")
 _POSITION: Final = struct.Struct(">QBQ")

@@ -42,10 +42,10 @@ from broker_node.protocols.jetstream.consumers.scheduling import (
 from broker_node.protocols.jetstream.consumers.unacked import Unacked
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from mq9.access.principal import Author
-from mq9.clock import stored_ms
+from mq9.common.base.clock import stored_ms
+from mq9.common.base.shares import Shares
+from mq9.common.config.limits import STREAM_CONSUMERS_MAX
 from mq9.errors import Mq9Error, StorageError, error
-from mq9.limits import STREAM_CONSUMERS_MAX
-from mq9.shares import Shares
 
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.streams.stream import Stream

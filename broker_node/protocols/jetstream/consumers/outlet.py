@@ -32,7 +32,7 @@ from broker_node.core import (
 )
 from broker_node.core.streams import Parts
 from broker_node.protocols.jetstream.consumers.moved_pulls import MOVED, next_request
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 from mq9.nats.frames import Publish
 from mq9.nats.subjects import has_wildcard
 

@@ -30,9 +30,9 @@ from broker_node.protocols.jetstream.consumers.rights import PULL_REQUEST, Deliv
 from broker_node.protocols.jetstream.consumers.scheduling import Work
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from mq9.access.principal import Author
-from mq9.bounds import internal_bound
-from mq9.json_depth import shallow
-from mq9.limits import CONSUMER_WAITING_MAX
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import CONSUMER_WAITING_MAX
+from mq9.common.files.json_depth import shallow
 
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.consumers.consumer import Consumer

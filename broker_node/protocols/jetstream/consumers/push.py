@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 from broker_node.protocols.jetstream.consumers.consumer_config import SECOND_NS
 from broker_node.protocols.jetstream.consumers.rights import PUSH_CONSUMER, DeliveryPermit
 from broker_node.protocols.jetstream.consumers.scheduling import Work
-from mq9.limits import CONSUMER_FLOW_BYTES
+from mq9.common.config.limits import CONSUMER_FLOW_BYTES
 
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.consumers.consumer import Consumer

@@ -16,8 +16,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from mq9.clock import shown_ms
-from mq9.limits import RESUMED_CLIENTS_MAX, RESUMPTION_S
+from mq9.common.base.clock import shown_ms
+from mq9.common.config.limits import RESUMED_CLIENTS_MAX, RESUMPTION_S
 
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.consumers.consumer_config import ConsumerConfig

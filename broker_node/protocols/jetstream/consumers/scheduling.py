@@ -11,7 +11,7 @@ from collections.abc import Generator
 from typing import TYPE_CHECKING, Final
 
 from broker_node.core import RUN_MAX
-from mq9.shares import TurnQueue
+from mq9.common.base.shares import TurnQueue
 
 if TYPE_CHECKING:
     from broker_node.core import Partition

@@ -21,7 +21,7 @@ from operator import attrgetter
 import msgspec
 
 from broker_node.protocols.jetstream.consumers.sequences import Sequences
-from mq9.limits import CONSUMER_UNACKED_MAX
+from mq9.common.config.limits import CONSUMER_UNACKED_MAX
 
 
 class Delivered(msgspec.Struct, frozen=True, order=True, gc=False):

@@ -19,7 +19,11 @@ import msgspec
 from crc32c import crc32c
 
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
-from mq9.limits import CONSUMER_UNACKED_MAX, PAYLOAD_BYTES_HARD_MAX, STREAM_POSITIONS_MAX
+from mq9.common.config.limits import (
+    CONSUMER_UNACKED_MAX,
+    PAYLOAD_BYTES_HARD_MAX,
+    STREAM_POSITIONS_MAX,
+)
 
 Count = Annotated[int, msgspec.Meta(ge=0, le=3 << 61)]
 Time = Annotated[int, msgspec.Meta(ge=0, lt=1 << 47)]  # real milliseconds

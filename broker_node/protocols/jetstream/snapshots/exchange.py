@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, ClassVar, Final, Self
 from broker_node.protocols.jetstream.streams.advisories import advise
 from broker_node.protocols.jetstream.streams.config import timestamp
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
+from mq9.common.config.limits import STREAM_SNAPSHOT_IDLE_S
 from mq9.errors import Mq9Error
-from mq9.limits import STREAM_SNAPSHOT_IDLE_S
 
 if TYPE_CHECKING:
     from broker_node.core import Request

@@ -54,9 +54,9 @@ from broker_node.protocols.jetstream.streams.stream_headers import (
 from broker_node.protocols.jetstream.streams.stream_writer import Entry
 from broker_node.protocols.jetstream.streams.streams import Streams
 from mq9.access.policy import OPERATOR
-from mq9.clock import stored_ms
+from mq9.common.base.clock import stored_ms
+from mq9.common.config.limits import SCAN_ROW_BYTES, STREAM_CONSUMERS_MAX
 from mq9.errors import Mq9Error, NotLoaded, error
-from mq9.limits import SCAN_ROW_BYTES, STREAM_CONSUMERS_MAX
 from mq9.protocol.headers import with_lines
 
 # The archive of a user loses the headers that only a broker writes.

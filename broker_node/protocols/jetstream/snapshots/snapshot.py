@@ -35,14 +35,14 @@ from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.stream_writer import Entry
 from broker_node.protocols.jetstream.streams.streams import Streams
 from broker_node.protocols.jetstream.streams.subjects import ALL, is_literal, is_valid
-from mq9.clock import shown_ms
-from mq9.errors import Mq9Error, error
-from mq9.limits import (
+from mq9.common.base.clock import shown_ms
+from mq9.common.config.limits import (
     STREAM_COPY_BYTES,
     STREAM_SNAPSHOT_WINDOW_BYTES_MAX,
     STREAM_STEP_ROWS,
     STREAM_SUBJECT_BYTES_MAX,
 )
+from mq9.errors import Mq9Error, error
 
 # In place of a consumer in the reply subject of a chunk. So the outlet gives chunks only to clients
 # that may read the stream.

@@ -17,8 +17,8 @@ from broker_node.core import Done
 from broker_node.core.streams import settle_messages, stage_messages, stream_messages
 from broker_node.protocols.jetstream.streams.stream import Stream, tell
 from broker_node.protocols.jetstream.streams.stream_writer import Changing, Removal, Step
+from mq9.common.config.limits import STREAM_STEP_BYTES
 from mq9.errors import Mq9Error
-from mq9.limits import STREAM_STEP_BYTES
 from mq9.nats.frames import Publish
 from mq9.protocol.message import StoredMessage
 

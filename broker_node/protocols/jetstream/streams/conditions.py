@@ -22,7 +22,11 @@ from broker_node.protocols.jetstream.streams.subjects import (
     is_literal,
     is_valid,
 )
-from mq9.limits import STREAM_CONDITION_STEPS_MAX, STREAM_STEP_ROWS, STREAM_SUBJECT_BYTES_MAX
+from mq9.common.config.limits import (
+    STREAM_CONDITION_STEPS_MAX,
+    STREAM_STEP_ROWS,
+    STREAM_SUBJECT_BYTES_MAX,
+)
 
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.streams.stream import Stream

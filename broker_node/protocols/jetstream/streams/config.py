@@ -19,8 +19,8 @@ from broker_node.protocols.jetstream.streams.errors import JetStreamError, inval
 from broker_node.protocols.jetstream.streams.overlaps import first_overlap
 from broker_node.protocols.jetstream.streams.subjects import PatternSet, is_valid
 from broker_node.protocols.jetstream.streams.transform import Transform
-from mq9 import limits
-from mq9.json_depth import shallow
+from mq9.common.config import limits
+from mq9.common.files.json_depth import shallow
 from mq9.nats.subjects import matches, overlap
 
 SECOND_NS: Final = 1_000_000_000

@@ -31,14 +31,14 @@ from broker_node.protocols.jetstream.streams.rights import to_copy
 from broker_node.protocols.jetstream.streams.stream_keys import copy_position_key
 from broker_node.protocols.jetstream.streams.stream_trimmer import Job
 from broker_node.protocols.jetstream.streams.stream_writer import PAIR
-from mq9.errors import Mq9Error, NotLoaded, error
-from mq9.limits import (
+from mq9.common.config.limits import (
     SCANS_S,
     STREAM_COPY_BYTES,
     STREAM_COPY_RETRY_S,
     STREAM_POSITIONS_MAX,
     STREAM_REMOVED_ROWS,
 )
+from mq9.errors import Mq9Error, NotLoaded, error
 
 if TYPE_CHECKING:
     from broker_node.core import Partition

@@ -15,7 +15,7 @@ from broker_node.protocols.jetstream.streams.config import NOT_IN_NAMES, Source,
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.overlaps import first_overlap, has_included
 from broker_node.protocols.jetstream.streams.subjects import PatternSet, is_literal, is_valid
-from mq9.limits import (
+from mq9.common.config.limits import (
     STREAM_CONFIG_BYTES_MAX,
     STREAM_COPY_HOPS_MAX,
     STREAM_NAME_BYTES_MAX,

@@ -18,9 +18,9 @@ import msgspec
 from broker_node.protocols.jetstream.streams.copy_config import wrong_retention
 from broker_node.protocols.jetstream.streams.errors import converted
 from broker_node.protocols.jetstream.streams.subjects import Filter
-from mq9.clock import stored_ms
+from mq9.common.base.clock import stored_ms
+from mq9.common.config.limits import STREAM_COPY_BYTES, STREAM_COPY_WAIT_S, STREAM_STEP_ROWS
 from mq9.errors import Mq9Error
-from mq9.limits import STREAM_COPY_BYTES, STREAM_COPY_WAIT_S, STREAM_STEP_ROWS
 
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.streams.stream import Stream

@@ -28,8 +28,8 @@ from broker_node.protocols.jetstream.streams.stream_headers import (
 )
 from broker_node.protocols.jetstream.streams.stream_trimmer import Job
 from broker_node.protocols.jetstream.streams.stream_writer import Entry
+from mq9.common.config.limits import STREAM_COPY_HOPS_MAX, STREAM_SUBJECT_BYTES_MAX
 from mq9.errors import Mq9Error, NotLoaded, UnavailableError
-from mq9.limits import STREAM_COPY_HOPS_MAX, STREAM_SUBJECT_BYTES_MAX
 from mq9.nats.subjects import matches
 from mq9.protocol import headers
 from mq9.protocol.broker_headers import SOURCE_LINES

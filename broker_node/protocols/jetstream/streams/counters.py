@@ -8,8 +8,8 @@ import msgspec
 
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.storing import Options
-from mq9.json_depth import shallow
-from mq9.limits import STREAM_COUNTER_DIGITS_MAX
+from mq9.common.config.limits import STREAM_COUNTER_DIGITS_MAX
+from mq9.common.files.json_depth import shallow
 
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.streams.stream import Stream

@@ -32,9 +32,9 @@ from broker_node.core.streams import Commit
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.overlaps import SubjectOwners
 from broker_node.protocols.jetstream.streams.subjects import PatternSet
+from mq9.common.base.shares import Shares
+from mq9.common.config.limits import FORWARD_RETRY_S, FORWARD_WAIT_S, STREAM_DIRECTORY_BYTES_MAX
 from mq9.errors import Mq9Error, NotLoaded, error
-from mq9.limits import FORWARD_RETRY_S, FORWARD_WAIT_S, STREAM_DIRECTORY_BYTES_MAX
-from mq9.shares import Shares
 
 # Gets the descriptions by name, and the streams whose broker did not reply.
 Described = Callable[[dict[str, Any], list[str]], None]

@@ -8,14 +8,14 @@ from dataclasses import dataclass, field
 from broker_node.core import PublishOptions, StepQueue, holds
 from broker_node.protocols.jetstream.consumers.outlet import Outlet
 from broker_node.protocols.jetstream.streams.directory import Directory
-from mq9.limits import (
+from mq9.common.base.shares import Shares
+from mq9.common.config.limits import (
     CONSUMER_ITEMS_MAX,
     CONSUMERS_MAX,
     STREAM_BATCHES_BYTES_MAX,
     STREAM_SCHEDULES_MAX,
 )
 from mq9.nats.frames import Publish
-from mq9.shares import Shares
 
 
 @holds(for_partitions="consumer_places consumer_items batch_bytes schedule_places")

@@ -14,7 +14,7 @@ from broker_node.core import Timer
 from broker_node.protocols.jetstream.streams.advisories import advise
 from broker_node.protocols.jetstream.streams.drafts import Publication
 from broker_node.protocols.jetstream.streams.host import StreamHost
-from mq9.limits import STREAM_BATCH_IDLE_S, STREAM_STEP_ROWS
+from mq9.common.config.limits import STREAM_BATCH_IDLE_S, STREAM_STEP_ROWS
 
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.streams.stream import Stream

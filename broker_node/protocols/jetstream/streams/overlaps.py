@@ -12,7 +12,7 @@ from typing import Final
 
 from broker_node.core import Sublist, Subscription
 from broker_node.protocols.jetstream.streams.subjects import ALL_PATTERNS, PatternSet
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 
 _STEP_NODES: Final = internal_bound("jetstream.overlaps.step_nodes", 1000)  # about 1 ms
 

@@ -20,8 +20,8 @@ from broker_node.protocols.jetstream.streams.config import MILLISECOND_NS
 from broker_node.protocols.jetstream.streams.storing import ID_START
 from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.stream_headers import number_in, options_in
+from mq9.common.config.limits import HEADERS_BYTES_MAX
 from mq9.errors import Mq9Error
-from mq9.limits import HEADERS_BYTES_MAX
 from mq9.nats.frames import Publish
 from mq9.protocol.message import StoredMessage
 

@@ -22,9 +22,9 @@ from broker_node.core import Table, Timer, tier_range
 from broker_node.core.streams import PLAIN_RECORD_BYTES, pack_stream_rows, read_messages
 from broker_node.protocols.jetstream.streams.stream_keys import subject_head_key
 from broker_node.protocols.jetstream.streams.stream_writer import Cut
+from mq9.common.config.features import PURGED_RANGES
+from mq9.common.config.limits import STREAM_CUT_ROWS, STREAM_REMOVED_ROWS, STREAM_STEP_BYTES
 from mq9.errors import Mq9Error
-from mq9.features import PURGED_RANGES
-from mq9.limits import STREAM_CUT_ROWS, STREAM_REMOVED_ROWS, STREAM_STEP_BYTES
 from mq9.protocol.message import StoredMessage
 from mq9.protocol.priority import NORMAL
 

@@ -17,7 +17,7 @@ from broker_node.protocols.jetstream.streams.config import Republish
 from broker_node.protocols.jetstream.streams.rights import Permit, to_republish
 from broker_node.protocols.jetstream.streams.stream_headers import with_place, with_size
 from broker_node.protocols.jetstream.streams.stream_writer import Step
-from mq9.limits import STREAM_COPY_HOPS_MAX
+from mq9.common.config.limits import STREAM_COPY_HOPS_MAX
 from mq9.nats.frames import Publish
 from mq9.protocol import headers
 from mq9.protocol.headers import with_lines, without_lines

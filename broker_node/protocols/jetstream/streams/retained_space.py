@@ -17,10 +17,10 @@ from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.stream_writer import Step
 from broker_node.protocols.jetstream.streams.subjects import ALL
 from mq9.access.principal import Principal
+from mq9.common.base.shares import Shares
+from mq9.common.config.limits import MQTT_RETAINED_BYTES_MAX, STREAM_STEP_ROWS
 from mq9.errors import error
-from mq9.limits import MQTT_RETAINED_BYTES_MAX, STREAM_STEP_ROWS
 from mq9.protocol.message import StoredMessage
-from mq9.shares import Shares
 
 _START: Final = b"NATS/1.0\r\n"
 _ACCOUNT: Final = _START + b"mqtt-account: "

@@ -17,8 +17,8 @@ from broker_node.protocols.jetstream.streams.config import milliseconds
 from broker_node.protocols.jetstream.streams.errors import JetStreamError
 from broker_node.protocols.jetstream.streams.storing import Options
 from broker_node.protocols.jetstream.streams.stream_headers import duration_in
+from mq9.common.config.limits import SCHEDULE_AHEAD_S_MAX, SCHEDULE_EVERY_S_MIN
 from mq9.errors import Mq9Error
-from mq9.limits import SCHEDULE_AHEAD_S_MAX, SCHEDULE_EVERY_S_MIN
 
 _AT: Final = b"@at "
 _EVERY: Final = b"@every "

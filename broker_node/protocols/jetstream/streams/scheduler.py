@@ -51,10 +51,9 @@ from broker_node.protocols.jetstream.streams.stream_keys import stream_schedule_
 from broker_node.protocols.jetstream.streams.stream_writer import Entry
 from broker_node.protocols.jetstream.streams.subjects import is_literal, is_valid
 from mq9.access.principal import NO_ACTOR, Actor, Author
-from mq9.backoff import next_pause
-from mq9.bounds import internal_bound
-from mq9.errors import Mq9Error, NotLoaded, error
-from mq9.limits import (
+from mq9.common.base.backoff import next_pause
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import (
     SCANS_S,
     SCHEDULE_LATE_S,
     SCHEDULE_RETRY_S_MAX,
@@ -63,6 +62,7 @@ from mq9.limits import (
     STREAM_STEP_ROWS,
     STREAM_SUBJECT_BYTES_MAX,
 )
+from mq9.errors import Mq9Error, NotLoaded, error
 from mq9.protocol.headers import with_lines, without_lines
 from mq9.protocol.message import StoredMessage
 

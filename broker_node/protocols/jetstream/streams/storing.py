@@ -21,8 +21,12 @@ from broker_node.protocols.jetstream.streams.stream_headers import number_in, tt
 from broker_node.protocols.jetstream.streams.stream_trimmer import Purge
 from broker_node.protocols.jetstream.streams.stream_writer import Entry
 from broker_node.protocols.jetstream.streams.subjects import ALL, Filter, is_literal
+from mq9.common.config.limits import (
+    STREAM_HEADER_BYTES_MAX,
+    STREAM_PURGES_MAX,
+    STREAM_SUBJECT_BYTES_MAX,
+)
 from mq9.errors import Mq9Error, error
-from mq9.limits import STREAM_HEADER_BYTES_MAX, STREAM_PURGES_MAX, STREAM_SUBJECT_BYTES_MAX
 from mq9.protocol.message import StoredMessage
 
 if TYPE_CHECKING:

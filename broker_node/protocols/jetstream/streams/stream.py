@@ -46,9 +46,9 @@ from broker_node.protocols.jetstream.streams.stream_writer import (
 )
 from broker_node.protocols.jetstream.streams.subjects import Filter
 from mq9.access.principal import Author
-from mq9.clock import shown_ms
+from mq9.common.base.clock import shown_ms
+from mq9.common.config.limits import STREAM_STEP_BYTES
 from mq9.errors import Mq9Error, error
-from mq9.limits import STREAM_STEP_BYTES
 from mq9.protocol.message import StoredMessage
 from mq9.protocol.priority import NORMAL
 

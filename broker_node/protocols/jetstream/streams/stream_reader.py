@@ -30,8 +30,8 @@ from broker_node.protocols.jetstream.streams.stream_writer import (
     StreamWriter,
 )
 from broker_node.protocols.jetstream.streams.subjects import ALL, Filter, literal_start
-from mq9.bounds import internal_bound
-from mq9.limits import STREAM_STEP_BYTES, STREAM_STEP_ROWS, STREAM_SUBJECT_BYTES_MAX
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import STREAM_STEP_BYTES, STREAM_STEP_ROWS, STREAM_SUBJECT_BYTES_MAX
 from mq9.protocol.message import StoredMessage
 from mq9.protocol.priority import NORMAL
 

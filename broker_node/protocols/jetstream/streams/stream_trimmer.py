@@ -28,8 +28,8 @@ from broker_node.protocols.jetstream.streams.stream_headers import (
 )
 from broker_node.protocols.jetstream.streams.stream_writer import Entry, Step
 from broker_node.protocols.jetstream.streams.subjects import ALL, Filter
+from mq9.common.config.limits import STREAM_REMOVED_ROWS, STREAM_STEP_BYTES
 from mq9.errors import Mq9Error
-from mq9.limits import STREAM_REMOVED_ROWS, STREAM_STEP_BYTES
 
 if TYPE_CHECKING:
     from broker_node.protocols.jetstream.streams.stream import Stream

@@ -38,8 +38,8 @@ from broker_node.protocols.jetstream.streams.stream_keys import (
     subject_head_key,
     subject_key,
 )
+from mq9.common.config.limits import STREAM_STEP_ROWS
 from mq9.errors import Mq9Error
-from mq9.limits import STREAM_STEP_ROWS
 from mq9.protocol.message import StoredMessage
 from mq9.protocol.priority import NORMAL
 

@@ -53,11 +53,11 @@ from broker_node.protocols.jetstream.streams.stream import Stream
 from broker_node.protocols.jetstream.streams.subjects import Filter
 from mq9.access.principal import Author, Principal
 from mq9.access.tenants import stream_prefixes
-from mq9.bounds import internal_bound
+from mq9.common.base.shares import has_room
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.features import MEMORY_SIZES
+from mq9.common.config.limits import SLOTS, STREAMS_MAX
 from mq9.errors import Mq9Error, StorageError
-from mq9.features import MEMORY_SIZES
-from mq9.limits import SLOTS, STREAMS_MAX
-from mq9.shares import has_room
 
 if TYPE_CHECKING:
     from broker_node.core import Partition

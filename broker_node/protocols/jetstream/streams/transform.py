@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from broker_node.protocols.jetstream.streams.subjects import is_literal, is_valid
-from mq9.limits import STREAM_SUBJECT_BYTES_MAX
+from mq9.common.config.limits import STREAM_SUBJECT_BYTES_MAX
 from mq9.nats.subjects import matches
 
 _CALL: Final = re.compile(rb"\{\{([A-Za-z]{1,20})\(([^()]{0,500})\)\}\}")

@@ -43,8 +43,7 @@ from broker_node.protocols.mqtt.sessions.session_rows import (
     Version,
 )
 from broker_node.protocols.mqtt.sessions.sessions import MqttSessions
-from mq9.errors import Mq9Error, error
-from mq9.limits import (
+from mq9.common.config.limits import (
     FORWARD_RETRY_S,
     MQTT_ANNOUNCE_WAIT_S,
     MQTT_BROKER_LOST_S,
@@ -52,6 +51,7 @@ from mq9.limits import (
     MQTT_RETRY_S,
     STREAM_DIRECTORY_WAIT_S,
 )
+from mq9.errors import Mq9Error, error
 
 REQUEST: Final = b"$mq9.IN.MQTT.REQUEST"
 TELL: Final = b"$mq9.IN.MQTT.TELL"

@@ -16,7 +16,7 @@ from broker_node.protocols.mqtt.sessions.session_queue import parts_of
 from broker_node.protocols.mqtt.sessions.session_rows import Head
 from broker_node.protocols.mqtt.wire.packets import Filter
 from broker_node.protocols.mqtt.wire.topics import to_topic
-from mq9.clock import Clock, shown_ms
+from mq9.common.base.clock import Clock, shown_ms
 from mq9.protocol.priority import NAMES
 
 # A reply shows so many filters and messages. With the longest topics, they need 140 kB.

@@ -29,8 +29,8 @@ from broker_node.protocols.mqtt.sessions.session_rows import (
     Version,
 )
 from broker_node.protocols.mqtt.wire.packets import Filter, Publish, Reason
+from mq9.common.config.limits import MQTT_RECEIVE_MAX, MQTT_SESSION_EXPIRY_S_MAX
 from mq9.errors import Mq9Error, error
-from mq9.limits import MQTT_RECEIVE_MAX, MQTT_SESSION_EXPIRY_S_MAX
 
 # The number of counters in `PacketIds.rounds`. Packet ids share them, but consecutive unconfirmed
 # ids have different counters.

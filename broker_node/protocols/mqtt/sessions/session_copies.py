@@ -29,9 +29,9 @@ from broker_node.protocols.mqtt.sessions.session_host import SessionHost
 from broker_node.protocols.mqtt.sessions.session_queue import copy_of
 from broker_node.protocols.mqtt.sessions.session_rows import Copy, Result, Store
 from broker_node.protocols.mqtt.wire.topics import to_topic
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import MQTT_RUN_MAX
 from mq9.errors import Mq9Error
-from mq9.limits import MQTT_RUN_MAX
 from mq9.nats.frames import Publish as Message
 
 _COPY_BYTES: Final = 1024  # the memory of a message besides its content

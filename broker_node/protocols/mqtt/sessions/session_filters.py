@@ -25,7 +25,7 @@ from broker_node.protocols.mqtt.wire.topics import (
     starts_with_wildcard,
     to_subjects,
 )
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 
 # The number of cached results of `match`. It is small, because each can name all sessions.
 _CACHED_MAX: Final = internal_bound("mqtt.session_filters.cached", 16)

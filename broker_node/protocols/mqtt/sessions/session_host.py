@@ -17,9 +17,9 @@ from broker_node.core import Done, holds
 from broker_node.protocols.mqtt.pacing import MqttSteps
 from broker_node.protocols.mqtt.sessions.session_filters import Entry, FilterDirectory
 from broker_node.protocols.mqtt.sessions.session_rows import Replied, SessionRequest, Version, Will
-from mq9.clock import Clock
-from mq9.limits import MQTT_FILTER_BYTES_MAX
-from mq9.shares import Shares
+from mq9.common.base.clock import Clock
+from mq9.common.base.shares import Shares
+from mq9.common.config.limits import MQTT_FILTER_BYTES_MAX
 
 if TYPE_CHECKING:
     from broker_node.protocols.mqtt.sessions.session_store import SlotSessions

@@ -49,14 +49,14 @@ from broker_node.protocols.mqtt.sessions.session_host import SessionHost
 from broker_node.protocols.mqtt.sessions.session_rows import NO_RESULT, Copy, Head, Replied, Store
 from broker_node.protocols.mqtt.wire.messages import BARE_FLAGS, queue_options
 from mq9.access.principal import Author
-from mq9.bounds import internal_bound
-from mq9.errors import Forbidden, Mq9Error, StorageError
-from mq9.limits import (
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import (
     DEDUP_WINDOW_S_MIN,
     HEADERS_BYTES_MAX,
     MQTT_QUEUE_BYTES_MAX,
     MQTT_QUEUE_MESSAGES_MAX,
 )
+from mq9.errors import Forbidden, Mq9Error, StorageError
 from mq9.nats.frames import Publish as Message
 from mq9.protocol.broker_headers import other_own_lines
 from mq9.protocol.headers import without_lines

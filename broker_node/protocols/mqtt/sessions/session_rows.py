@@ -26,9 +26,9 @@ import msgspec
 from broker_node.core import HIDDEN_PREFIX, Row, Table, seal, slot_of, slot_range, unseal
 from broker_node.protocols.mqtt.wire.packets import Filter, Publish
 from mq9.access.principal import Actor, Author, Principal
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import SLOTS
 from mq9.errors import Mq9Error, StorageError
-from mq9.limits import SLOTS
 
 if TYPE_CHECKING:
     from broker_node.core import Partition

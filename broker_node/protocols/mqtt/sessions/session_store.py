@@ -74,8 +74,8 @@ from broker_node.protocols.mqtt.sessions.session_rows import (
 )
 from broker_node.protocols.mqtt.sessions.session_wills import Wills
 from broker_node.protocols.mqtt.wire.packets import Filter
+from mq9.common.config.limits import MQTT_RETRY_S
 from mq9.errors import Mq9Error, error
-from mq9.limits import MQTT_RETRY_S
 
 if TYPE_CHECKING:
     from broker_node.core import Partition

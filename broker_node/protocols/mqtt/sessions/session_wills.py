@@ -30,8 +30,8 @@ from broker_node.protocols.mqtt.pacing import longer
 from broker_node.protocols.mqtt.publishing import needs_of
 from broker_node.protocols.mqtt.sessions.session_host import SessionHost
 from broker_node.protocols.mqtt.sessions.session_rows import Kind, Rows, Will
+from mq9.common.config.limits import MQTT_RETRY_S
 from mq9.errors import Mq9Error
-from mq9.limits import MQTT_RETRY_S
 
 if TYPE_CHECKING:
     from broker_node.core import Partition

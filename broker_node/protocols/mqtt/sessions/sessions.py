@@ -46,9 +46,9 @@ from broker_node.protocols.mqtt.sessions.session_rows import (
 )
 from broker_node.protocols.mqtt.wire.messages import flags_in
 from broker_node.protocols.mqtt.wire.packets import Publish, Reason
+from mq9.common.config.features import FEATURE_LEVEL, MQTT, MQTT_FILTER_COPIES
+from mq9.common.config.limits import MQTT_RETRY_S, MQTT_SESSION_EXPIRY_S_MAX
 from mq9.errors import Mq9Error, error
-from mq9.features import FEATURE_LEVEL, MQTT, MQTT_FILTER_COPIES
-from mq9.limits import MQTT_RETRY_S, MQTT_SESSION_EXPIRY_S_MAX
 from mq9.nats.frames import Publish as Message
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from broker_node.core import HIDDEN_PREFIX, Mailbox, OwningTenant, PartitionPart, TenantItems
 from broker_node.protocols.mqtt.sessions.session_host import SessionHost
 from broker_node.protocols.mqtt.sessions.session_store import SlotSessions
-from mq9.bounds import internal_bound
+from mq9.common.config.bounds import internal_bound
 from mq9.errors import StorageError
 
 if TYPE_CHECKING:

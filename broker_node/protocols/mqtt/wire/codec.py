@@ -48,8 +48,8 @@ from broker_node.protocols.mqtt.wire.packets import (
     Unsubscribe,
 )
 from broker_node.protocols.mqtt.wire.topics import SHARE_PREFIX
-from mq9.bounds import internal_bound
-from mq9.limits import MQTT_CONNECT_BYTES_MAX, MQTT_FILTERS_MAX
+from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import MQTT_CONNECT_BYTES_MAX, MQTT_FILTERS_MAX
 
 # The first byte of each packet: its type, and the flags that it must have. Only PUBLISH has flags
 # with a meaning.

@@ -11,7 +11,7 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from broker_node.protocols.mqtt.wire.packets import NO_PROPERTIES, MqttError, Properties, Reason
-from mq9.limits import MQTT_PACKET_ITEMS_MAX
+from mq9.common.config.limits import MQTT_PACKET_ITEMS_MAX
 
 VARINT_BYTES_MAX: Final = 4
 _ONE_BYTE: Final = [bytes((value,)) for value in range(256)]

@@ -24,8 +24,8 @@ import msgspec
 
 from broker_node.protocols.mqtt.wire.packets import NO_PROPERTIES, Properties, Publish
 from broker_node.protocols.mqtt.wire.topics import to_subject, to_topic
+from mq9.common.config.limits import HEADERS_BYTES_MAX, MQTT_PACKET_ITEMS_MAX, TTL_S_MAX
 from mq9.errors import error
-from mq9.limits import HEADERS_BYTES_MAX, MQTT_PACKET_ITEMS_MAX, TTL_S_MAX
 from mq9.nats.frames import Publish as Message
 from mq9.protocol import broker_headers, headers
 from mq9.protocol.duration import header_milliseconds

@@ -20,7 +20,7 @@ from hashlib import blake2b
 from typing import Final
 
 from broker_node.protocols.mqtt.wire.packets import MqttError, Reason
-from mq9.limits import CONTROL_LINE_BYTES_MAX, MQTT_SUBJECT_BYTES_MAX
+from mq9.common.config.limits import CONTROL_LINE_BYTES_MAX, MQTT_SUBJECT_BYTES_MAX
 
 MAILBOX_PREFIX: Final = "$mq9/"
 SHARE_PREFIX: Final = "$share/"

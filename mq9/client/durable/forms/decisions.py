@@ -9,8 +9,8 @@ from typing import Any, Final
 from mq9.client.replay.journal import FAILURE, STEP
 from mq9.client.runs.run import Run
 from mq9.client.tasks.task_records import check_name
+from mq9.common.config.limits import STEP_NAME_BYTES_MAX
 from mq9.errors import error
-from mq9.limits import STEP_NAME_BYTES_MAX
 from mq9.protocol.duration import milliseconds
 
 START: Final = ":start"  # the suffix of the first row of a fan-out or a timeout

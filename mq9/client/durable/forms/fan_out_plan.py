@@ -13,8 +13,8 @@ from mq9.client.data.values import encode_json
 from mq9.client.durable.forms.decisions import check_form_name
 from mq9.client.inspection.added_fields import earlier_forms
 from mq9.client.runs.history import input_json
+from mq9.common.config.limits import TASK_STEPS_MAX
 from mq9.errors import Mq9Error, error
-from mq9.limits import TASK_STEPS_MAX
 
 Item = TypeVar("Item")
 

@@ -16,7 +16,7 @@ from typing import Final
 from mq9.client.durable.forms.decisions import clock_ms
 from mq9.client.runs.run import Run
 from mq9.client.runs.waits import Wait
-from mq9.limits import FAN_OUT_STOP_S_MAX
+from mq9.common.config.limits import FAN_OUT_STOP_S_MAX
 
 current_gates: ContextVar[tuple[Gate, ...]] = ContextVar("current_gates", default=())
 _NO_GATES: Final = nullcontext()

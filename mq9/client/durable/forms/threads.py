@@ -18,8 +18,8 @@ from mq9.client.durable.forms.fan_out import RunItem
 from mq9.client.durable.forms.fan_out_plan import FanOutPlan
 from mq9.client.runs.run import Run, branch_scope
 from mq9.client.runtime.background import call_on
+from mq9.common.config.limits import FAN_OUT_THREADS_MAX
 from mq9.errors import error
-from mq9.limits import FAN_OUT_THREADS_MAX
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")

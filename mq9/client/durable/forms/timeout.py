@@ -25,8 +25,8 @@ from mq9.client.durable.forms.gates import Gate
 from mq9.client.replay.stored_errors import chain_of
 from mq9.client.runs.run import OpenCall, Run, branch_scope
 from mq9.client.tasks.task import RetryLater
+from mq9.common.config.limits import DELAY_S_MAX
 from mq9.errors import error
-from mq9.limits import DELAY_S_MAX
 from mq9.protocol.duration import milliseconds
 
 

@@ -8,7 +8,7 @@ from typing import Final
 
 import pytest
 
-from mq9.limits import FOREIGN_AGENT_ATTEMPTS_MAX, FOREIGN_AGENT_TASKS_MAX
+from mq9.common.config.limits import FOREIGN_AGENT_ATTEMPTS_MAX, FOREIGN_AGENT_TASKS_MAX
 from tests.features.agent_protocols.nats_agents.agent_brokers import NAME, AgentBrokers, Service
 from tests.policy.samples import AWS_KEY
 from tests.support.nats_in_process import Listener

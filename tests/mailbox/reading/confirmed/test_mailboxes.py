@@ -15,7 +15,7 @@ from broker_node.commands.handlers import msg_done
 from broker_node.mailbox.reading.ack_processor import COMMIT_S, Outcome
 from broker_node.protocols.http.shapes import Ack as HttpAck
 from broker_node.storage.interface import Table
-from mq9.limits import RECONNECT_S, UNACKED_PER_GROUP_MAX
+from mq9.common.config.limits import RECONNECT_S, UNACKED_PER_GROUP_MAX
 from mq9.protocol.requests import AckRequest
 from tests.mailbox.reading.confirmed.fetched_batch import Consequences, FetchedBatch, Way
 from tests.mailbox.reading.confirmed.interruptions import (

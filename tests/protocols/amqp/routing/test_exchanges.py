@@ -13,7 +13,7 @@ from broker_node.protocols.amqp.routing.matching import Bindings
 from broker_node.protocols.amqp.routing.model import Ask, Binding, Declared
 from broker_node.protocols.amqp.routing.requests import RoutingExtension
 from mq9.access.tenants import Names
-from mq9.limits import AMQP_COPIES_BYTES_MAX
+from mq9.common.config.limits import AMQP_COPIES_BYTES_MAX
 from mq9.testing.broker import header_block
 from tests.protocols.amqp.routing.conftest import AmqpBrokers
 

@@ -1,0 +1,1 @@
+"""`mq9 agent`, and the gateways `mq9 mcp`, `mq9 inbox` and `mq9 a2a`."""

@@ -1,0 +1,1 @@
+"""`mq9 top`, `check`, `console`, `bench`, `errors` and `version`."""

@@ -1,0 +1,91 @@
+"""`mq9 verify` checks a data directory for damage, and `mq9 repair` accepts a loss."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Annotated
+
+import click
+
+from mq9.cli.common import exits, output
+from mq9.cli.common.command import Json, command
+from mq9.cli.common.parameters import argument, option
+
+app = click.Group()
+
+
+@command(app, "verify")
+def verify(
+    directory: Annotated[Path, argument("Data directory of a stopped server, or a backup.")],
+    json: Json = False,
+) -> None:
+    """Check a data directory, and list its corrupt records. Changes nothing.
+    Exits with 1 if there is corruption, or if a backup has changed."""
+    # `--help` does not need the store. If the server packages are missing, the first import fails
+    # before any result is printed.
+    import broker_node.storage.lmdb_store  # noqa: F401, PLC0415
+    from broker_node.storage.verify import verify_directory  # noqa: PLC0415
+    from mq9.cli.verify_backup import verify_backups  # noqa: PLC0415
+
+    report = verify_backups(directory) or verify_directory(directory)
+    if json:
+        output.json_line(
+            {
+                "ok": report.ok,
+                "rows": report.rows,
+                "mailboxes": report.mailboxes,
+                "findings": [str(finding) for finding in report.findings],
+                "findings_dropped": report.findings_dropped,
+            }
+        )
+    else:
+        for text in report.lines():
+            output.line(text)
+    sys.exit(exits.OK if report.ok else exits.FAILED)
+
+
+@command(app, "repair")
+def repair(
+    directory: Annotated[Path, argument("Data directory of a stopped server.")],
+    lose_data: Annotated[
+        bool, option(help="Required: confirms that all changes after the corruption are lost.")
+    ] = False,
+    json: Json = False,
+) -> None:
+    """Accept the data loss in a corrupt directory, so that the server can start. Keeps the corrupt
+    files.
+    """
+    from broker_node.storage.repair import accept_loss  # noqa: PLC0415  # needs the server packages
+
+    if not lose_data:
+        raise click.UsageError(
+            f"this loses what `mq9 verify {directory}` lists; if you have no better backup, add --lose-data"
+        )
+    report, folder = accept_loss(directory.absolute(), _id_owners)
+    findings = [str(finding) for finding in report.findings]
+    repaired = f"the server can start again; the damaged files are in {folder}"
+    summary = repaired if folder else f"no damage: {report.summary()}"
+    if any(finding.is_in_tree for finding in report.findings):
+        summary += ". The data file stays damaged: export the mailboxes, and import them into a new directory"
+    values = {
+        "repaired": folder is not None,
+        "findings": findings,
+        "damaged_files": str(folder or ""),
+    }
+    output.result(values, "\n".join([*findings, summary]), as_json=json)
+
+
+def _id_owners(definitions: Iterable[bytes]) -> Iterator[int]:
+    """Yield the mailboxes that assign ids: all except mirrors, which use those of their origin."""
+    from msgspec.msgpack import decode  # noqa: PLC0415  # --help needs none of these
+
+    from broker_node.mailbox.model import Definition  # noqa: PLC0415
+    from broker_node.protocols.jetstream.streams.config import stored_config  # noqa: PLC0415
+
+    for payload in definitions:
+        definition = decode(payload, type=Definition)
+        is_mirror = definition.stream and stored_config(definition.stream).mirror is not None
+        if not is_mirror:
+            yield definition.mailbox

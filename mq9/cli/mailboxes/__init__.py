@@ -1,0 +1,1 @@
+"""`mq9 mailbox`, `mq9 dlq` and `mq9 webhook`."""

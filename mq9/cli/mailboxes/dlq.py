@@ -1,0 +1,239 @@
+"""`mq9 dlq`: shows messages that failed too often, and returns them to their mailboxes.
+
+A *dead letter* is a message whose header `mq9-dead-letter-from` names its *origin*. The commands
+select letters with QUERY, which changes nothing. `redrive.py` returns the selected ones.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator, Collection
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated, Final
+
+import click
+
+from mq9.cli.common import output
+from mq9.cli.common.bulk import Bulk
+from mq9.cli.common.command import MailboxSession, command
+from mq9.cli.common.mailbox_search import mailboxes_having
+from mq9.cli.common.parameters import Verbs, argument, option
+from mq9.common.config.limits import UNACKED_PER_GROUP_MAX
+from mq9.errors import Forbidden, NotFound
+from mq9.errors import error as make_error  # `error` is an option
+
+if TYPE_CHECKING:
+    from mq9.client.client import Client
+    from mq9.client.data.message import Message
+
+app = Verbs(help="Inspect dead letters, and redrive them to their mailboxes.")
+
+PREFIX: Final = "mq9-dead-letter-"
+_BLOCKED: Final = (
+    f"a redrive can skip {UNACKED_PER_GROUP_MAX} other dead letters; redrive or delete older ones"
+)
+
+Address = Annotated[str, argument("Dead-letter mailbox, or its agent.")]
+Source = Annotated[
+    str | None, option("--from", metavar="ADDRESS", help="Only messages from this mailbox.")
+]
+Error = Annotated[
+    str | None,
+    option("--error", metavar="TEXT", help="Only messages whose last error contains this text."),
+]
+
+
+async def _origins(session: MailboxSession, client: Client, source: str | None) -> set[str] | None:
+    """Return the addresses by which a dead letter can name the mailbox `source` as its origin.
+
+    In a tenant without `prefix=always`, the header contains the full address.
+    """
+    if source is None:
+        return None
+    address = source.partition("~")[0]
+    if not session.tenant:
+        return {address}
+    full_address = f"{session.tenant}.{address}"
+    with suppress(NotFound):
+        resolved = await client.command("AGENT.RESOLVE", fields={"name": full_address})
+        # Within the tenant, this text is the address of another mailbox.
+        if resolved["mail_address"] == full_address:
+            return {address}
+    return {address, full_address}
+
+
+async def _letters(
+    client: Client, address: str, msg_ids: Collection[int] = ()
+) -> AsyncIterator[Message]:
+    """Yield the dead letters that exist now: those with these ids, or else all."""
+    from mq9.cli.mailboxes.redrive import message_with_id  # noqa: PLC0415  # --help does not need it
+
+    named = (await message_with_id(client, address, each) for each in sorted(msg_ids))
+    messages = named if msg_ids else client.query_all(address)
+    async for message in messages:
+        if message is not None and PREFIX + "from" in message.headers:
+            yield message
+
+
+def _matches(letter: Message, origins: set[str] | None, text: str | None) -> bool:
+    """Return whether a letter passes the filters --from and --error."""
+    is_from_source = origins is None or letter.headers[PREFIX + "from"] in origins
+    return is_from_source and (text or "") in letter.headers.get(PREFIX + "error", "")
+
+
+class _Listing:
+    """Prints dead letters. Each JSON line waits for the next, so that the last can be marked."""
+
+    def __init__(self, *, as_json: bool, names_mailboxes: bool) -> None:
+        self._as_json = as_json
+        self._names_mailboxes = names_mailboxes
+        self._rows: list[tuple[object, ...]] = []
+        self._last: tuple[Message, dict[str, str]] | None = None
+        self._is_partial = False
+
+    async def add_oldest(self, letters: AsyncIterator[Message], limit: int, mailbox: str) -> None:
+        """Add up to `limit` letters, and say so if another one follows."""
+        where = {"mail_address": mailbox} if self._names_mailboxes else {}
+        count = 0
+        async for letter in letters:
+            if count == limit:
+                self.note_gap(
+                    f"stopped after the oldest {limit} dead letters of {mailbox.partition('~')[0]}; "
+                    "raise --limit to see the newer ones, or use --from or --error"
+                )
+                return
+            count += 1
+            if self._as_json:
+                self._print_last(is_partial=False)
+                self._last = letter, where
+            else:
+                self._rows.append((*where.values(), *_row(letter)))
+
+    def note_gap(self, text: str) -> None:
+        self._is_partial = True
+        output.note(text)
+
+    def finish(self) -> None:
+        if self._as_json:
+            self._print_last(is_partial=self._is_partial)
+            return
+        titles = ("ID", "TIME", "FROM", "DELIVERIES", "ERROR")
+        output.table(("MAILBOX", *titles) if self._names_mailboxes else titles, self._rows)
+
+    def _print_last(self, *, is_partial: bool) -> None:
+        if self._last is not None:
+            letter, where = self._last
+            output.message_json(letter, **where, **output.partial(is_partial))
+
+
+@command(app, "ls")
+async def ls(
+    session: MailboxSession,
+    address: Annotated[
+        str | None, argument("Dead-letter mailbox, or its agent; default: all mailboxes.")
+    ] = None,
+    from_: Source = None,
+    error: Error = None,
+    limit: Annotated[
+        int,
+        option("--limit", "-n", type=click.IntRange(1), help="Dead letters to list per mailbox."),
+    ] = 1000,
+) -> None:
+    """List the dead letters of a mailbox or of all mailboxes, with their origins and reasons."""
+    listing = _Listing(as_json=session.json, names_mailboxes=not address)
+    async with session.open(address, dead_letters=True) as client:
+        origins = await _origins(session, client, from_)
+        mailboxes = await mailboxes_having(client, "dead_letters") if address is None else [address]
+        for mailbox in mailboxes:
+            selected = (
+                each async for each in _letters(client, mailbox) if _matches(each, origins, error)
+            )
+            try:
+                await listing.add_oldest(selected, limit, mailbox)
+            except (Forbidden, NotFound) as failure:
+                if address:
+                    raise
+                listing.note_gap(f"{mailbox} is left out: {failure.text}")
+    listing.finish()
+
+
+def _row(message: Message) -> tuple[object, ...]:
+    return (
+        message.msg_id,
+        output.time_text(message.create_time),
+        message.headers[PREFIX + "from"],
+        message.headers.get(PREFIX + "deliveries", ""),
+        message.headers.get(PREFIX + "error") or message.headers.get(PREFIX + "reason", ""),
+    )
+
+
+@command(app, "show")
+async def show(
+    session: MailboxSession, address: Address, msg_id: Annotated[int, argument("Dead letter id.")]
+) -> None:
+    """Print one dead letter, with the error of each attempt."""
+    from mq9.cli.mailboxes.redrive import message_with_id  # noqa: PLC0415  # --help does not need it
+
+    async with session.open(address, dead_letters=True) as client:
+        message = await message_with_id(client, address, msg_id)
+    if message is None:
+        raise make_error("MESSAGE_NOT_FOUND")
+    if session.json:
+        output.message_json(message)
+        return
+    history = json.loads(message.headers.pop(PREFIX + "history", "[]"))
+    output.message(message, as_json=False, raw=False)
+    for attempt in history:
+        output.line(f"{output.time_text(attempt['time_ms'] / 1000)}  {attempt['reason']}")
+
+
+@command(app, "redrive")
+async def redrive(
+    session: MailboxSession,
+    address: Address,
+    msg_id: Annotated[tuple[int, ...], argument("Dead letter ids.")] = (),
+    all_: Annotated[bool, option("--all", "-a", help="All dead letters.")] = False,
+    from_: Source = None,
+    error: Error = None,
+    allow_new: Annotated[
+        bool, option(help="If a task cannot be resumed, start a new one. It repeats all steps.")
+    ] = False,
+) -> None:
+    """Return dead letters to their mailboxes, exactly once, and print how many.
+    A task resumes after its finished steps.
+    """
+    if not (msg_id or all_ or from_ or error):
+        raise click.UsageError("name one or more ids, or use --all, --from or --error")
+    bulk = Bulk(as_json=session.json)
+    missing = set(msg_id)
+    async with session.open(address, dead_letters=True) as client:
+        from mq9.cli.mailboxes.redrive import Redrive  # noqa: PLC0415  # --help does not need it
+
+        # `address` may name an agent, and stand for its dead letters. As the origin of a letter,
+        # it must mean the agent's own mailbox again.
+        source = client.own_mailboxes.pop(address, address)
+        origins = await _origins(session, client, from_)
+        # The set is fixed before the first letter returns, because it may fail again at once.
+        wanted: set[int] = set()
+        async for letter in _letters(client, source, set(msg_id)):
+            missing.discard(letter.msg_id)
+            if _matches(letter, origins, error):
+                wanted.add(letter.msg_id)
+        letters = Redrive(client, source, allows_new=allow_new)
+        async for letter in letters.read(wanted):
+            with bulk.item(letter.msg_id):
+                await letters.send_back(letter)
+        await letters.release_rest()
+        # `wanted` has kept the letters that this redrive could not lease.
+        if letters.is_blocked:
+            for each in sorted(wanted):
+                bulk.fail(each, make_error("LIMIT_EXCEEDED", reason=_BLOCKED))
+        elif msg_id:
+            missing |= wanted
+        else:
+            taken = [each for each in wanted if await letters.exists(each)]
+            if taken:
+                output.note(f"skipped {len(taken)} dead letters that another redrive has taken")
+    for each in sorted(missing):
+        bulk.fail(each, make_error("MESSAGE_NOT_FOUND"))
+    bulk.finish({"redriven": len(bulk.done)}, str(len(bulk.done)))

@@ -1,0 +1,1 @@
+"""The commands that send, read, acknowledge and schedule messages."""

@@ -1,0 +1,1 @@
+"""The commands for the objects of other protocols: `mq9 stream`, `bucket` and `mqtt`."""

@@ -1,0 +1,1 @@
+"""The commands for users, grants, tenants, keys, saved contexts, the policy and the audit log."""

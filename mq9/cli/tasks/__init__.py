@@ -1,0 +1,1 @@
+"""`mq9 task`, and `mq9 work`, which runs a function as an agent."""

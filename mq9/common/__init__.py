@@ -1,0 +1,1 @@
+"""What the broker, the meta service, the client and the command line share."""

@@ -1,0 +1,1 @@
+"""Time, backoff and fair shares; the extras and earlier module paths of the package."""

@@ -1,0 +1,1 @@
+"""Definitions that all programs agree on: settings, limits, ports, feature levels and editions."""

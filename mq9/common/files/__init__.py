@@ -1,0 +1,1 @@
+"""Durable files, and the text and JSON that come from outside."""

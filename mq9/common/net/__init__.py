@@ -1,0 +1,1 @@
+"""Addresses, certificates and secrets of connections, and calls to outside services."""
