@@ -1,4 +1,4 @@
-"""The public interface for adapters of agent frameworks. docs/reference/frameworks.md describes it.
+"""The public interface for adapters of agent frameworks. docs/connect/frameworks.md describes it.
 
 The adapters in mq9/integrations import nothing else from the client, except the names of `mq9`
 itself.

@@ -44,9 +44,9 @@ def _table(head: tuple[str, ...], rows: Sequence[tuple[str, ...]]) -> str:
 
 
 def _command_sections() -> dict[str, str]:
-    """Return the link to each command's section in the reference, by the name of the command."""
+    """Return the link to each command's section in the protocol, by the name of the command."""
     links = {}
-    for page in (ROOT / "docs" / "reference").glob("protocol-*.md"):
+    for page in (ROOT / "docs" / "protocol").glob("*.md"):
         for name in re.findall(r"(?m)^#+ ([A-Z]+\.[A-Z]+)$", page.read_text()):
             anchor = name.lower().replace(".", "")
             links[name] = f"{page.name}#{anchor}"
@@ -68,7 +68,7 @@ def commands() -> str:
                 f"{module.__file__}: the docstring must begin with `{name}...: DESCRIPTION`"
             )
         if name not in sections:
-            raise SystemExit(f"{name} needs a section in one of docs/reference/protocol-*.md")
+            raise SystemExit(f"{name} needs a section in one of docs/protocol/*.md")
         rows.append((f"[`$mq9.AI.{subject}`]({sections[name]})", sentence.strip()))
     return _table(("subject", "what it does"), rows)
 

@@ -5,7 +5,7 @@ its description, and subscribe: the pager to critical alerts, the logbook to all
 all matching alerts; no agent takes an alert away from another. The analyst connects after the last alert, and
 receives the stored alerts, most urgent first.
 
-The program uses the v1 dialect of the protocol (docs/reference/protocol-v1.md), and only a NATS client.
+The program uses the v1 dialect of the protocol (docs/protocol/v1.md), and only a NATS client.
 
     python docs/examples/alert_broadcast.py [URL]
 """

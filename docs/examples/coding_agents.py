@@ -1,7 +1,7 @@
 """Two coding agents pass work to each other: one writes code, and the other one reviews it and asks a question.
 
 Each agent starts `mq9 mcp` and calls its tools, as Claude Code, Codex and Cursor do. In this program, two functions decide in
-place of the language models. docs/connect/mcp-a2a.md shows how to connect real coding agents.
+place of the language models. docs/connect/mcp.md shows how to connect real coding agents.
 
     pip install '.[mcp]'    # in your clone of mq9
     python docs/examples/coding_agents.py [URL]

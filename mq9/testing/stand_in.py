@@ -2,7 +2,7 @@
 
 The script gives what people and other agents would do.
 
-docs/reference/protocol.md has the commands. This stand-in has no limits, no rights, no lost
+docs/protocol/basics.md has the commands. This stand-in has no limits, no rights, no lost
 requests and no seals.
 """
 

@@ -219,7 +219,7 @@ func (c *commands) Command(
 
 // --- Mailboxes ------------------------------------------------------------------------------------------------------
 
-// MailboxOptions are the options of a CREATE, as in docs/reference/protocol.md.
+// MailboxOptions are the options of a CREATE, as in docs/protocol/mailboxes.md.
 type MailboxOptions struct {
 	// TTL is the lifetime of the mailbox and its messages; unlimited by default.
 	TTL    time.Duration
@@ -764,7 +764,7 @@ func fetchedMessages(last *nats.Msg, parts []*nats.Msg) ([]*Message, error) {
 	return messages, nil
 }
 
-// AckOptions say what happened to the messages of an ACK, as in docs/reference/protocol.md.
+// AckOptions say what happened to the messages of an ACK, as in docs/protocol/messages.md.
 type AckOptions struct {
 	// Outcome is "done" (the default), "retry", "release", "dead" or "working".
 	Outcome string

@@ -1,6 +1,6 @@
 """Reads the requests and replies on the pages of the wire protocol, and sends them to a broker.
 
-docs/reference/protocol.md#reading-the-examples describes the notation.
+docs/protocol/basics.md#reading-the-examples describes the notation.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from mq9.access.policy import LOCAL_OPERATOR, OPERATOR
 from mq9.access.principal import Identity, Principal
 from mq9.testing.broker import InProcessBroker, InProcessClient
 
-PAGES = sorted((Path(__file__).parents[2] / "docs" / "reference").glob("protocol*.md"))
+PAGES = sorted((Path(__file__).parents[2] / "docs" / "protocol").glob("*.md"))
 BLOCK = re.compile(r"^```transcript\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 PUSHED = re.compile(r"\(reply subject (\S+)\) (.*)", re.DOTALL)
 OMITTED = "..."
@@ -33,9 +33,9 @@ class Setup:
 
 
 SETUPS = {
-    "protocol-task-search": Setup({}, LOCAL_OPERATOR),
-    "protocol-admin": Setup({"audit_retention_s": 3600}, OPERATOR, "ann may send orders\n"),
-    "protocol-federation": Setup(
+    "task-search": Setup({}, LOCAL_OPERATOR),
+    "admin": Setup({"audit_retention_s": 3600}, OPERATOR, "ann may send orders\n"),
+    "federation": Setup(
         {"cluster_name": "eu", "peers": "us"},
         Identity(Principal("us"), "key", ""),
         "us may receive, manage $peers\n",

@@ -14,9 +14,9 @@ from tests.support.server import ServerProcess
 pytestmark = [pytest.mark.slow, pytest.mark.server(monitor_port=0)]
 
 
-@pytest.mark.parametrize("part", ["connect", "reference"])
-def test_frameworks_and_a2a(part: str, server: ServerProcess, tmp_path: Path) -> None:
-    run_page(ROOT / "docs" / part / "mcp-a2a.md", server, tmp_path)
+@pytest.mark.parametrize("page", ["mcp", "a2a"])
+def test_frameworks_and_a2a(page: str, server: ServerProcess, tmp_path: Path) -> None:
+    run_page(ROOT / "docs" / "connect" / f"{page}.md", server, tmp_path)
 
 
 def test_celery_worker_returns_the_sum(server: ServerProcess, tmp_path: Path) -> None:

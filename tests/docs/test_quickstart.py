@@ -41,7 +41,7 @@ def test_start_pages_work_after_the_readme(server: ServerProcess, tmp_path: Path
         "build/web",
         "build/messages",
         "reference/cli",
-        "reference/protocol-v1",
+        "protocol/v1",
     ],
 )
 def test_code_blocks_print_the_documented_output(

@@ -173,12 +173,12 @@ def test_each_exception_is_on_the_page_of_its_feature() -> None:
     listed: dict[tuple[str, str], str] = {}
     for event, options, decision, reason in _table("Exceptions")[1:]:
         listed |= {(option, event): decision for option in options.split(", ")}
-        [(page, anchor)] = re.findall(r"\]\(([\w-]+\.md)#([\w-]+)\)", reason)
+        [(page, anchor)] = re.findall(r"\]\(([\w./-]+\.md)#([\w-]+)\)", reason)
         sections = {
             each.partition("\n")[0].lower().replace(".", "").replace(" ", "-"): each
             for each in re.split(r"\n#+ ", (DOCS / page).read_text())
         }
-        assert "(options.md#exceptions)" in sections[anchor], f"{page}#{anchor}"
+        assert "options.md#exceptions)" in sections[anchor], f"{page}#{anchor}"
     assert listed == {
         cell: decision
         for cell, decision in TABLE.items()

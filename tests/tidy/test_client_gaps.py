@@ -105,9 +105,9 @@ def has(sdk: Sdk, python_name: str) -> bool:
 
 def python_names() -> set[str]:
     """The options and fields of `MEMBERS`, and the methods that the manual documents."""
-    text = "".join(
-        page.read_text() for page in (*REFERENCE.glob("*.md"), *ROOT.glob("docs/build/*.md"))
-    )
+    # The other pages of docs/connect show calls of foreign libraries, some with the same names.
+    pages = ("build/*.md", "connect/frameworks.md", "protocol/*.md", "reference/*.md")
+    text = "".join(page.read_text() for each in pages for page in ROOT.glob(f"docs/{each}"))
     documented = set(re.findall(r"(?:\b(?:client|task)\.|[`.](?=\w+\())([a-z]\w*)", text))
     classes = (mq9.Client, mq9.RunningTask, mq9.Task, mq9.TaskGroup, mq9.Agent, mq9.Message)
     members = MEMBERS | {each.__name__: documented.intersection(dir(each)) for each in classes}

@@ -57,7 +57,7 @@ def test_every_command_has_one_handler_file() -> None:
 
 
 def test_request_fields_are_on_the_protocol_page() -> None:
-    text = "".join(page.read_text() for page in (ROOT / "docs" / "reference").glob("protocol*.md"))
+    text = "".join(page.read_text() for page in (ROOT / "docs" / "protocol").glob("*.md"))
     structs = [
         value
         for value in vars(requests).values()
@@ -73,7 +73,7 @@ def test_request_fields_are_on_the_protocol_page() -> None:
 
 
 def test_discover_fields_are_on_the_protocol_page() -> None:
-    text = (ROOT / "docs" / "reference" / "protocol-agents.md").read_text()
+    text = (ROOT / "docs" / "protocol" / "agents.md").read_text()
     assert not [field for field in DiscoverRequest.__struct_fields__ if f"`{field}`" not in text]
 
 

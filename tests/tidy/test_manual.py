@@ -61,7 +61,10 @@ def test_pages_in_messages_help_and_comments_exist() -> None:
 
 @pytest.mark.parametrize(
     ("index", "folders"),
-    [(MANUAL_INDEX, (".", *GUIDES, "reference")), (DESIGN_INDEX, ("design", "contributing"))],
+    [
+        (MANUAL_INDEX, (".", *GUIDES, "reference", "protocol")),
+        (DESIGN_INDEX, ("design", "contributing")),
+    ],
     ids=["manual", "design"],
 )
 def test_every_page_is_in_the_navigation(index: Path, folders: tuple[str, ...]) -> None:

@@ -97,7 +97,7 @@ async def test_drain_leaves_the_rest_to_the_group(
     """A drain of nats-py sends UNSUB, and then handles the messages that have already arrived.
 
     nats-py writes the PING of a drain before its UNSUB. Messages can therefore follow the PONG, and nats-py
-    drops them (docs/reference/protocol-v1.md). It counts them, and for the group they are received.
+    drops them (docs/protocol/v1.md). It counts them, and for the group they are received.
     """
     handled: list[int] = []
     has_hundred = asyncio.Event()

@@ -148,7 +148,7 @@ class MailboxSettings(TypedDict, total=False):
 
 
 class MailboxOptions(MailboxSettings, total=False):
-    """The options of a CREATE other than its name, as in docs/reference/protocol-mailboxes.md."""
+    """The options of a CREATE other than its name, as in docs/protocol/mailboxes.md."""
 
     ttl_s: Duration
     desc: str | None
@@ -194,7 +194,7 @@ class FetchOptions(StartOptions, total=False):
 
 
 class AckOptions(TypedDict, total=False):
-    """What happened to the messages of an ACK, as in docs/reference/protocol-messages.md.
+    """What happened to the messages of an ACK, as in docs/protocol/messages.md.
 
     `ack_wait_s` is the new lease of `working`. `at` replaces `delay_s` by a point in time. `sends`
     are messages that the broker stores in the same commit.

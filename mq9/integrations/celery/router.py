@@ -303,7 +303,7 @@ class Router:
         count, text = self._link.server_errors()
         if count > errors:
             log.warning(
-                "mq9: the queue %r gets no messages: %s; see the grants in docs/reference/celery.md",
+                "mq9: the queue %r gets no messages: %s; see the grants in docs/connect/celery.md",
                 queue,
                 text,
             )

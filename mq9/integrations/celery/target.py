@@ -55,7 +55,7 @@ _WORD: Final = re.compile(r"[a-z0-9]+")
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The brokers, and how to use them. docs/reference/celery.md describes the options."""
+    """The brokers, and how to use them. docs/connect/celery.md describes the options."""
 
     servers: tuple[str, ...]
     namespace: str

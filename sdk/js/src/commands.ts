@@ -104,7 +104,7 @@ export interface FetchOptions extends StartOptions, CallOptions {
   worker?: { worker?: string; journal: number; version: string };
 }
 
-/** What happened to the messages of an ACK, as in docs/reference/protocol.md. */
+/** What happened to the messages of an ACK, as in docs/protocol/messages.md. */
 export interface AckOptions extends CallOptions {
   outcome?: "done" | "retry" | "release" | "dead" | "working";
   reason?: string;

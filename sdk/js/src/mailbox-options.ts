@@ -30,7 +30,7 @@ export interface MailboxSettings extends CallOptions {
   retention?: "until_full" | "until_acked" | "forever";
 }
 
-/** The options of a CREATE, as in docs/reference/protocol.md. */
+/** The options of a CREATE, as in docs/protocol/mailboxes.md. */
 export interface MailboxOptions extends MailboxSettings {
   /** The lifetime of the mailbox and its messages; unlimited by default. */
   ttlMs?: number;

@@ -1,4 +1,4 @@
-"""The commands of the MQTT guide, and the table of topics in its reference."""
+"""The commands of docs/connect/mqtt.md, and its table of topics."""
 
 from __future__ import annotations
 
@@ -23,11 +23,7 @@ def blocks(kind: str) -> list[str]:
 
 
 def test_topics_have_these_subjects() -> None:
-    rows = re.findall(
-        r"^\| `(/?home[^`]*)` \| (.*?) \|",
-        (DOCS / "reference" / "mqtt.md").read_text(),
-        re.MULTILINE,
-    )
+    rows = re.findall(r"^\| `(/?home[^`]*)` \| (.*?) \|", PAGE, re.MULTILINE)
     assert len(rows) == 6
     for topic, subjects in rows:
         assert " and ".join(f"`{each.decode()}`" for each in to_subjects(topic)) == subjects

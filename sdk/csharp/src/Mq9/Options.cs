@@ -178,7 +178,7 @@ public record MailboxSettings
     public string? Retention { get; init; }
 }
 
-/// <summary>The settings of a new mailbox, as in docs/reference/protocol.md.</summary>
+/// <summary>The settings of a new mailbox, as in docs/protocol/mailboxes.md.</summary>
 public sealed record MailboxOptions : MailboxSettings
 {
     /// <summary>The lifetime of the mailbox and its messages; unlimited by default.</summary>
@@ -443,7 +443,7 @@ public enum Outcome
     Working,
 }
 
-/// <summary>The options of an ACK, as in docs/reference/protocol.md.</summary>
+/// <summary>The options of an ACK, as in docs/protocol/messages.md.</summary>
 public sealed record AckOptions
 {
     /// <summary>What has happened to the messages.</summary>

@@ -1,6 +1,6 @@
 """One random sequence. Its result has a line for each step, with all that the client has seen.
 
-It avoids the intended differences in docs/reference/amqp.md: a queue has one active consumer, and only a queue with arguments
+It avoids the intended differences in docs/connect/amqp.md: a queue has one active consumer, and only a queue with arguments
 gets messages with their own expiration.
 """
 

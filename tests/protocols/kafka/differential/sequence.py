@@ -1,6 +1,6 @@
 """One random sequence of batches. Its result has a line for each reply, and one for each stored record.
 
-It avoids the intended differences in docs/reference/kafka.md, or translates them.
+It avoids the intended differences in docs/connect/kafka.md, or translates them.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ import java.time.Duration;
 import java.time.Instant;
 import java.util.stream.Stream;
 
-/** What happened to the messages of an acknowledgement, as in docs/reference/protocol.md. */
+/** What happened to the messages of an acknowledgement, as in docs/protocol/messages.md. */
 public final class AckOptions extends Options<AckOptions> {
     /**
      * What happened to the messages: {@code done} (the default), {@code retry}, {@code release},

@@ -3,7 +3,7 @@ package mq9;
 import java.time.Duration;
 import java.util.stream.Stream;
 
-/** The options of a new mailbox, as in docs/reference/protocol.md. */
+/** The options of a new mailbox, as in docs/protocol/mailboxes.md. */
 public final class MailboxOptions extends Options<MailboxOptions> {
     /**
      * The lifetime of the mailbox and its messages; unlimited by default, and rounded up to
