@@ -14,6 +14,7 @@ from scripts.dist import PARTS, PATH, ROOT, VERSION
 from sdk.conformance.sdks import DOTNET, PROGRAMS
 from tests.conftest import MakeServer
 from tests.deploy.rendering import HELMS, KUBERNETES
+from tests.docs.readme import routing_program
 from tests.interop.programs import COPY_JARS, JVM, UNREACHABLE, Program, prepare
 from tests.support.process import Process
 from tests.support.server import parse_ready
@@ -115,7 +116,7 @@ def test_python_package(package: str, tmp_path: Path) -> None:
     server.spawn()
     try:
         url = f"nats://127.0.0.1:{parse_ready(server.read_line(120)).port}"
-        (tmp_path / "main.py").write_text(first_program("README.md", "python", url))
+        (tmp_path / "main.py").write_text(routing_program().source)
         assert shell("client/bin/python main.py", tmp_path, MQ9_URL=url) == "hello\n"
     finally:
         server.stop()

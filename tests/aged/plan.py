@@ -69,6 +69,7 @@ NOT_RUN: Final = {
         "security: Hardening the broker",
         "security: Prompt injection",
         "security: Report a vulnerability",
+        "security: Telemetry",
         "upgrading",
         "upgrading: Steps by release",
         "upgrading: From 0.9",
@@ -105,6 +106,7 @@ NOT_RUN: Final = {
         "load-balancers: Errors",
     ),
     "The aged cluster has no TLS, OAuth, webhook, collector of traces, model or guard.": (
+        "access: Single sign-on",
         "operate: Tracing",
         "secrets: Certificates",
         "secrets: Other secrets",

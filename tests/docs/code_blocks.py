@@ -45,7 +45,8 @@ INTERPRETERS = {
         f'mkdir -p examples; trap "rm examples/e$$.rs" EXIT; printf %s "$0" >examples/e$$.rs; {CARGO_RUN} e$$',
     ],
 }
-INSTALLING = ("make run", "make test")  # tests/docs/test_fresh_clone.py
+INSTALLING = ("git clone", "make run", "make test")  # tests/docs/test_fresh_clone.py
+FILE_NAME = re.compile(r"# (\w+\.py)\n")
 
 
 @dataclass
@@ -122,10 +123,17 @@ def check_output(example: Example, printed: str) -> None:
 
 
 def run_page(page: Path, server: ServerProcess, directory: Path) -> None:
-    """Run all blocks of a page, and compare their output."""
+    """Run all blocks of a page, and compare their output.
+
+    A block that begins with the name of a file is saved, and a later command must run it.
+    """
     blocks = examples(page)
     assert blocks
-    for example in blocks:
+    for number, example in enumerate(blocks):
+        if file := FILE_NAME.match(example.text):
+            assert any(f"python {file[1]}" in later.text for later in blocks[number + 1 :])
+            (directory / file[1]).write_text(example.text)
+            continue
         printed = run(example, server, directory)
         if example.output is not None:
             check_output(example, printed)

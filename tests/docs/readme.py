@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from tests.support.server import ROOT, ServerProcess, environment
 
-_PROGRAM = re.compile(r"^```python\n(.*?)^```\n\n```text\n(.*?)^```$", re.DOTALL | re.MULTILINE)
+_PROGRAM = re.compile(r"^```python\n(.*?)^```$.*?^```text\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 
 
 class Program(NamedTuple):
@@ -32,6 +32,15 @@ class Program(NamedTuple):
 
 
 def programs() -> list[Program]:
-    found = [Program(*each) for each in _PROGRAM.findall((ROOT / "README.md").read_text())]
+    """Each program with its output. The refund runs without its crash, which test_quickstart.py has."""
+    found = [
+        Program(source, output.replace("crashed\n", ""))
+        for source, output in _PROGRAM.findall((ROOT / "README.md").read_text())
+    ]
     assert found
     return found
+
+
+def routing_program() -> Program:
+    [program] = [each for each in programs() if "mq9.Capability" in each.source]
+    return program

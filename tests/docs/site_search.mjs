@@ -35,6 +35,10 @@ const PAGES = {
   Raft: "run/cluster",
   Helm: "run/deploy",
   "load balancer": "run/load-balancers",
+  Postgres: "start/install",
+  "single sign-on": "run/access",
+  telemetry: "run/security",
+  retention: "reference/retention",
 };
 
 /** Send a message to the worker, as a page does, and return the data of its reply. */

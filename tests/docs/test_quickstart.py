@@ -1,7 +1,7 @@
 """Runs every code block of README.md and of the user documentation, in order, against a real broker.
 
     ```sh        run with bash -e; a ```text block after it contains the expected output (`...` matches any text)
-    ```python    run with this Python; the same for its output
+    ```python    run with this Python; the same for its output. With a first line `# NAME.py`, saved for a later ```sh block
     ```js, ts, go, java, rust, csharp  not run here, but by test_documents.py and test_guides.py of sdk/conformance
     ```console   not run: programs of other projects, or commands that start a broker
 

@@ -19,7 +19,7 @@ from huggingface_hub import constants
 import mq9
 from broker_node.registry import hub
 from mq9.cli.servers.fetch_model import needs_model
-from tests.docs.readme import programs
+from tests.docs.readme import routing_program
 from tests.meta.cluster import until
 from tests.support.server import ServerProcess
 
@@ -170,7 +170,7 @@ async def test_readme_works_behind_a_silent_firewall(
         asyncio.to_thread(run_python, "-m", "mq9.cli.servers.fetch_model")
     )
     server = await asyncio.to_thread(make_server().start)
-    await asyncio.to_thread(programs()[0].check, server)
+    await asyncio.to_thread(routing_program().check, server)
     async with mq9.connect(server.url, timeout_s=60) as client, client.agent(**AGENT):
         with pytest.raises(mq9.Mq9Error) as refusal:
             await client.submit(mq9.Capability(NEED["semantic"]), "dinner")

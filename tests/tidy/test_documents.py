@@ -114,10 +114,11 @@ def test_architecture_is_short() -> None:
     assert (ROOT / "ARCHITECTURE.md").read_text().count("\n") < 300
 
 
-def test_readme_begins_with_the_two_commands() -> None:
+def test_readme_begins_with_the_clone_and_the_two_commands() -> None:
     first_block = re.search(r"```sh\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
     assert first_block is not None
     assert [line.split("#")[0].strip() for line in first_block[1].splitlines()] == [
+        "git clone URL_OF_THIS_REPOSITORY mq9 && cd mq9",
         "make run",
         "make test",
     ]
