@@ -13,6 +13,7 @@ from mq9.client.durable.keyed_steps import FAILED_NODE, GRAPH, HISTORY, QUESTION
 from mq9.client.durable.questions import AnswerRules, AskOptions
 from mq9.client.inspection.answer_use import AnswerUse, required_consent
 from mq9.client.inspection.call_sites import CallSite
+from mq9.client.inspection.stacks import passive_packages
 from mq9.client.replay.classes import class_name, is_of_program, loaded_class
 from mq9.client.replay.stored_errors import chain_of
 from mq9.client.runs.run import WaitInsideStep
@@ -49,6 +50,7 @@ __all__ = [
     "is_refusal",
     "loaded_class",
     "parsed",
+    "passive_packages",
     "public_address",
     "recipient_name",
     "required_consent",

@@ -11,11 +11,13 @@ import inspect
 import sys
 import traceback
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from itertools import dropwhile, takewhile
 from pathlib import PurePath
 from types import AsyncGeneratorType, FrameType, MethodType
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from mq9.client.inspection.source_blocks import may_have_cleanup
 
@@ -41,7 +43,6 @@ _NETWORK: Final = frozenset(
         "websockets",
     )
 )
-_PASSIVE: Final = "_passive_packages"
 _RUNTIME: Final = ("mq9", "asyncio", "threading", "concurrent", "contextlib", "queue")
 _JOB_WAITS: Final = (
     "result",
@@ -57,6 +58,27 @@ _SET_ITERATOR: Final = type(iter({0}))
 # The job of a ThreadPoolExecutor that this thread runs.
 _job: Final[ContextVar[Any]] = ContextVar("job", default=None)
 _job_queue: Final[ContextVar[Any]] = ContextVar("job_queue", default=None)
+# The arguments of each block of `passive_packages` that a task is in.
+_declarations: Final[WeakKeyDictionary[asyncio.Task[Any], list[tuple[str, ...]]]] = (
+    WeakKeyDictionary()
+)
+
+
+@contextmanager
+def passive_packages(*packages: str) -> Iterator[None]:
+    """Declare that these packages hold no resource while the current asyncio task waits here.
+
+    A `with` or `finally` of theirs then does not keep a suspended run out of the worker's cache.
+    A block without packages says that they do hold one, and overrules the other blocks of the run.
+    """
+    task = asyncio.current_task()
+    assert task is not None, "only a task can wait"
+    declared = _declarations.setdefault(task, [])
+    declared.append(packages)
+    try:
+        yield
+    finally:
+        declared.pop()
 
 
 class Survey:
@@ -76,6 +98,7 @@ class Survey:
         self.has_timeout = False
         self.tasks_in_io: set[asyncio.Task[Any]] = set()
         self._frames: list[FrameType] = []
+        self._declared: list[tuple[str, ...]] = []  # by `passive_packages`
         self._seen: set[asyncio.Future[Any]] = set()
 
     def add_tasks(self, tasks: Iterable[asyncio.Future[Any]]) -> None:
@@ -113,6 +136,7 @@ class Survey:
     def _awaited_by(self, task: asyncio.Task[Any]) -> Iterable[asyncio.Future[Any]]:
         frames, waiter = list(_frames_of(task.get_coro())), getattr(task, "_fut_waiter", None)
         self._frames += frames
+        self._declared += _declarations.get(task, ())
         if any(_module(each).startswith(self._opaque_modules) for each in frames):
             return ()
         if waiter is None or not frames:
@@ -166,15 +190,12 @@ class Survey:
     def holds_resources(self) -> bool:
         """Whether the program waits inside `with`, or before a `finally`.
 
-        An adapter that knows that the blocks of its framework hold nothing names these packages in
-        a local variable.
+        An adapter that knows that the blocks of its framework hold nothing says so with
+        `passive_packages`.
         """
-        named = [
-            each.f_locals.get(_PASSIVE, ())
-            for each in self._frames
-            if _PASSIVE in each.f_code.co_varnames
-        ]
-        passive = {*_RUNTIME, *(package for each in named if all(named) for package in each)}
+        passive: set[str] = set(_RUNTIME)
+        if all(self._declared):
+            passive.update(*self._declared)
         frames = (each for each in self._frames if _package(each) not in passive)
         return any(each.f_code.co_exceptiontable and may_have_cleanup(each) for each in frames)
 

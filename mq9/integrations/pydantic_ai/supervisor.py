@@ -38,6 +38,7 @@ from pydantic_ai.toolsets import AbstractToolset
 from pydantic_core import to_jsonable_python
 
 from mq9 import TaskFailed
+from mq9.adapters import passive_packages
 from mq9.integrations.agent_output import AgentOutput
 from mq9.integrations.durable.agent_run import REFUSAL, AgentRun, ToolCall
 from mq9.integrations.pydantic_ai.durability import (
@@ -328,11 +329,15 @@ class Supervisor(AbstractCapability[Any]):
     ) -> DeferredToolResults | None:
         if self._is_consulting or self.output is None:
             return None
-        # The client reads this variable: a long run that holds nothing waits in memory, and needs
-        # no replay.
-        _passive_packages = (
-            () if _holds_resources(ctx) else ("pydantic_ai", "pydantic_graph", "anyio")
-        )
+        # A long run that holds nothing waits in memory, and needs no replay.
+        packages = () if _holds_resources(ctx) else ("pydantic_ai", "pydantic_graph", "anyio")
+        with passive_packages(*packages):
+            return await self._resolve_deferred_calls(ctx, requests)
+
+    async def _resolve_deferred_calls(
+        self, ctx: RunContext[Any], requests: DeferredToolRequests
+    ) -> DeferredToolResults:
+        """Let the program decide first, and ask the caller about the remaining calls."""
         results = await self._decisions_of_program(ctx, requests)
         rest = requests.remaining(results) or DeferredToolRequests()
         for part in rest.approvals:
