@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from bench.broker import LoadFailed
 from bench.mq9_cluster import Mq9Cluster
-from mq9.cli.clusters.cluster_files import broker_names
+from broker_node.maintenance.cluster_files import broker_names
 from tests.support import rabbitmq
 from tests.support.ports import free_ports
 from tests.support.server import ServerProcess

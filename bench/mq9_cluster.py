@@ -13,8 +13,9 @@ from typing import Any, Final
 
 from bench.broker import LoadFailed
 from bench.systems import PLACES, READY_S, Box, ask, attempts, create_all
+from broker_node.maintenance import cluster_files
 from broker_node.storage.layout import slot_of
-from mq9.cli.clusters import cluster_files, local_cluster
+from mq9.cli.clusters import local_cluster
 from mq9.common.config import settings
 from mq9.meta.client import Access, MetaClient
 from mq9.meta.placement import places_of

@@ -34,9 +34,10 @@ from bench.mq9_cluster import is_placed, processes_of, start_all
 from broker_node.cluster.membership.broker_session import BrokerSession
 from broker_node.cluster.membership.hand_overs import ASK_S, NEXT_S
 from broker_node.mailbox.reports.lag_reporter import LagReporter
+from broker_node.maintenance import cluster_files
+from broker_node.maintenance.cluster_files import ClusterFiles
 from broker_node.storage.memory_store import MemoryStore
-from mq9.cli.clusters import cluster_files, local_cluster
-from mq9.cli.clusters.cluster_files import ClusterFiles
+from mq9.cli.clusters import local_cluster
 from mq9.common.base.clock import SystemClock
 from mq9.common.config.settings import Settings
 from mq9.errors import Mq9Error

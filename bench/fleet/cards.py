@@ -23,8 +23,8 @@ from bench.fleet.program import TIMEOUT_S, for_each
 from bench.fleet.usage import Usage
 from bench.mq9_cluster import Mq9Cluster, is_placed
 from bench.systems import HOST
+from broker_node.maintenance.cluster_files import broker_names
 from broker_node.registry.embedding_http import HttpEmbedding
-from mq9.cli.clusters.cluster_files import broker_names
 from mq9.common.base.clock import SystemClock
 from mq9.common.config.limits import DISK_RESERVE_BYTES
 from tests.support.ports import free_ports

@@ -6,7 +6,7 @@ import shlex
 import shutil
 from zlib import crc32
 
-from mq9.cli.clusters import cluster_files
+from broker_node.maintenance import cluster_files
 from mq9.common.config.limits import SLOTS
 from tests.aged.ageing import ARCHIVED, fill_with_history
 from tests.aged.cluster import SECRETS, AgedCluster, wait_for_shards

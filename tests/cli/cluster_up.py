@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from mq9.cli.clusters.cluster_files import load, lock_owner
+from broker_node.maintenance.cluster_files import load, lock_owner
 from mq9.meta.client import Access, MetaClient
 from mq9.v1 import meta_pb2 as meta
 from tests.cli.conftest import COMMAND, Cli, Result, environment

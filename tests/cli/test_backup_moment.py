@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 import mq9
+from broker_node.maintenance.backup_moment import back_up_parts, remote_part
+from broker_node.maintenance.backup_part import LocalPart
+from broker_node.maintenance.cluster_files import load
 from broker_node.storage.directory import LOCK_FILE
-from mq9.cli.backup_moment import back_up_parts, remote_part
-from mq9.cli.backup_part import LocalPart
-from mq9.cli.clusters.cluster_files import load
 from mq9.errors import Mq9Error
 from tests.cli.cluster_up import end, start
 from tests.cli.conftest import COMMAND, Cli

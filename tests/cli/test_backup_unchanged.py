@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from broker_node.maintenance import cluster_files
+from broker_node.maintenance.verify_backup import verify_backups
 from broker_node.storage.backup import back_up, check_copy, restore
 from broker_node.storage.directory import check_no_restore
 from broker_node.storage.format import read_format
@@ -16,8 +18,6 @@ from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.repair import accept_loss
 from meta_service.disk import Disk, check_rows, set_aside
 from mq9.access import operator_key
-from mq9.cli.clusters import cluster_files
-from mq9.cli.verify_backup import verify_backups
 from mq9.common.config.features import FEATURE_LEVEL
 from mq9.common.files.backups import MANIFEST, STATUS, is_backup
 from mq9.errors import Mq9Error

@@ -18,8 +18,8 @@ import nats
 import pytest
 
 import mq9
+from broker_node.maintenance.cluster_files import load, prepare
 from mq9.cli.clusters.cluster import app, without_detach
-from mq9.cli.clusters.cluster_files import load, prepare
 from mq9.cli.clusters.cluster_status import ClusterStatus
 from mq9.cli.common import exits
 from mq9.cli.diagnosis.top import MonitorSession

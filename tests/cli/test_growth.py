@@ -23,8 +23,8 @@ import mq9
 from broker_node.cluster.membership import server_data
 from broker_node.cluster.membership.first_broker import set_users
 from broker_node.installed import FOLDERS
+from broker_node.maintenance import cluster_files
 from broker_node.storage.interface import Table
-from mq9.cli.clusters import cluster_files
 from mq9.cli.clusters.local_cluster import meta_client
 from mq9.cli.servers import directory_kinds
 from mq9.errors import Mq9Error

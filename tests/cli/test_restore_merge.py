@@ -16,9 +16,9 @@ import pytest
 
 import mq9
 from broker_node.installed import FOLDERS
+from broker_node.maintenance.cluster_files import load
 from broker_node.storage.directory import PARTIAL_FILE
 from mq9.access.passwords import hash_password
-from mq9.cli.clusters.cluster_files import load
 from mq9.common.files.backups import MANIFEST, STATUS
 from mq9.common.net import s3
 from tests.cli.conftest import COMMAND, Cli, environment

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from broker_node.cluster.membership.disk_identity import join
+from broker_node.maintenance.cluster_files import prepare
 from broker_node.storage.lmdb_store import LmdbStore
-from mq9.cli.clusters.cluster_files import prepare
 from tests.cli.conftest import Cli
 from tests.cli.sample_data import DOCUMENT, WAIT_S, Original, Server, original, read, running, use
 

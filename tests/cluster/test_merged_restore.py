@@ -12,6 +12,7 @@ import pytest
 from broker_node.cluster.replication.shard_log import SLOT_TABLES, SlotRow, encode
 from broker_node.features.federation.rows import Kind, digest
 from broker_node.mailbox.writing.idempotency import ENTRIES_MAX
+from broker_node.maintenance.restore_checks import find_losses
 from broker_node.protocols.kafka.offset_keys import kafka_offset_key
 from broker_node.restoration.data_files import FileReader, FileWriter
 from broker_node.restoration.slot_copies import BrokerDisk, Copy, SlotCopies
@@ -31,7 +32,6 @@ from meta_service.change import View
 from meta_service.disk import Disk
 from meta_service.journal import LmdbJournal
 from meta_service.stored_state import read_state
-from mq9.cli.restore_checks import find_losses
 from mq9.meta.shards import origin_of
 from mq9.testing.broker import InProcessBroker
 from mq9.v1 import meta_pb2 as meta

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from mq9.cli.clusters.cluster_files import load
+from broker_node.maintenance.cluster_files import load
 from tests.cli.cluster_up import end, register, start
 from tests.cli.conftest import Cli, environment
 from tests.deploy.rendering import CHART, builds_tools, of_kind, rendered

@@ -6,12 +6,12 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+from broker_node.maintenance.backup_part import LocalPart
 from meta_service.disk import Disk
 from meta_service.members_file import write_members
 from meta_service.restored_members import adopt_restored_members
 from meta_service.roster import Roster
 from meta_service.settings import MetaSettings, parse_nodes
-from mq9.cli.backup_part import LocalPart
 
 NAMES = frozenset("abd")
 ADDRESSES = "a=10.0.0.1,b=10.0.0.2,d=10.0.0.4"

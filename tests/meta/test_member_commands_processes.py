@@ -11,9 +11,9 @@ import pytest
 
 from broker_node.cluster.membership.broker_session import BrokerSession
 from broker_node.mailbox.reports.lag_reporter import LagReporter
+from broker_node.maintenance.cluster_files import load as load_files
 from broker_node.storage.memory_store import MemoryStore
 from meta_service.members_file import read_members
-from mq9.cli.clusters.cluster_files import load as load_files
 from mq9.common.base.clock import SystemClock
 from mq9.common.config.features import FEATURE_LEVEL
 from mq9.common.config.settings import Settings

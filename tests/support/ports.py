@@ -14,7 +14,7 @@ from itertools import cycle, islice
 from pathlib import Path
 from random import SystemRandom
 
-from mq9.cli.clusters.cluster_files import ClusterFiles, broker_names
+from broker_node.maintenance.cluster_files import ClusterFiles, broker_names
 
 # Runs at the same time, such as those of CI, each get a part of the range.
 FIRST, LAST = map(int, os.environ.get("MQ9_TEST_PORTS", "10000-19999").split("-"))

@@ -57,6 +57,7 @@ LAYERS: Final = {
     # Programs.
     "broker_node.installed broker_node.restoration": "lmdb",
     "broker_node.process broker_node.__main__": "anyio",
+    "broker_node.maintenance": "",
     "mq9.testing mq9.storage mq9.registry": "pytest",
     "mq9.cli": "anyio click cryptography jwt",
 }
@@ -68,14 +69,21 @@ CORE: Final = "broker_node.core"
 ADAPTERS: Final = [
     f"mq9.integrations.{name}" for name in ("durable", "langgraph", "openai_agents", "pydantic_ai")
 ]
+# All that runs in a broker's process. The tools for data directories also read those of meta nodes.
+BROKER: Final = [
+    name.removesuffix(".*")
+    for name in RANKS
+    if name.startswith("broker_node.") and name != "broker_node.maintenance"
+]
 
 # Folders that must not use a lower one: separate programs, and parts of the cluster that know nothing of each other.
 SEPARATE: Final = {
     "meta_service": ("mq9.client", "mq9.integrations", "mq9.a2a"),
     # they use the public names of mq9 and mq9.adapters
     **dict.fromkeys(ADAPTERS, ("mq9.client", "mq9.protocol")),
-    "broker_node": ("meta_service", "mq9.client", "mq9.integrations", "mq9.a2a"),
-    "broker_node.features": ("broker_node.protocols",),
+    "broker_node": ("mq9.client", "mq9.integrations", "mq9.a2a"),
+    **dict.fromkeys(BROKER, ("meta_service",)),
+    "broker_node.features": ("broker_node.protocols", "meta_service"),
     "broker_node.cluster.transport": (
         "broker_node.cluster.replication",
         "broker_node.cluster.membership",
@@ -153,6 +161,9 @@ def test_imports_go_down() -> None:
         ("mq9.client.agents.agent", "mq9.client.client"),
         ("mq9.integrations.langgraph.worker", "mq9.client.runs.run"),
         ("mq9.client.client", "broker_node.base.timers"),
+        ("broker_node.restoration.marks", "meta_service.change"),
+        ("broker_node.features.new.rows", "meta_service.change"),
+        ("broker_node.process.server", "broker_node.maintenance.trim"),
     ],
 )
 def test_rules_refuse(source: str, target: str) -> None:

@@ -232,7 +232,7 @@ def down(data_dir: DataDir = Path("mq9-cluster")) -> None:
     import signal  # noqa: PLC0415
     import time  # noqa: PLC0415
 
-    from mq9.cli.clusters.cluster_files import lock_owner  # noqa: PLC0415
+    from broker_node.maintenance.cluster_files import lock_owner  # noqa: PLC0415
 
     pid = lock_owner(data_dir)
     if pid is None:

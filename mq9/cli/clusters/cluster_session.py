@@ -17,7 +17,7 @@ from mq9.common.files.text_files import without_line_break
 from mq9.errors import Mq9Error, error
 
 if TYPE_CHECKING:
-    from mq9.cli.clusters.cluster_files import ClusterFiles
+    from broker_node.maintenance.cluster_files import ClusterFiles
     from mq9.cli.common.other_ports import Endpoint
     from mq9.meta.client import MetaClient
     from mq9.v1 import meta_pb2 as meta
@@ -153,7 +153,7 @@ class ClusterSession:
         if self.meta or has_no_local_cluster:
             return None
         # This module needs a Unix system.
-        from mq9.cli.clusters.cluster_files import HOST, load, running_here  # noqa: PLC0415
+        from broker_node.maintenance.cluster_files import HOST, load, running_here  # noqa: PLC0415
 
         directory = self.data_dir or running_here()
         if not directory:

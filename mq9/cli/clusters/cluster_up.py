@@ -16,10 +16,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from broker_node.cluster.membership import adoption, server_data
+from broker_node.maintenance import cluster_files
+from broker_node.maintenance.cluster_files import FIRST_BROKER, HOST, ClusterFiles
 from mq9 import __version__
 from mq9.access.operator_key import print_login_link
-from mq9.cli.clusters import cluster_files, local_cluster, local_meta
-from mq9.cli.clusters.cluster_files import FIRST_BROKER, HOST, ClusterFiles
+from mq9.cli.clusters import local_cluster, local_meta
 from mq9.cli.common import output
 from mq9.cli.servers import directory_kinds
 from mq9.common.config.limits import SLOTS

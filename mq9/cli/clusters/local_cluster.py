@@ -26,9 +26,9 @@ import anyio
 
 from broker_node.base import c_functions
 from broker_node.cluster.replication.stored_view import load_view
+from broker_node.maintenance.cluster_files import HOST, ClusterFiles
 from broker_node.registry import model_runtime
 from broker_node.storage.lmdb_store import LmdbStore
-from mq9.cli.clusters.cluster_files import HOST, ClusterFiles
 from mq9.cli.clusters.cluster_session import change_cluster
 from mq9.cli.common import output
 from mq9.common.base.backoff import next_pause

@@ -11,8 +11,9 @@ import shutil
 
 import anyio
 
-from mq9.cli.clusters import cluster_files, local_cluster
-from mq9.cli.clusters.cluster_files import HOST, ClusterFiles
+from broker_node.maintenance import cluster_files
+from broker_node.maintenance.cluster_files import HOST, ClusterFiles
+from mq9.cli.clusters import local_cluster
 from mq9.cli.clusters.cluster_meta import POLL_S, complete_change
 from mq9.cli.common import output
 from mq9.errors import error

@@ -117,7 +117,7 @@ def _running_cluster() -> str:
     """Return the directory of the cluster that runs here, if any. Windows never has one."""
     if os.name == "nt":
         return ""
-    from mq9.cli.clusters.cluster_files import running_here  # noqa: PLC0415  # needs a Unix system
+    from broker_node.maintenance.cluster_files import running_here  # noqa: PLC0415  # needs a Unix system
 
     return running_here()
 

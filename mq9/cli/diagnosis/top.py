@@ -94,7 +94,7 @@ class MonitorSession:
         names_other_broker = self.monitor not in ("", DEFAULT_URL)
         if self.data_dir or names_other_broker or os.name != "posix":
             return self.data_dir
-        from mq9.cli.clusters.cluster_files import running_here  # noqa: PLC0415  # needs a Unix system
+        from broker_node.maintenance.cluster_files import running_here  # noqa: PLC0415  # needs a Unix system
 
         if cluster_directory := running_here():
             return cluster_directory
@@ -108,7 +108,7 @@ class MonitorSession:
         if not directory:
             urls = [url.strip() for url in (self.monitor or DEFAULT_URL).split(",")]
             return dict.fromkeys(url.rstrip("/") for url in urls if url)
-        from mq9.cli.clusters.cluster_files import HOST, load  # noqa: PLC0415  # as above
+        from broker_node.maintenance.cluster_files import HOST, load  # noqa: PLC0415  # as above
 
         root = Path(directory)
         if url := monitor_of(root):

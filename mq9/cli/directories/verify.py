@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Annotated
 
@@ -26,8 +25,8 @@ def verify(
     # `--help` does not need the store. If the server packages are missing, the first import fails
     # before any result is printed.
     import broker_node.storage.lmdb_store  # noqa: F401, PLC0415
+    from broker_node.maintenance.verify_backup import verify_backups  # noqa: PLC0415
     from broker_node.storage.verify import verify_directory  # noqa: PLC0415
-    from mq9.cli.verify_backup import verify_backups  # noqa: PLC0415
 
     report = verify_backups(directory) or verify_directory(directory)
     if json:
@@ -57,13 +56,13 @@ def repair(
     """Accept the data loss in a corrupt directory, so that the server can start. Keeps the corrupt
     files.
     """
-    from broker_node.storage.repair import accept_loss  # noqa: PLC0415  # needs the server packages
+    from broker_node.maintenance.repair import repair_directory  # noqa: PLC0415  # not for --help
 
     if not lose_data:
         raise click.UsageError(
             f"this loses what `mq9 verify {directory}` lists; if you have no better backup, add --lose-data"
         )
-    report, folder = accept_loss(directory.absolute(), _id_owners)
+    report, folder = repair_directory(directory)
     findings = [str(finding) for finding in report.findings]
     repaired = f"the server can start again; the damaged files are in {folder}"
     summary = repaired if folder else f"no damage: {report.summary()}"
@@ -75,17 +74,3 @@ def repair(
         "damaged_files": str(folder or ""),
     }
     output.result(values, "\n".join([*findings, summary]), as_json=json)
-
-
-def _id_owners(definitions: Iterable[bytes]) -> Iterator[int]:
-    """Yield the mailboxes that assign ids: all except mirrors, which use those of their origin."""
-    from msgspec.msgpack import decode  # noqa: PLC0415  # --help needs none of these
-
-    from broker_node.mailbox.model import Definition  # noqa: PLC0415
-    from broker_node.protocols.jetstream.streams.config import stored_config  # noqa: PLC0415
-
-    for payload in definitions:
-        definition = decode(payload, type=Definition)
-        is_mirror = definition.stream and stored_config(definition.stream).mirror is not None
-        if not is_mirror:
-            yield definition.mailbox

@@ -28,12 +28,12 @@ from broker_node.cluster.membership import server_data
 from broker_node.cluster.membership.combined_store import combine_stores
 from broker_node.cluster.membership.disk_identity import CLUSTER_KEY, read_id
 from broker_node.cluster.membership.server_data import CARRIED_FILE, CONVERTING_FILE, MERGING_FOLDER
+from broker_node.maintenance import cluster_files
+from broker_node.maintenance.cluster_files import FILE, FIRST_BROKER
 from broker_node.storage.directory import sync_directory
 from broker_node.storage.lmdb_store import LmdbStore
 from meta_service.stored_state import read_state
 from mq9.access.policy import Policy
-from mq9.cli.clusters import cluster_files
-from mq9.cli.clusters.cluster_files import FILE, FIRST_BROKER
 from mq9.cli.common import output
 from mq9.errors import error
 from mq9.lmdb_format.lmdb_file import DATA_FILE

@@ -26,12 +26,13 @@ from broker_node.clients.lame_duck import is_set
 from broker_node.cluster.membership import server_data
 from broker_node.cluster.membership.conversion import convert, needs_conversion
 from broker_node.cluster.membership.first_broker import set_users
+from broker_node.maintenance import cluster_files
 from broker_node.process.ready import other_addresses
 from broker_node.storage.lmdb_store import LmdbStore
 from mq9 import __version__
 from mq9.access.operator_key import print_login_link
 from mq9.access.policy import Policy
-from mq9.cli.clusters import cluster_files, local_cluster
+from mq9.cli.clusters import local_cluster
 from mq9.cli.clusters.cluster_session import change_cluster
 from mq9.cli.common import output
 from mq9.common.config.limits import SLOTS

@@ -35,7 +35,7 @@ _COMMAND_LINE: Final = {
     "messages": "ack delayed fetch patterns schedule send watch",
     "security": "access audit context key key_usage policy policy_examples policy_traffic "
     "policy_trial tenant",
-    "clusters": "cluster cluster_balance cluster_drain cluster_elect cluster_files "
+    "clusters": "cluster cluster_balance cluster_drain cluster_elect "
     "cluster_meta cluster_offsets cluster_session cluster_status cluster_transfer "
     "cluster_up local_cluster local_meta peers",
     "servers": "container container_token container_volumes directory_kinds fetch_model "
@@ -58,6 +58,12 @@ def _grouped(earlier_package: str, package: str, folders: dict[str, str]) -> dic
 ALIASES: Final = {
     **_grouped("mq9", "mq9.common", _COMMON),
     **_grouped("mq9.cli", "mq9.cli", _COMMAND_LINE),
+    "mq9.cli.backup_moment": "broker_node.maintenance.backup_moment",
+    "mq9.cli.backup_part": "broker_node.maintenance.backup_part",
+    "mq9.cli.cluster_files": "broker_node.maintenance.cluster_files",
+    "mq9.cli.restore_checks": "broker_node.maintenance.restore_checks",
+    "mq9.cli.restore_merge": "broker_node.maintenance.restore_merge",
+    "mq9.cli.verify_backup": "broker_node.maintenance.verify_backup",
     "mq9.client.background": "mq9.client.runtime.background",
     "mq9.client.blocking": "mq9.client.runtime.blocking",
     "mq9.client.calls": "mq9.client.runtime.calls",

@@ -8,19 +8,13 @@ each shard: a position that its log has reached.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Final
 
 from broker_node.restoration.slot_copies import NO_COPY, BrokerDisk, Copy
 from broker_node.storage.backup import STOPPED, Manifest
 from meta_service.change import View, holders
 from meta_service.elections import order
-from mq9.cli.common import output
 from mq9.errors import error
 from mq9.meta.shards import origin_of, shard_of, shards_in
-
-_NOT_ONE_MOMENT: Final = (
-    "the parts were copied one after the other, so messages between slots can be lost or doubled"
-)
 
 
 def check_moments(
@@ -42,8 +36,6 @@ def check_moments(
             reason=f"these are parts of several backups; keep those of one: {', '.join(manifests)}",
         )
     is_one_moment = len(moments) == 1 and all(moments)  # STOPPED counts as a moment here.
-    if not is_one_moment and len(brokers) > 1:
-        output.note(f"warning: {_NOT_ONE_MOMENT}")
     files = {
         f"{url}/{name}": file
         for url, manifest in manifests.items()

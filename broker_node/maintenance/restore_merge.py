@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 
+from broker_node.maintenance.restore_checks import check_moments, find_losses
 from broker_node.restoration.data_files import FileReader, FileWriter, storage_errors
 from broker_node.restoration.other_slots import change_slots
 from broker_node.restoration.single_form import write_single
@@ -27,8 +28,6 @@ from broker_node.storage.backup import Backup, Manifest, find_backups
 from broker_node.storage.backup_progress import BackupProgress
 from broker_node.storage.directory import PARTIAL_FILE, make_directory, sync_directory
 from meta_service.stored_state import StoredState, read_state
-from mq9.cli.common import output
-from mq9.cli.restore_checks import check_moments, find_losses
 from mq9.common.config.limits import SLOTS
 from mq9.common.config.settings import RESTORED_ACCESS_FILE
 from mq9.common.files.disk import sync_file
@@ -39,6 +38,9 @@ from mq9.lmdb_format.lmdb_file import DATA_FILE
 
 _ACCESS_NOTE: Final = "access.path"  # It tells a cluster that takes this data where the users are.
 _RESULTS: Final = (DATA_FILE, RESTORED_ACCESS_FILE, _ACCESS_NOTE)
+_NOT_ONE_MOMENT: Final = (
+    "the parts were copied one after the other, so messages between slots can be lost or doubled"
+)
 
 
 @dataclass(slots=True)
@@ -75,11 +77,12 @@ def restore_merged(
     *,
     lose_data: bool,
     progress: BackupProgress | None = None,
+    note: Callable[[str], None] = lambda _: None,
 ) -> Manifest:
     """Restore the backup, or all parts below it. Returns a manifest with the files of all parts.
 
     Raises INVALID_REQUEST if the parts are not one backup; without `lose_data`, DATA_DAMAGED if
-    they are not enough.
+    they are not enough. `note` gets each warning.
     """
     directory = directory.absolute()
     make_directory(directory)
@@ -90,24 +93,24 @@ def restore_merged(
         _clear(directory)
         try:
             with storage_errors(directory):
-                backups = find_backups(url, folder, output.note, progress)
-                merged = _merge(backups, folder, lose_data=lose_data)
+                backups = find_backups(url, folder, note, progress)
+                merged = _merge(backups, folder, note, lose_data=lose_data)
             if mark is not None:
                 mark(merged.path, merged.manifest)
         except (Mq9Error, OSError):
             # The folder stays: a server that starts anyway must not begin without the data.
             _clear(directory)
             raise
-        _install(merged, directory)
+        _install(merged, directory, note)
     return merged.manifest
 
 
-def _install(merged: _Merged, directory: Path) -> None:
+def _install(merged: _Merged, directory: Path, note: Callable[[str], None]) -> None:
     """Move the result into place. The working folder is deleted only when all is durable."""
     if merged.users is not None:
         _write(directory / RESTORED_ACCESS_FILE, merged.users)
         _write(directory / _ACCESS_NOTE, RESTORED_ACCESS_FILE)
-        output.note(
+        note(
             f"the users and grants are in {directory / RESTORED_ACCESS_FILE}; a server or a cluster takes them from there"
         )
     merged.path.chmod(0o600)
@@ -154,7 +157,9 @@ def _write(path: Path, text: str) -> None:
         sync_file(file.fileno())
 
 
-def _merge(backups: list[Backup], folder: Path, *, lose_data: bool) -> _Merged:
+def _merge(
+    backups: list[Backup], folder: Path, note: Callable[[str], None], *, lose_data: bool
+) -> _Merged:
     """Merge the parts of a backup into one data file in `folder`."""
     path = folder / "slots"
     parts = _Parts()
@@ -163,7 +168,7 @@ def _merge(backups: list[Backup], folder: Path, *, lose_data: bool) -> _Merged:
         for backup in backups:
             for name in backup.manifest.files:
                 if PurePosixPath(name).name == DATA_FILE:
-                    _read_part(backup, name, folder, copies, parts)
+                    _read_part(backup, name, folder, copies, parts, note)
     if not parts.manifests:
         raise error("DATA_DAMAGED", reason="no part of the backup can be read")
     if parts.singles:
@@ -177,13 +182,15 @@ def _merge(backups: list[Backup], folder: Path, *, lose_data: bool) -> _Merged:
 
     view = max(parts.metas, key=lambda state: state.last_entry).view if parts.metas else None
     manifest, is_one_moment = check_moments(parts.manifests, parts.brokers, view)
+    if not is_one_moment and len(parts.brokers) > 1:
+        note(f"warning: {_NOT_ONE_MOMENT}")
     if losses := find_losses(view, parts.brokers, copies.newest, is_one_moment=is_one_moment):
         if not lose_data:
             raise error(
                 "DATA_DAMAGED",
                 reason=f"{losses}. Use a complete backup, or accept the loss with --lose-data",
             )
-        output.note(f"warning: {losses}")
+        note(f"warning: {losses}")
     known_slots = view.config.slots if view is not None else None
     path = _rewrite_as_single(path, copies, known_slots)
     users = view.config.access if view is not None else ""
@@ -215,7 +222,14 @@ def _rewrite_as_single(path: Path, copies: SlotCopies, known_slots: int | None) 
     return _rewrite(path, "single", lambda source, target: write_single(source, target, slots))
 
 
-def _read_part(backup: Backup, name: str, folder: Path, copies: SlotCopies, parts: _Parts) -> None:
+def _read_part(
+    backup: Backup,
+    name: str,
+    folder: Path,
+    copies: SlotCopies,
+    parts: _Parts,
+    note: Callable[[str], None],
+) -> None:
     """Add one data file of a backup to `parts`.
 
     A damaged file is skipped with a warning, because other replicas may have all its data.
@@ -239,7 +253,7 @@ def _read_part(backup: Backup, name: str, folder: Path, copies: SlotCopies, part
     except Mq9Error as failure:
         if failure.code != "DATA_DAMAGED":
             raise
-        output.note(f"warning: the restore continues without a part: {failure.text}")
+        note(f"warning: the restore continues without a part: {failure.text}")
     shutil.rmtree(copy.parent)
 
 

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from broker_node.cluster.membership.disk_identity import CLUSTER_KEY, DISK_KEY
 from broker_node.cluster.membership.server_data import ACCESS_PATH_FILE
+from broker_node.maintenance.backup_moment import REPLY
 from broker_node.storage import backup_age, records
 from broker_node.storage.backup import BrokerCopier
 from broker_node.storage.directory import make_directory
@@ -36,7 +37,6 @@ from meta_service.members_file import (
     read_members_file,
 )
 from meta_service.stored_state import read_state
-from mq9.cli.backup_moment import REPLY
 from mq9.common.config.limits import BACKUP_PAUSE_S_MAX
 from mq9.common.config.settings import RESTORED_ACCESS_FILE
 from mq9.errors import error
