@@ -53,7 +53,8 @@ def test_code_blocks_print_the_documented_output(
 @pytest.mark.slow
 @pytest.mark.server(monitor_port=0)
 def test_first_examples_of_the_reference(server: ServerProcess, tmp_path: Path) -> None:
-    for page in ("python", "tasks", "steps"):
+    run_page(ROOT / "docs" / "reference" / "steps.md", server, tmp_path)
+    for page in ("python", "tasks"):
         example = examples(ROOT / "docs" / "reference" / f"{page}.md")[0]
         check_output(example, run(example, server, tmp_path))
 
