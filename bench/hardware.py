@@ -6,6 +6,7 @@ import os
 import platform
 import statistics
 import sys
+import sysconfig
 import tempfile
 import time
 from pathlib import Path
@@ -21,10 +22,20 @@ def print_hardware(directory: str | Path | None = None, *, is_json: bool = False
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
     print(
         f"hardware: {_cpu_model()}, {cores} cores, {memory_gb:.0f} GB of memory, fsync {_fsync_ms(directory):.2f} ms;",
-        f"load {os.getloadavg()[0]:.1f}; {platform.system()} {platform.machine()}, Python {platform.python_version()}",
+        f"load {os.getloadavg()[0]:.1f}; {platform.system()} {platform.machine()},",
+        f"Python {platform.python_version()} ({_python_build()})",
         file=sys.stderr if is_json else sys.stdout,
         flush=True,
     )
+
+
+def _python_build() -> str:
+    """How the interpreter was compiled. An optimized one runs a broker about a fifth faster."""
+    if "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or ""):
+        return "optimized build"
+    if "deb_system" in sysconfig.get_scheme_names():
+        return "Debian's optimized build"  # Its packaging optimizes without that option.
+    return "build without optimizations"
 
 
 def _cpu_model() -> str:

@@ -23,7 +23,8 @@ cluster {{ name: bench, listen: "{host}:{port}", routes: [{routes}] }}
 """
 
 
-def _add_stream(ports: list[int], name: str, subject: str) -> None:
+def add_stream(ports: list[int], name: str, subject: str) -> None:
+    """Create a stream with a replica on each server, but at most three."""
     stream = {
         "name": name,
         "subjects": [subject],
@@ -36,7 +37,7 @@ def _add_stream(ports: list[int], name: str, subject: str) -> None:
 
 def add_subjects(ports: list[int], name: str, count: int, readers: str) -> None:
     """One stream for load.NAME.0, load.NAME.1, ... With `readers` "pull" or "push", each subject has a consumer."""
-    _add_stream(ports, name, f"load.{name}.*")
+    add_stream(ports, name, f"load.{name}.*")
     requests = []
     for number in range(count if readers else 0):
         config = {
@@ -68,8 +69,10 @@ class JetStreamCluster:
         """Start it; the stack stops it. `boxes` needs three nodes, so that each has every stream."""
         self._made = 0
         self._servers: dict[str, NatsServer] = {}
-        routes = {f"js{number}": port for number, port in enumerate(free_ports(nodes), 1)}
-        for name, port in routes.items():
+        ports = free_ports(2 * nodes)
+        self.monitor_ports = ports[nodes:]  # in the order of `ports`
+        routes = {f"js{number}": port for number, port in enumerate(ports[:nodes], 1)}
+        for (name, port), monitor_port in zip(routes.items(), self.monitor_ports, strict=True):
             folder = directory / name
             folder.mkdir(parents=True)
             urls = ", ".join(f'"nats-route://{HOST}:{other}"' for other in routes.values())
@@ -79,7 +82,9 @@ class JetStreamCluster:
                     name=name, folder=folder, host=HOST, port=port, routes=urls, sync=sync
                 )
             )
-            self._servers[name] = NatsServer(folder, "-c", str(config)).start()
+            self._servers[name] = NatsServer(
+                folder, "-c", str(config), "-m", str(monitor_port)
+            ).start()
             stack.callback(self._servers[name].stop)
             # a stop with 1,000 consumers takes long
             stack.callback(os.kill, self._servers[name].pid, signal.SIGKILL)
@@ -97,7 +102,7 @@ class JetStreamCluster:
                 f"box{self._made}",
                 NODES[(self._made if count == 1 else number) % len(NODES)],
             )
-            _add_stream(self.ports, name, f"load.{name}")
+            add_stream(self.ports, name, f"load.{name}")
             self._lead(f"STREAM.INFO.{name}", f"STREAM.LEADER.STEPDOWN.{name}", leader)
             made.append(Box(name, self._ports(leader)))
         return made
@@ -110,7 +115,7 @@ class JetStreamCluster:
     def many(self, count: int, *, is_one_stream: bool) -> str:
         """Store the subjects load.NAME.0, load.NAME.1, ... in one stream, or each in its own. Returns the name."""
         for token in "*" if is_one_stream else map(str, range(count)):
-            _add_stream(self.ports, f"many{token.strip('*')}", f"load.many.{token}")
+            add_stream(self.ports, f"many{token.strip('*')}", f"load.many.{token}")
         return "many"
 
     def add_mailboxes(self, name: str, count: int, readers: str = "") -> None:

@@ -1,0 +1,1 @@
+"""The time from the planned moment of a send until a consumer has the message."""
