@@ -24,7 +24,7 @@ from mq9.client.requests.declarations import Declarations
 from mq9.client.requests.heartbeats import HEARTBEAT_S, Heartbeats, Instance
 from mq9.errors import CapacityError, Mq9Error, NotFound, RequestError, error
 from mq9.protocol.address import public_address
-from mq9.protocol.agent_names import LEASE_HEADER, address_of, dead_letter_address
+from mq9.protocol.agent_names import LEASE_HEADER, address_of
 from mq9.protocol.schema_fields import INPUT_SCHEMA
 
 if TYPE_CHECKING:
@@ -72,6 +72,7 @@ class Agent:
         self._instance = Instance(name, self._report_or_register)
         self._client = client
         self._mailbox = AgentMailbox(client, name, mailbox, key)
+        self._has_default_key = key is None and "~" not in (mailbox or "")
         replaces, is_temporary = options.pop("replaces", None), options.pop("temporary", False)
         self._declarations = Declarations(replaces, is_temporary, key)
         self._limits: MailboxSettings = options
@@ -96,7 +97,13 @@ class Agent:
     async def __aenter__(self) -> Self:
         self._client.names.unstarted -= {self.name, self.address}
         heartbeats = self._client.reading().heartbeats
-        await self._register(heartbeats)
+        records = self._client.agent_records
+        try:
+            await self._register(heartbeats)
+        except BaseException:  # This includes a cancellation.
+            records.count_instance(self.name, self.address.mailbox, 0)
+            raise
+        records.count_instance(self.name, self.address.mailbox, 1)
         self._heartbeats = heartbeats
         self._instance.loop = asyncio.get_running_loop()
         heartbeats.add(self._instance)
@@ -114,8 +121,10 @@ class Agent:
         except Mq9Error as failure:
             log.warning("agent %s is not unregistered, and expires later: %s", self.name, failure)
         finally:
-            if heartbeats is not None and not is_unregistered:
-                heartbeats.replace_lease()
+            if heartbeats is not None:
+                self._client.agent_records.count_instance(self.name, self.address.mailbox, -1)
+                if not is_unregistered:
+                    heartbeats.replace_lease()
 
     async def _unregister(self, timeout_s: float | None) -> None:
         if self._is_tracked or await self._is_only_instance(timeout_s):
@@ -134,11 +143,7 @@ class Agent:
             await self._client.mailbox_update(mailbox, **self._limits)
         self.address = AgentAddress(mailbox)
         self._instance.address = public_address(mailbox)
-        dead_letters = dead_letter_address(mailbox)
-        self._client.own_agents[self.name] = mailbox
-        self._client.own_mailboxes.update(
-            {self.address: mailbox, public_address(dead_letters): dead_letters}
-        )
+        self._client.agent_records.add(self.name, mailbox, has_default_key=self._has_default_key)
         headers = await self._declarations.headers(self._client)
         card, lease_id = {**self._identity, **self._card, "mailbox": mailbox}, heartbeats.lease_id
         headers[LEASE_HEADER] = lease_id

@@ -486,12 +486,15 @@ class Consumer:
 
     async def _fetch_messages(self) -> None:
         """Fetch until the consumer stops, then return the messages that no worker has handled."""
-        await self._fetch_until_stopped()
-        await self._window.close()
-        self._unhandled["release"] += self._inflight.clear_buffer()
-        await self._return_unhandled()
-        await self._ended.wait()
-        await self._return_unhandled()
+        try:
+            await self._fetch_until_stopped()
+            await self._window.close()
+            self._unhandled["release"] += self._inflight.clear_buffer()
+            await self._return_unhandled()
+            await self._ended.wait()
+            await self._return_unhandled()
+        finally:
+            self._window.forget()  # Otherwise the connection would keep this consumer alive.
 
     async def _fetch_until_stopped(self) -> None:
         """Keep the buffer filled, by FETCH requests or through an open window (window.py).

@@ -25,7 +25,7 @@ from mq9.client.data.older_forms import warn
 from mq9.client.requests.agent_key import known_key
 from mq9.errors import Forbidden, Mq9Error, NotFound, RequestError
 from mq9.protocol.address import address_for
-from mq9.protocol.agent_names import owner_token
+from mq9.protocol.agent_names import dead_letter_address, owner_token
 
 if TYPE_CHECKING:
     from mq9.client.requests.commands import CommandClient
@@ -216,15 +216,17 @@ async def open_with_key(client: CommandClient, address: str) -> bool:
     Returns True if this call has found that the mailbox belongs to the user's agent key.
     """
     key = known_key()
-    complete = f"{address}~{owner_token(key, address)}"
     if not key or "~" in address or address in client.own_mailboxes:
         return False
-    try:
-        await client.channel.mailbox_info(complete)
-    except (Forbidden, NotFound):
-        return False
-    client.own_mailboxes[address] = complete
-    return True
+    candidates = [f"{address}~{owner_token(key, address)}"]
+    if (source := address.removesuffix(".dead")) != address:  # Dead letters have its token.
+        candidates.append(dead_letter_address(f"{source}~{owner_token(key, source)}"))
+    for complete in candidates:
+        with suppress(Forbidden, NotFound):
+            await client.channel.mailbox_info(complete)
+            client.own_mailboxes[address] = complete
+            return True
+    return False
 
 
 async def _new_address(client: CommandClient, earlier: str) -> str:

@@ -74,6 +74,7 @@ from mq9.client.requests.agent_addresses import (
 from mq9.client.requests.channel import Batch, Channel, WindowEvents  # noqa: F401  # re-exported
 from mq9.client.requests.declarations import Declarations
 from mq9.client.requests.objects import ObjectStore
+from mq9.client.requests.own_agents import OwnAgents
 from mq9.client.requests.queries import Query, QueryOptions, all_messages, first_messages
 from mq9.client.requests.repeats import RepeatedMessages
 from mq9.client.transport.connection import Connection, ConnectOptions, server_list
@@ -143,6 +144,7 @@ class CommandClient:
         # name: see agent_addresses.py.
         self.own_mailboxes: dict[str, str] = {}
         self.own_agents: dict[str, str] = {}  # the complete addresses of its agents, by name
+        self.agent_records = OwnAgents(self.own_agents, self.own_mailboxes)
         self.names = Names()
 
     @property
@@ -341,6 +343,7 @@ class CommandClient:
                 await self.mailbox_remove(mail_address, timeout_s=timeout_s)
             elif isinstance(failure, Forbidden) or not may_be_removed:
                 raise
+        self.agent_records.on_mailbox_removed(used or mail_address)
 
     @finds_agent
     async def group_remove(

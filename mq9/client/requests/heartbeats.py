@@ -178,6 +178,7 @@ class Heartbeats:
     async def beat(self) -> None:
         """Renew the lease, and start a REPORT for each instance that it does not cover."""
         await self._renew()
+        self._unserved &= {each.address for each in list(self._instances)}
         # A function can block its loop for any time: then the agent is busy, and does not hang.
         patience_s = math.inf if self._is_busy() else self.hung_after_s
         self._probe.check({self._loop_of(each) for each in list(self._instances)}, patience_s)
