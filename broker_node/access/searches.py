@@ -12,7 +12,7 @@ the same *lane* wait meanwhile. See docs/design/access.md#long-searches.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context
 from dataclasses import dataclass, field
@@ -79,6 +79,7 @@ class SearchTicket:
     lane: Lane | None = None  # It is set with `number`, at the first use.
     number: int = 0
     size_bytes: int = 0  # of the request
+    ties: tuple[Hashable, ...] = ()  # A later request with one of these waits in the same lane.
     results: dict[_Search, Any] = field(default_factory=dict)
     rounds: int = 0  # how often it has waited for searches
     has_begun: bool = False
@@ -150,7 +151,7 @@ class Reading:
             raise NotLoaded(partial(self._searches.wait, self._ticket, list(self._missing)))
 
 
-@holds(for_partitions="lanes load_bytes _contents")
+@holds(for_partitions="lanes load_bytes _contents _latest")
 class Searches:
     """The searches of one broker, and the requests that wait for them."""
 
@@ -165,6 +166,7 @@ class Searches:
         self._hooks = hooks
         self._numbers = count(1)
         self._worker: Worker[_Job] = Worker("mq9-search", self._step, self._give_up, group_max=1)
+        self._latest: dict[Hashable, SearchTicket] = {}  # for each tie, the last one that waits
         self._contents = Shares(_CONTENT_BYTES_MAX)
         self._postponed: TurnQueue[_Job] = TurnQueue()  # They have dropped their contents.
         self._ready: deque[Lane] = deque()
@@ -181,6 +183,25 @@ class Searches:
             ticket.lane, ticket.number = lane, next(self._numbers)
         jobs = self.lanes.get(ticket.lane)
         return jobs is not None and jobs[0].ticket.number < ticket.number and not self.is_immediate
+
+    def tie(self, ticket: SearchTicket, lane: Lane, connection: Hashable) -> Lane:
+        """Return the lane in which a new ticket follows both its own lane and its connection.
+
+        A lane can then have requests for several mailboxes, which `release` could not separate.
+        """
+        ticket.ties = lane, connection
+        ahead = [self._latest[tie].lane for tie in ticket.ties if tie in self._latest]
+        waiting = {each for each in (lane, *ahead) if each is not None and each in self.lanes}
+        if not waiting:
+            return lane
+        longest = max(waiting, key=lambda each: (len(self.lanes[each]), each))
+        for other in waiting - {longest}:
+            for job in self.lanes.pop(other):
+                job.lane = job.ticket.lane = longest
+                heappush(self.lanes[longest], job)
+            if self._is_resuming:  # The oldest of these jobs may be ready.
+                self._ready.append(longest)
+        return longest
 
     def begin(self, ticket: SearchTicket | None, lane: Lane) -> Reading:
         """Return the reader for one run of a request. None is for a caller that cannot wait."""
@@ -243,6 +264,9 @@ class Searches:
         job, user = _Job(ticket, ticket.lane, searches, resume), ticket.lane.user
         heappush(self.lanes.setdefault(job.lane, []), job)
         self.load_bytes += _load_of(ticket)
+        for tie in ticket.ties:
+            if self._latest.get(tie, ticket).number <= ticket.number:
+                self._latest[tie] = ticket
         if not searches:
             self._on_ready(job)
         elif not self._contents.has_room(user, 0):
@@ -305,6 +329,9 @@ class Searches:
         if not self.lanes[lane]:
             del self.lanes[lane]
         self.load_bytes -= _load_of(job.ticket)
+        for tie in job.ticket.ties:
+            if self._latest.get(tie) is job.ticket:
+                del self._latest[tie]
         job.ticket.has_begun = True
         self._prepared = job.ticket.results
         try:

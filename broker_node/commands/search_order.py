@@ -26,10 +26,15 @@ _outcomes: Final = msgspec.json.Decoder(_Outcome)
 
 
 def require_turn(request: Request) -> None:
-    """Give a request its place, and raise NotLoaded if an earlier one for its mailbox waits."""
+    """Give a request its place, and raise NotLoaded if an earlier one for its mailbox waits.
+
+    A single server also keeps the order of a connection across mailboxes.
+    """
     searches, ticket = request.broker.access.searches, search_ticket(request)
     ticket.size_bytes = ticket.size_bytes or request.size
     lane = Lane(name_of_user(request.author), address_in(request.command.scope, request.argument))
+    if ticket.lane is None and _keeps_connection_order(request.broker):
+        lane = searches.tie(ticket, lane, id(request.client))
     if searches.is_behind(ticket, lane) and not _may_overtake(request):
         raise NotLoaded(partial(searches.wait, ticket, []))
 
@@ -54,6 +59,11 @@ def pause(request: Request, then: Callable[[], None]) -> None:
         searches.wait(ticket, [], resume, "")
 
 
+def _keeps_connection_order(broker: Broker) -> bool:
+    """In a cluster, requests for different mailboxes go to different leaders in any case."""
+    return broker.cluster.only_partition is not None
+
+
 def _may_overtake(request: Request) -> bool:
     """Whether the request has no mailbox, or renews a lease, which could expire in the queue."""
     if request.command.name == "MSG.DONE":
@@ -66,6 +76,8 @@ def _may_overtake(request: Request) -> bool:
 def in_turn(broker: Broker, author: Author | None, burst: list[Publish]) -> list[Publish]:
     """Return the requests at the start of a burst that need not wait for an earlier one."""
     lanes, user = broker.access.searches.lanes, name_of_user(author)
+    if _keeps_connection_order(broker):  # Only `require_turn` knows the connection of a request.
+        return [] if any(lane.user == user for lane in lanes) else burst
 
     def has_turn(message: Publish) -> bool:
         return Lane(user, broker.route(message.subject).argument) not in lanes

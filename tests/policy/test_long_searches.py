@@ -197,6 +197,42 @@ def test_only_the_same_user_waits(desk: PolicyMailboxes) -> None:
     assert [client.decode(subject)["msg_id"] for client, subject in subjects] == [2, 3, 1]
 
 
+def test_notice_does_not_overtake_its_document_on_one_server() -> None:
+    with PolicyMailboxes(False) as desk:
+        desk.use("card=reject")
+        eve, other = desk.eve, desk.client("eve")
+        document = eve.publish("MSG.SEND.box", LONG.encode())
+        notices = [eve.publish("MSG.SEND.talk", b"notice") for _ in range(3)]
+        later = other.publish("MSG.SEND.talk", b"later")
+        desk.host.loop.run()
+        assert [subject for subject, _, _ in eve.received] == [document, *notices]
+        assert other.decode(later)["msg_id"] == 4
+
+
+def test_other_connection_does_not_wait_for_another_mailbox() -> None:
+    with PolicyMailboxes(False) as desk:
+        desk.use("card=reject")
+        eve, other = desk.eve, desk.client("eve")
+        eve.publish("MSG.SEND.box", LONG.encode())
+        own, foreign = (each.publish("MSG.SEND.talk", b"") for each in (other, eve))
+        assert len(desk.brokers[0].broker.access.searches.waiting_numbers()) == 2
+        desk.host.loop.run()
+        assert (other.decode(own)["msg_id"], eve.decode(foreign)["msg_id"]) == (1, 2)
+
+
+def test_request_follows_both_its_connection_and_its_mailbox() -> None:
+    with PolicyMailboxes(False) as desk:
+        desk.grant("eve may send >", "check > card=reject")
+        eve, other = desk.eve, desk.client("eve")
+        first = eve.publish("MSG.SEND.box", LONG.encode())
+        earlier = [other.publish("MSG.SEND.talk", f"{LONG}{each}".encode()) for each in range(2)]
+        last = eve.publish("MSG.SEND.talk", b"short")
+        desk.host.loop.run()
+        assert [subject for subject, _, _ in eve.received] == [first, last]
+        assert [other.decode(each)["msg_id"] for each in earlier] == [1, 2]
+        assert eve.decode(last)["msg_id"] == 3
+
+
 @pytest.mark.parametrize(
     "line", ["card=reject", pytest.param("injection=tag", marks=pytest.mark.slow)]
 )
