@@ -204,6 +204,15 @@ def test_key_is_printed_only_for_its_own_server(tmp_path: Path, server: ServerPr
         assert "#key=" in Cli(None).ok("console", "--monitor", other_name).out
         other_server = f"http://127.0.0.1:{server.port}"
         assert Cli(None)("console", MQ9_MONITOR=other_server).lines == [f"{other_server}/console/"]
+        assert key not in Cli(None)("console", "--json", MQ9_MONITOR=other_server).out
+
+
+def test_link_for_a_script_is_permanent(tmp_path: Path) -> None:
+    with own_server(tmp_path, monitor_port=0) as server:
+        words = ("console", "--data-dir", str(server.data_dir))
+        link = f"{server.monitor_url}/console/#key={operator_key.read_or_create(server.data_dir)}"
+        assert json.loads(Cli(None).ok(*words, "--json").out) == {"url": link}
+        assert Cli(None)(*words, MQ9_PERMANENT_LINK="1").lines == [link]
 
 
 def test_link_logs_in_once(chromium: Browser, tmp_path: Path) -> None:

@@ -1,7 +1,8 @@
 """`mq9 console`: prints the link to the web console, for the operator of this machine.
 
-The link has a code for the operator key in the broker's data directory. Unless --data-dir asks for
-it, the command prints neither a code nor the key if the options or variables name another server.
+The link has a code for the operator key in the broker's data directory. A script may use its link
+again, so with --json the link has the key itself. Unless --data-dir asks for it, the command prints
+neither a code nor the key if the options or variables name another server.
 """
 
 from __future__ import annotations
@@ -54,6 +55,14 @@ def console(
     key: Annotated[
         bool, option(help="Print only the key, which is a token for other commands.")
     ] = False,
+    permanent: Annotated[
+        bool,
+        option(
+            envvar="MQ9_PERMANENT_LINK",
+            show_envvar=True,
+            help="Put the operator key into the link, as --json does: keep it secret.",
+        ),
+    ] = False,
 ) -> None:
     """Print a link to the web console.
     With the data directory, it logs in as the operator, once.
@@ -67,7 +76,7 @@ def console(
             _check_own_servers(session.server, root)
         output.result({"key": secret}, secret, as_json=session.json)
         return
-    link = _link(session, root, data_dir)
+    link = _link(session, root, data_dir, is_permanent=permanent or session.json)
     output.result({"url": link}, link, as_json=session.json)
 
 
@@ -82,7 +91,7 @@ def _check_own_servers(servers: str, root: Path) -> None:
             raise error("INVALID_REQUEST", reason=reason)
 
 
-def _link(session: ConsoleSession, root: Path, data_dir: Path) -> str:
+def _link(session: ConsoleSession, root: Path, data_dir: Path, *, is_permanent: bool) -> str:
     """Return the link to the console. `data_dir` is `root`, or its first broker in a cluster."""
     from mq9.access.operator_key import login_link, monitor_of  # noqa: PLC0415  # for --help
     from mq9.cli.diagnosis.own_brokers import directory_at  # noqa: PLC0415
@@ -103,7 +112,7 @@ def _link(session: ConsoleSession, root: Path, data_dir: Path) -> str:
     if not is_demanded and _has_lost_its_port(data_dir, monitor_of(data_dir)):
         return _link_without_key(monitor, f"the broker of {data_dir} has stopped; see --data-dir")
     try:
-        return login_link(data_dir, monitor, _operator_key(data_dir))
+        return login_link(data_dir, monitor, _operator_key(data_dir), is_permanent=is_permanent)
     except OSError as failure:
         return _link_without_key(monitor, f"{failure}; log in with that of `mq9 console --key`")
 
