@@ -7,16 +7,34 @@
 #
 #   make run ARGS="--port 4333"
 #   make test ARGS="-k fetch -x"
+#
+# PART=... limits a check, and what it installs, to one part of the project (docs/contributing/parts.md):
+#
+#   make check PART=core
 
 VENV ?= .venv
 ARGS ?=
 BIN := $(VENV)/bin
+PARTS := core protocols client adapters sdks deployment
+PART :=
+ifneq ($(PART),$(filter $(PARTS),$(firstword $(PART))))
+$(error PART must be one of: $(PARTS))
+endif
+OF_PART := $(if $(PART),--part=$(PART))
+# The extra of pyproject.toml that the checks need, and the file that pins its packages.
+EXTRA := dev$(if $(PART),-$(PART))
+CONSTRAINTS := constraints.txt
+DEV := $(VENV)/.installed-$(EXTRA)
+# Only the tests of the registry, in the core, need hnswlib and the multilingual model.
+DEV_SLOW := $(if $(filter-out core,$(PART)),$(DEV),$(VENV)/.installed-slow)
 # With STRICT_SKIPS=1, as in CI, a skip fails the run unless tests/support/skips.py lists it.
-PYTEST := $(BIN)/python -m pytest -p tests.support.skips $(if $(STRICT_SKIPS),--strict-skips)
+SKIPS := -p tests.support.skips $(if $(STRICT_SKIPS),--strict-skips)
+PYTEST := $(BIN)/python -m pytest $(SKIPS) $(OF_PART)
 # Tests run in several processes at the same time, because many of them wait for servers.
 PARALLEL := --processes auto
 NOT_IN_CHECKS := long or bench or containers
 SLOW := -m "(slow or heavy) and not ($(NOT_IN_CHECKS))" --timeout 600
+MYPY_PRODUCT := $(if $(PART),$(BIN)/python -m scripts.parts types $(PART),$(BIN)/mypy mq9 broker_node meta_service)
 # `make check-changed` compares with this branch or commit.
 BASE ?= origin/main
 # Tests start hundreds of processes. Without this, they compile the source each time if the environment sets the variable.
@@ -25,7 +43,7 @@ export PYTHONDONTWRITEBYTECODE :=
 test slow sample bounds compat check-changed: export OPENBLAS_NUM_THREADS := 1
 
 .DEFAULT_GOAL := help
-.PHONY: help run hnsw models test programs slow sample bounds compat check check-changed lint types types-native format long bench fuzz interop sdk cluster containers coverage pythons transcripts docs site site-search dist lock clean
+.PHONY: help run hnsw models test programs slow sample bounds compat check check-changed newest lint types types-native format long bench fuzz interop sdk cluster containers coverage pythons transcripts docs site site-search dist lock clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 22
@@ -40,18 +58,22 @@ $(VENV)/.installed: pyproject.toml broker_node/base/_loops.c scripts/venv $(UNUS
 	@scripts/venv $(VENV)
 	@touch $@
 
-$(VENV)/.installed-dev: pyproject.toml broker_node/base/_loops.c scripts/venv $(UNUSABLE)
-	@scripts/venv $(VENV) dev
+$(VENV)/.installed-dev: pyproject.toml $(CONSTRAINTS) broker_node/base/_loops.c scripts/venv $(UNUSABLE)
+	@scripts/venv $(VENV) dev $(CONSTRAINTS)
+	@touch $@ $(VENV)/.installed $(PARTS:%=$@-%)
+
+$(VENV)/.installed-dev-%: pyproject.toml $(CONSTRAINTS) broker_node/base/_loops.c scripts/venv $(UNUSABLE)
+	@scripts/venv $(VENV) dev-$* $(CONSTRAINTS)
 	@touch $@ $(VENV)/.installed
 
-# Everything that takes long to install. The tests of a part that could not be installed are skipped, except in CI.
-$(VENV)/.installed-slow: $(VENV)/.installed-dev models/pyproject.toml scripts/models
-	@scripts/venv $(VENV) hnsw || true
+# Everything that takes long to install. The tests of a package that could not be installed are skipped, except in CI.
+$(VENV)/.installed-slow: $(DEV) models/pyproject.toml scripts/models
+	@scripts/venv $(VENV) hnsw $(CONSTRAINTS) || true
 	@scripts/models $(VENV) || true
 	@touch $@
 
-$(VENV)/.installed-site: pyproject.toml scripts/venv $(UNUSABLE)
-	@scripts/venv $(VENV) site
+$(VENV)/.installed-site: pyproject.toml $(CONSTRAINTS) scripts/venv $(UNUSABLE)
+	@scripts/venv $(VENV) site $(CONSTRAINTS)
 	@touch $@
 
 run: $(VENV)/.installed ## install and start the broker; its data is in ./mq9-data
@@ -64,47 +86,56 @@ hnsw: $(VENV)/.installed ## install hnswlib, for searches among more than 50,000
 models: $(VENV)/.installed ## install the model for agents in other languages than English; downloads 0.5 GB
 	@scripts/models $(VENV)
 
-test: $(VENV)/.installed-dev ## install and run the tests
+test: $(DEV) ## install and run the tests
 	$(PYTEST) $(PARALLEL) $(ARGS)
 
-programs: $(VENV)/.installed-dev ## build the clients and tools of other languages; otherwise the first `make slow` does
-	$(BIN)/python -m scripts.build_programs $(ARGS)
+programs: $(DEV) ## build the clients and tools of other languages; otherwise the first `make slow` does
+	$(BIN)/python -m scripts.build_programs $(OF_PART) $(ARGS)
 
-slow: $(VENV)/.installed-slow ## run the tests that `make test` leaves out because they take longer
+slow: $(DEV_SLOW) ## run the tests that `make test` leaves out because they take longer
 	$(PYTEST) $(PARALLEL) $(SLOW) $(ARGS)
 
-sample: $(VENV)/.installed-slow ## run the fixed part of `make slow` that CI runs: fewer combinations, and not the longest tests
+sample: $(DEV_SLOW) ## run the fixed part of `make slow` that CI runs: fewer combinations, and not the longest tests
 	$(PYTEST) --sample $(PARALLEL) $(SLOW) $(ARGS)
 
-bounds: $(VENV)/.installed-dev ## run a fixed sample of tests with tiny pages, scans and batches; ARGS="--seeds 7" runs all suites
-	$(BIN)/python -m tests.bounds -p tests.support.skips $(if $(STRICT_SKIPS),--strict-skips) $(ARGS)
+bounds: $(DEV) ## run a fixed sample of tests with tiny pages, scans and batches; ARGS="--seeds 7" runs all suites
+	$(BIN)/python -m tests.bounds $(SKIPS) $(OF_PART) $(ARGS)
 
-compat: $(VENV)/.installed-slow ## run the tests of the previous release against this code; RELEASE=0.6 selects another one
-	$(BIN)/python -m tests.releases $(if $(RELEASE),--release $(RELEASE)) $(PARALLEL) --timeout 600 $(ARGS)
+compat: $(DEV_SLOW) ## run the tests of the previous release against this code; RELEASE=0.6 selects another one
+	$(BIN)/python -m tests.releases $(if $(RELEASE),--release $(RELEASE)) $(OF_PART) $(PARALLEL) --timeout 600 $(ARGS)
 
-check: $(VENV)/.installed-slow $(VENV)/.installed-site ## run lint and type checks, build the site, and run all tests, also those of the previous release
+check: $(DEV_SLOW) $(if $(PART),,$(VENV)/.installed-site) ## run lint and type checks, build the site, and run all tests, also those of the previous release; PART=core selects one part
 	scripts/check $(ARGS)
 
-check-changed: lint types $(VENV)/.installed-slow ## run lint and type checks, and the tests that the changes since BASE=origin/main can affect
+check-changed: lint types $(DEV_SLOW) ## run lint and type checks, and the tests that the changes since BASE=origin/main can affect
 	$(PYTEST) $(PARALLEL) -m "not (tidy or $(NOT_IN_CHECKS))" --timeout 600 --changed-since $(BASE) $(ARGS)
 
-lint: $(VENV)/.installed-dev ## check formatting and the rules for the source
+newest: ## check the adapters with the newest frameworks that the extras permit, in a new .venv-newest
+	rm -rf .venv-newest
+	$(MAKE) check PART=adapters VENV=.venv-newest EXTRA=dev-frameworks CONSTRAINTS=
+
+# The rules for the source apply to all parts.
+lint: $(DEV) ## check formatting and the rules for the source
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	$(PYTEST) -q -m tidy tests/tidy
+	$(BIN)/python -m pytest $(SKIPS) -q -m tidy tests/tidy
 
 types: types-native ## run mypy in strict mode, for this system and for macOS
-	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin mq9 broker_node meta_service
+	$(MYPY_PRODUCT) --platform darwin --cache-dir .mypy_cache/darwin
 
-types-native: $(VENV)/.installed-dev ## run mypy only for this system, as CI does
+types-native: $(DEV) ## run mypy only for this system, as CI does
+ifeq ($(PART),)
 	$(BIN)/mypy
 	$(BIN)/mypy docs/examples/support-desk/*.py
+else
+	$(MYPY_PRODUCT)
+endif
 
-format: $(VENV)/.installed-dev ## fix lint errors and format the code
+format: $(DEV) ## fix lint errors and format the code
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
-long: $(VENV)/.installed-dev ## run the tests that take minutes: repeated crashes, soak tests, damaged files, tiny bounds
+long: $(DEV) ## run the tests that take minutes: repeated crashes, soak tests, damaged files, tiny bounds
 	$(PYTEST) -m "long" --timeout 3600 $(ARGS)
 ifeq ($(ARGS),)
 	$(MAKE) bounds ARGS="--seeds 1-3 $(PARALLEL)"
@@ -114,19 +145,19 @@ endif
 bench: $(VENV)/.installed-dev ## measure mq9 and nats-server on this machine
 	$(BIN)/python -m bench $(ARGS)
 
-fuzz: $(VENV)/.installed-dev ## run the fuzz tests; FUZZ_EXAMPLES=100000 sets the number of inputs for each
+fuzz: $(DEV) ## run the fuzz tests; FUZZ_EXAMPLES=100000 sets the number of inputs for each
 	MQ9_TEST_EXAMPLES=$${FUZZ_EXAMPLES:-100000} $(PYTEST) -m "fuzz" --timeout 7200 $(ARGS)
 
-interop: $(VENV)/.installed-dev ## test all real clients that this machine can build, also the slow ones
+interop: $(DEV) ## test all real clients that this machine can build, also the slow ones
 	$(PYTEST) tests/interop -m "interop or heavy" --timeout 1800 $(ARGS)
 
-sdk: $(VENV)/.installed-dev ## build and test the clients of all languages whose tools are installed; ARGS="-k js" selects one
+sdk: $(DEV) ## build and test the clients of all languages whose tools are installed; ARGS="-k js" selects one
 	$(PYTEST) $(PARALLEL) sdk/conformance -m "not long" $(ARGS)
 
-cluster: $(VENV)/.installed-dev ## run the tests for a single broker on a cluster of three brokers
+cluster: $(DEV) ## run the tests for a single broker on a cluster of three brokers
 	$(PYTEST) $(PARALLEL) --cluster -m "not bench and not heavy and not long" $(ARGS)
 
-containers: $(VENV)/.installed-dev ## test the image, Compose and the chart on Docker and Kubernetes; see tests/containers/README.md
+containers: $(DEV) ## test the image, Compose and the chart on Docker and Kubernetes; see tests/containers/README.md
 	$(PYTEST) tests/containers -m containers -p no:randomly -v $(ARGS)
 
 coverage: $(VENV)/.installed-dev ## run the tests and measure the coverage
@@ -141,10 +172,10 @@ pythons: ## run the tests with every supported Python version that is installed
 		else echo "python$$version is not installed"; fi; \
 	done
 
-transcripts: $(VENV)/.installed-dev ## update the golden transcripts; review the diff
+transcripts: $(DEV) ## update the golden transcripts; review the diff
 	$(PYTEST) tests/transcripts -m "" --rewrite-transcripts $(ARGS)
 
-docs: $(VENV)/.installed-dev ## update the generated tables in docs/, the lists of public names and stored forms, and the copies of the version
+docs: $(DEV) ## update the generated tables in docs/, the lists of public names and stored forms, and the copies of the version
 	$(BIN)/python -m scripts.version
 	$(BIN)/python -m scripts.docs_tables
 	$(BIN)/python -m scripts.surface
@@ -157,14 +188,18 @@ site: $(VENV)/.installed-site ## build the manual as a site with search, in buil
 site-search: site ## build the site, and test that its search finds the standard terms; needs Node.js
 	node tests/docs/site_search.mjs
 
-dist: $(VENV)/.installed-dev ## build the packages of a release, in dist/
+dist: $(DEV) ## build the packages of a release, in dist/
 	$(BIN)/python -m scripts.dist $(ARGS)
 
-lock: $(VENV)/.installed-dev ## update the versions and hashes of the packages in the image
+UPGRADE := --upgrade
+COMPILE := $(BIN)/uv pip compile --universal --python-version 3.11 $(UPGRADE) --no-header --no-annotate --no-emit-index-url --quiet
+
+lock: $(DEV) ## update the pinned packages of the image and of development; UPGRADE= changes only what pyproject.toml requires
+	$(COMPILE) pyproject.toml --extra dev --extra hnsw --extra site --output-file $(CONSTRAINTS)
 	@# The upper bounds for Macs would also hold the image back.
 	mkdir -p build/lock && sed "/sys_platform == 'darwin'/d" pyproject.toml >build/lock/pyproject.toml
-	$(BIN)/uv pip compile build/lock/pyproject.toml --extra server --extra hnsw --extra s3 --extra otel --universal --python-version 3.11 --generate-hashes --upgrade \
-		--no-header --no-annotate --no-emit-index-url --quiet --output-file deploy/docker/requirements.lock
+	$(COMPILE) build/lock/pyproject.toml --extra server --extra hnsw --extra s3 --extra otel --generate-hashes \
+		--output-file deploy/docker/requirements.lock
 
 clean: ## remove all files that make created, except data
 	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .coverage* build dist *.egg-info

@@ -16,12 +16,21 @@ from sdk.conformance import sdks
 from tests.cluster.consistency.history import PORCUPINE
 from tests.deploy.rendering import CHECK, HELMS
 from tests.interop.programs import NATS_CLI, PROGRAMS, Program, prepare
+from tests.support import folders
 
 # The tools for the chart are first, because in CI the tests with real clusters need them while the others are built.
 COMMON = (CHECK, PORCUPINE, *HELMS, *sdks.PROGRAMS.values())
 # Builds of Cargo wait for each other, so other programs stand between them.
 SAMPLE = (*COMMON, sdks.JAVA_PACKAGE, sdks.RUST_PACKAGE, *PROGRAMS)
 ALL = (*SAMPLE, NATS_CLI)
+BY_PART = {
+    folders.CORE: (PORCUPINE,),
+    folders.PROTOCOLS: (*PROGRAMS, NATS_CLI),
+    folders.CLIENT: (),
+    folders.ADAPTERS: (sdks.PROGRAMS["js"],),  # it has the adapter of the AI SDK
+    folders.SDKS: (*sdks.PROGRAMS.values(), sdks.JAVA_PACKAGE, sdks.RUST_PACKAGE),
+    folders.DEPLOYMENT: (CHECK, *HELMS),
+}
 
 
 def build(program: Program) -> str:
@@ -42,7 +51,10 @@ if __name__ == "__main__":
         help="build only the clients of mq9, and the tools for the chart",
     )
     parser.add_argument("--sample", action="store_true", help="build only what `make sample` needs")
+    parser.add_argument("--part", choices=BY_PART, help="build only what this part needs")
     options = parser.parse_args()
     programs = COMMON if options.common else SAMPLE if options.sample else ALL
+    if options.part:
+        programs = tuple(each for each in programs if each in BY_PART[options.part])
     with ThreadPoolExecutor(os.cpu_count()) as threads:
         print(*threads.map(build, programs), sep="\n")

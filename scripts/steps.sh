@@ -11,7 +11,7 @@ step() {
     echo "$result: $name, from $start s to $SECONDS s" >>"$logs/results"
 }
 
-# Print the failures, skips and times of all steps. Fails if a step has failed.
+# summarize NAME: print the failures, skips and times of all steps, and the time of the whole. Fails if a step has failed.
 summarize() {
     echo
     grep --text --no-filename -E \
@@ -21,5 +21,6 @@ summarize() {
         grep --text -E ': error: |^not ok |^make.*\*\*\*' "$logs/source.log"
     fi
     cat "$logs/results"
+    echo "$1: $SECONDS s"
     ! grep --quiet ^FAILED "$logs/results"
 }

@@ -16,11 +16,21 @@ from itertools import product
 
 from mq9.common.config.bounds import KEPT_VARIABLE, SEED_VARIABLE
 from tests.bounds.suites import ALL, SAMPLE, SAMPLE_SEED, Suite
+from tests.support.folders import PARTS, parts_in
 
 
 def _seeds(text: str) -> range:
     first, _, last = text.partition("-")
     return range(int(first), int(last or first) + 1)
+
+
+def _of_part(suites: tuple[Suite, ...], part: str) -> tuple[Suite, ...]:
+    """Without the files of other parts, because pytest imports each file that it is given."""
+    limited = (
+        suite._replace(tests=tuple(path for path in suite.tests if part in parts_in(path)))
+        for suite in suites
+    )
+    return tuple(suite for suite in limited if suite.tests)
 
 
 def _run(suite: Suite, seed: int, arguments: list[str]) -> int:
@@ -37,11 +47,15 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.bounds", allow_abbrev=False)
     parser.add_argument("--seeds", type=_seeds, help="a number, or a range such as 1-10")
     parser.add_argument("--suite", choices=[suite.name for suite in ALL], help="run only this one")
+    parser.add_argument("--part", choices=PARTS, help="run only the tests of this part")
     options, arguments = parser.parse_known_args()
-    runs = product(options.seeds, ALL) if options.seeds else product([SAMPLE_SEED], SAMPLE)
+    seeds, suites = (options.seeds, ALL) if options.seeds else ([SAMPLE_SEED], SAMPLE)
+    if options.part:
+        suites = _of_part(suites, options.part)
+        arguments.append(f"--part={options.part}")
     failed = [
         f"{suite.name} with seed {seed}"
-        for seed, suite in runs
+        for seed, suite in product(seeds, suites)
         if options.suite in (None, suite.name) and _run(suite, seed, arguments) != 0
     ]
     if failed:

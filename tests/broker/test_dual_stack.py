@@ -10,7 +10,6 @@ import pytest
 
 from broker_node.process.client_ports import ClientPort, ClientPorts
 from mq9.common.config.listeners import FOR_CLIENTS, METRICS, MONITOR
-from mq9.integrations.a2a.http_server import HttpServer
 from tests.broker.conftest import Host
 from tests.broker.hosted import HOST, TIMEOUT_S
 from tests.meta.cluster import MetaCluster
@@ -79,5 +78,7 @@ async def test_each_port_of_a_meta_node_has_both_families(tmp_path: Path):
 
 
 def test_a2a_gateway_has_both_families():
+    from mq9.integrations.a2a.http_server import HttpServer  # noqa: PLC0415  # only this test needs the extra `a2a`
+
     with HttpServer("::", 0)._socket as listener:
         connect_with_both_families(listener.getsockname()[1])

@@ -33,7 +33,9 @@ def test_table_has_each_folder() -> None:
 
 def test_table_names_only_what_exists() -> None:
     names = {*FOLDERS, *(name for folder in FOLDERS.values() for name in folder.affects)}
-    assert not [name for name in names if not (ROOT / name).exists()]
+    assert not [name for name in names if not (ROOT / name.partition("::")[0]).exists()]
+    functions = [name.split("::") for name in FOLDERS if "::" in name]
+    assert not [name for file, name in functions if f"def {name}(" not in (ROOT / file).read_text()]
 
 
 FILES = {

@@ -1,7 +1,7 @@
 """Selects tests for the checks that do not run all of them. CONTRIBUTING.md says when to use which.
 
 pytest --sample                 the fixed set that CI runs
-pytest --lane clusters|rest     one of the two parts that CI runs side by side
+pytest --lane clusters|rest     one of the two lanes that CI runs side by side
 pytest --changed-since BASE     the tests that the changes since this commit can affect
 """
 
@@ -24,7 +24,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--lane",
         choices=("clusters", "rest"),
-        help="run one of the two parts that CI runs side by side",
+        help="run one of the two lanes that CI runs side by side",
     )
     parser.addoption(
         "--changed-since",
