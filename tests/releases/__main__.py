@@ -1,6 +1,6 @@
 """Runs the tests of an earlier release, unchanged, against this checkout: `make compat`.
 
-CONTRIBUTING.md#earlier-releases describes the command. Further arguments go to pytest.
+docs/contributing/releases.md#earlier-releases describes the command. Further arguments go to pytest.
 """
 
 from __future__ import annotations

@@ -25,6 +25,8 @@ _HERE: Final = Path(__file__).parent
 _SUITES: Final = "tests/client tests/docs tests/examples sdk/conformance"
 # They look for leaks inside the brokers of the test process, so they must fit these brokers.
 _BROKER_INSPECTORS: Final = ("tests/support/holdings.py", "tests/support/idle.py")
+# Today's table divides the old tests into parts.
+_PARTS: Final = ("tests/support/folders.py", "tests/support/parts.py")
 _REMOTE_SERVER: Final = """
 from tests.releases.remote_server import in_other_process
 MemoryServer = in_other_process(MemoryServer)
@@ -48,7 +50,8 @@ class MixedTree:
                     module.write(_REMOTE_SERVER)
             stamp.touch()
 
-        self._link("tests/releases")
+        for path in ("tests/releases", *_PARTS):
+            self._link(path)
         shutil.copy(_HERE / "sitecustomize.py", self.directory)
         if self.new_side == "client":
             for path in (*PACKAGES, *_BROKER_INSPECTORS):
@@ -64,7 +67,8 @@ class MixedTree:
     def run_tests(self, arguments: list[str], **options: Any) -> subprocess.CompletedProcess[Any]:
         """Run pytest in the tree. `options` are those of `subprocess.run`."""
         command = [
-            *(sys.executable, "-m", "pytest", "-p", "tests.releases.plugin"),
+            *(sys.executable, "-m", "pytest"),
+            *("-p", "tests.support.parts", "-p", "tests.releases.plugin"),
             *("-o", f"testpaths={_SUITES}", "-m", "not (long or bench)", "-rfE"),
             f"--release={self.release.name}",
             f"--new={self.new_side}",

@@ -1,6 +1,6 @@
 """The pytest plugin in a mixed tree: it selects the programs, and expects the known failures.
 
-Here, all of `tests` and `sdk` except this folder belongs to the earlier release.
+Here, all of `tests` and `sdk` belongs to the earlier release, except what mixed_tree.py links.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ import pytest
 import mq9
 from tests.releases import known_failures
 from tests.releases.internals import internal_imports, users_of_internals
+from tests.releases.unchanged import is_unchanged
+from tests.support.parts import is_outside_part
 
 # These tests lint, package or install the source of their release, and run no program of a user.
 _ABOUT_THE_SOURCE: Final = (
@@ -44,6 +46,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--release")
     parser.addoption("--new")
     parser.addoption("--language", action="append", default=[])
+    parser.addoption("--with-unchanged", action="store_true")
     parser.addoption("--known-failures", type=Path, default=known_failures.FILE)
 
 
@@ -138,6 +141,19 @@ def _reason_to_leave_out(item: pytest.Function) -> str:
     return ""
 
 
+def _reason_not_to_repeat(item: pytest.Function) -> str:
+    """Empty unless the other steps of `make check` run the same program with the same code."""
+    config = item.config
+    if config.getoption("new") != "client" or config.getoption("with_unchanged"):
+        return ""
+    if "interpreter" in item.fixturenames:
+        return ""  # see `pytest_runtest_call`
+    file, test = item.nodeid.partition("[")[0].split("::")[:2]
+    if is_unchanged(config.rootpath, Path(os.environ["COMPAT_CHECKOUT"]), file, test):
+        return "are unchanged in this checkout; --with-unchanged runs them"
+    return ""
+
+
 def _has_selected_language(item: pytest.Function) -> bool:
     languages = item.config.getoption("language")
     parameters = item.callspec.params if hasattr(item, "callspec") else {}
@@ -151,7 +167,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
     result = yield  # The other plugins add marks, and apply `-k`, `-m` and `--lf`.
     _expect_known_failures(config, [each for each in collected if not _reason_to_leave_out(each)])
 
-    reasons = {item: _reason_to_leave_out(item) for item in items if _has_selected_language(item)}
+    reasons = {
+        item: _reason_to_leave_out(item) or _reason_not_to_repeat(item)
+        for item in items
+        if _has_selected_language(item)
+    }
     kept = {item for item, reason in reasons.items() if not reason}
     config.stash[_LEFT_OUT].update(filter(None, reasons.values()))
     config.hook.pytest_deselected(items=[item for item in items if item not in kept])
@@ -178,8 +198,8 @@ def _expect_known_failures(config: pytest.Config, programs: list[pytest.Function
 
 
 def _is_fully_collected(config: pytest.Config, file: str) -> bool:
-    """With `--lf`, or with the ids of tests as arguments, pytest collects only parts of files."""
-    if config.getoption("lf"):
+    """With `--lf`, `--part`, or the ids of tests as arguments, pytest collects only some tests."""
+    if config.getoption("lf") or is_outside_part(config, file):
         return False
     return any(Path(file).is_relative_to(argument) for argument in config.args)
 
