@@ -940,14 +940,18 @@ LONG_WAITS_KEPT: Final = 256
 # the longest wait stays in the metrics at least this long, which is the default scrape interval
 LONGEST_WAIT_WINDOW_S: Final = 60.0
 # new objects that start a garbage collection; requests in flight have thousands, which need none
-GC_NEW_OBJECTS: Final = 10_000
-# about so many collections precede the freezing of their survivors, so one examines 60,000 objects
-GC_YOUNG_COLLECTIONS: Final = 4
-# between two full garbage collections; few old objects become garbage in reference cycles
-GC_FULL_INTERVAL_S: Final = 3600.0
-# between two attempts to run one that is due; an attempt can cost 20 ms of CPU time
+GC_NEW_OBJECTS: Final = 8000
+# Python's second threshold: 0 freezes after every other collection, so one examines 16,000 objects
+GC_YOUNG_COLLECTIONS: Final = 0
+# between two young collections that do not depend on the number of objects
+GC_YOUNG_INTERVAL_S: Final = 0.5
+# their survivors are frozen once these collections have taken this long together
+GC_UNFROZEN_S_MAX: Final = 0.002
+# memory must stay large for this long to cause a full collection; most bursts are shorter
+GC_GROWTH_PERIOD_S: Final = 600.0
+# between two measurements of the memory, which may end in a full collection
 GC_CHECK_INTERVAL_S: Final = 60.0
-# of a full collection: a follower of the meta service waits this long beyond a Raft heartbeat
+# of a full collection after a partition has closed: it costs no lease, and starts no election
 GC_PAUSE_S_MAX: Final = 0.2
 # after this growth, half of the heap may be garbage
 GC_URGENT_GROWTH: Final = 2

@@ -3,11 +3,11 @@
 A collection stops all threads, also the one that renews the lease, for a time that grows with the
 number of objects that it examines. So a server has two kinds:
 
-- An *automatic* collection examines only new objects. The survivors of a few collections are
-  frozen (`gc.freeze`), and later collections skip them. Reference counting still frees them.
+- A *young* collection examines only new objects. Their survivors are soon frozen (`gc.freeze`),
+  and later collections skip them. Reference counting still frees them.
 - A *full* collection also examines the frozen objects, to free those that have become garbage in a
-  reference cycle. Python cannot divide it into steps. So `Collector.check` predicts its pause, and
-  postpones it while the pause would be too long for the memory that it could free.
+  reference cycle. Python cannot divide it into steps. So it never runs merely because time has
+  passed, but only if there is a sign of much garbage, and its pause is worth the memory.
 
 docs/design/core.md#garbage-collection has the reasons, and the differences between Python versions.
 """
@@ -17,11 +17,13 @@ from __future__ import annotations
 import gc
 import logging
 import math
+import mmap
 import sys
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
-from typing import Final
+from pathlib import Path
+from typing import Final, NamedTuple
 
 from mq9.common.config import limits
 
@@ -31,9 +33,37 @@ _PROBE_CPU_S: Final = 0.02  # several time slices of the scheduler
 _PAUSES_MAX: Final = 1000  # that nobody has read; a meta node reads none
 
 
+class Size(NamedTuple):
+    """The memory of the process. Garbage can be many small objects, or a few large ones."""
+
+    blocks: float  # of Python's allocator
+    private_bytes: float
+
+    def growth_since(self, earlier: Size) -> float:
+        """Return the factor by which the faster growing measure has grown."""
+        return max(self.blocks / earlier.blocks, self.private_bytes / earlier.private_bytes)
+
+
+_UNKNOWN: Final = Size(math.inf, math.inf)
+
+
 def count_blocks() -> int:
     """The size of the heap. With PYTHONMALLOC=malloc it is unknown, and counts as constant."""
     return sys.getallocatedblocks() or 1
+
+
+def count_private_bytes() -> int:
+    """The resident memory without mapped files. Without /proc, it counts as constant."""
+    try:
+        _, resident, shared, *_ = map(int, Path("/proc/self/statm").read_text().split())
+    except (OSError, ValueError):
+        return 1
+    return max(1, (resident - shared) * mmap.PAGESIZE)
+
+
+def measure_size() -> Size:
+    """The memory of this process at the moment."""
+    return Size(count_blocks(), count_private_bytes())
 
 
 def measure_slowdown() -> float:
@@ -44,35 +74,41 @@ def measure_slowdown() -> float:
     return (time.monotonic() - started_s) / _PROBE_CPU_S
 
 
-def permitted_pause_s(growth: float) -> float:
-    """The longest pause that a full collection may cause after the heap grew by this factor."""
+def permitted_pause_s(growth: float, *, has_known_garbage: bool) -> float:
+    """The longest pause that a full collection may cause after the memory grew by this factor."""
     if growth >= limits.GC_FORCED_GROWTH:
         return math.inf
     if growth >= limits.GC_URGENT_GROWTH:
         return limits.GC_URGENT_PAUSE_S_MAX
-    return limits.GC_PAUSE_S_MAX
+    return limits.GC_PAUSE_S_MAX if has_known_garbage else 0.0
 
 
 class Collector:
-    """Decides when all objects are examined. Sizes are blocks of Python's allocator."""
+    """Decides which objects are examined, and when."""
 
     def __init__(
         self,
         now_s: Callable[[], float] = time.monotonic,
         cpu_s: Callable[[], float] = time.thread_time,
-        blocks: Callable[[], int] = count_blocks,
+        size: Callable[[], Size] = measure_size,
         slowdown: Callable[[], float] = measure_slowdown,
     ) -> None:
         self._now_s = now_s
         self._cpu_s = cpu_s
-        self._blocks = blocks
+        self._size = size
         self._slowdown = slowdown
         # The start and the end of each collection. Any thread appends, and the reader removes them.
         self.pauses: deque[tuple[float, float]] = deque(maxlen=_PAUSES_MAX)
         self._started_s = 0.0  # of the running collection
-        self._due_s = math.inf  # of the next full collection
+        self._young_cpu_s = 0.0  # of `collect_young` since the last freezing
         self._cpu_s_per_block = 0.0  # in the last full collection
-        self._blocks_min = math.inf  # the smallest size since then
+        self._has_known_garbage = False
+        # The size after the last full collection. Until the first one, that of the first period,
+        # because the data that the server loads at its start is no garbage.
+        self._base: Size | None = None
+        # Garbage stays, so it is at most the smallest size in a period. A burst does not count.
+        self._smallest = _UNKNOWN
+        self._period_end_s = math.inf
 
     def install(self) -> None:
         """Take control of the collections of this process. Call it before the data is loaded."""
@@ -80,7 +116,7 @@ class Collector:
         gc.callbacks.append(self.on_collection)
         self._collect()
         self.pauses.clear()  # no client has waited
-        self._blocks_min = math.inf  # the data that the server loads next is no garbage
+        self._base = None
 
     def on_collection(self, phase: str, info: Mapping[str, int]) -> None:
         """The callback of `gc`. It runs on the thread that has caused the collection."""
@@ -90,20 +126,31 @@ class Collector:
         self.pauses.append((self._started_s, self._now_s()))
         if info["generation"] > 0:
             gc.freeze()
+            self._young_cpu_s = 0.0
+
+    def collect_young(self) -> None:
+        """Examine the new objects. Call it often.
+
+        Python starts a collection when the *number* of objects has grown. If new objects only
+        replace frozen ones, they would pile up for one long collection.
+        """
+        used_s = self._cpu_s()
+        gc.collect(0)
+        self._young_cpu_s += self._cpu_s() - used_s
+        if self._young_cpu_s >= limits.GC_UNFROZEN_S_MAX:
+            gc.collect(1)
 
     def hurry(self) -> None:
-        """Old objects have become garbage: the next full collection is due at once."""
-        self._due_s = -math.inf
+        """Old objects have become garbage, so a short full collection is worth its pause."""
+        self._has_known_garbage = True
 
     def check(self) -> None:
-        """Run a full collection if it is due, and its pause is permitted. Call it regularly."""
-        if self._now_s() < self._due_s:
-            return
-        blocks = self._blocks()
-        self._blocks_min = min(self._blocks_min, blocks)
-        permitted_s = permitted_pause_s(blocks / self._blocks_min)
-        cpu_s = blocks * self._cpu_s_per_block
-        if cpu_s > permitted_s:
+        """Run a full collection if its pause is permitted. Call it regularly."""
+        size = self._size()
+        growth = self._lasting_growth(size)
+        permitted_s = permitted_pause_s(growth, has_known_garbage=self._has_known_garbage)
+        cpu_s = size.blocks * self._cpu_s_per_block
+        if cpu_s >= permitted_s:
             return  # even on an idle machine, so the probe would be a waste
         pause_s = cpu_s * self._slowdown()
         if pause_s > permitted_s:
@@ -111,19 +158,33 @@ class Collector:
         if pause_s > limits.GC_PAUSE_S_MAX:
             log.warning(
                 "the heap has grown %.1f-fold: a full garbage collection stops all work for %.1f s",
-                blocks / self._blocks_min,
+                growth,
                 pause_s,
             )
         gc.unfreeze()
         self._collect()
 
+    def _lasting_growth(self, size: Size) -> float:
+        """At the end of a period, return the growth that has lasted through it; otherwise 1."""
+        self._smallest = Size(*map(min, self._smallest, size))
+        if self._now_s() < self._period_end_s:
+            return 1.0
+        self._base = self._base or size
+        growth = self._smallest.growth_since(self._base)
+        self._begin_period()
+        return growth
+
+    def _begin_period(self) -> None:
+        self._smallest = _UNKNOWN
+        self._period_end_s = self._now_s() + limits.GC_GROWTH_PERIOD_S
+
     def _collect(self) -> None:
         """Examine all objects that are not frozen, and learn what that costs."""
-        blocks, used_s = self._blocks(), self._cpu_s()
+        blocks, used_s = self._size().blocks, self._cpu_s()
         gc.collect()
         self._cpu_s_per_block = (self._cpu_s() - used_s) / blocks
-        self._blocks_min = self._blocks()
-        self._due_s = self._now_s() + limits.GC_FULL_INTERVAL_S
+        self._base, self._has_known_garbage = self._size(), False
+        self._begin_period()
 
 
 # Like `gc` itself, it belongs to the process. It does nothing until `program.run` installs it.

@@ -136,6 +136,11 @@ def _check_garbage() -> None:
     COLLECTOR.check()
 
 
+def _collect_young_garbage() -> None:
+    asyncio.get_running_loop().call_later(limits.GC_YOUNG_INTERVAL_S, _collect_young_garbage)
+    COLLECTOR.collect_young()
+
+
 def run(
     name: str,
     make_server: Callable[[], S],
@@ -166,6 +171,7 @@ def run(
         def on_ready() -> None:
             stop_on_signals(server)
             _check_garbage()
+            _collect_young_garbage()
             before_ready(server)
             print(ready_line(server), flush=True)  # noqa: T201  # supervisors and tests wait for this line
             after_ready(server)
