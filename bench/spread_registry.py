@@ -15,6 +15,7 @@ from bench.local_registry import LocalRegistry
 from broker_node.registry.discovery import FIRST_PAGE_SPARE, RankRequest
 from broker_node.registry.jobs import EmbedJob, QueryVectors
 from broker_node.registry.requests import parse_discover
+from broker_node.registry.scans import Steps, finish
 from broker_node.registry.shard import RegistryShard, ShardRanking, merge, merge_frequencies
 from broker_node.storage.layout import slot_of
 from mq9.common.config.settings import Settings
@@ -56,9 +57,8 @@ class SpreadRegistry:
             frequencies=frequencies,
             vectors=vectors,
         )
-        ranking = merge(
-            [self._rank(number, request) for number in range(len(self._parts))], params.mode, 0
-        )
+        shares = [self._rank(number, request) for number in range(len(self._parts))]
+        ranking = finish(merge(shares, params.mode, 0))
         return {
             "agents": [
                 {"name": agent.name, "score": score} for agent, score in ranking.page(params)
@@ -78,7 +78,11 @@ class SpreadRegistry:
         def failed(failure: Mq9Error) -> None:
             raise failure
 
-        self._shards[number].rank(request, results.put, failed)
+        def on_ranked(share: ShardRanking) -> Steps[None]:
+            results.put(share)
+            yield 0
+
+        finish(self._shards[number].rank(request, on_ranked, failed))
         while results.empty():
             self._parts[number].run_next()
         return results.get()

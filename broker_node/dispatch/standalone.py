@@ -127,7 +127,7 @@ class Standalone:
         done(self.agents.keep_alive([renewal])[0])
 
     def read_agents(self, query: AgentQuery, done: OnAgentItems) -> None:
-        done(None, read_agents(self.agents, query))
+        read_agents(self.agents, query, done)
 
     def announce_agents(self, names: list[str] | None) -> None:
         """Do nothing, because there is no other broker to tell."""

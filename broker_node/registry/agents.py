@@ -5,25 +5,28 @@ sort agents; the bodies stay in the store. A search index may be behind and retu
 hit only counts if the table contains its document number, so an agent is missing from all replies
 as soon as it is unregistered or expired. All times are milliseconds since 1970 and come from the
 caller.
+
+A method that returns `Steps` may pause (scans.py). It goes through a copy of the names, and at its
+end examines the agents again whose cards have changed meanwhile (table_changes.py).
 """
 
 from __future__ import annotations
 
-import heapq
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import count, takewhile
+from itertools import islice, takewhile
 from operator import attrgetter
 from sys import intern
-from typing import Final, Generic, TypeVar
+from typing import Final
 from zlib import crc32
 
 import msgspec
 
 from broker_node.base.callbacks import ignore_result
 from broker_node.registry.clients import DISCONNECTED, Presence
-from broker_node.registry.pulses import GAP_MS_MIN, HELD_MS, NEVER_MS, Lease, Pulse
+from broker_node.registry.deadlines import Deadlines
+from broker_node.registry.pulses import GAP_MS_MIN, HELD_MS, NEVER_MS, Pulse
 from broker_node.registry.records import (
     ACTIVE,
     REVOKED,
@@ -35,6 +38,8 @@ from broker_node.registry.records import (
 from broker_node.registry.requests import DiscoverParams, status_matches
 from broker_node.registry.roster import HEARTBEATS_MISSED_MAX, SILENT_MS, Roster, instance_of
 from broker_node.registry.roster import UNAVAILABLE as UNAVAILABLE  # noqa: PLC0414  # with the other statuses
+from broker_node.registry.scans import Steps, chunks, in_steps, sorted_in_steps
+from broker_node.registry.table_changes import TableChanges
 from broker_node.registry.visibility import Rule, Visibility
 from mq9.access.principal import OPERATOR_NAME
 from mq9.common.base.shares import Shares
@@ -46,7 +51,6 @@ ONLINE: Final = "online"
 UNKNOWN: Final = "unknown"
 OFFLINE: Final = "offline"
 STOPPED: Final = "stopped"  # DISCOVER lists a stopped agent only if a client names this status
-DEADLINES_MIN: Final = 1024
 # sets of visible agents that the table keeps up to date; each costs about 1 µs for each REGISTER
 SELECTIONS_MAX: Final = internal_bound("registry.agents.selections", 32)
 SELECTION_KEPT_MIN: Final = 500  # it keeps only the sets for which it had to examine so many agents
@@ -54,9 +58,9 @@ SELECTION_KEPT_MIN: Final = 500  # it keeps only the sets for which it had to ex
 ORDER_BITS: Final = 20
 _ORDER_INDEX_MASK: Final = (1 << ORDER_BITS) - 1
 _NO_ORDER: Final = 1 << 62  # higher than every real order
+_MATCH_COST: Final = 2  # of applying the filters to one agent; see scans.py
 
 OnSize = Callable[[str, int], None]  # receives an account, and the change of its bytes
-Item = TypeVar("Item", "Agent", Lease)
 
 
 @dataclass(slots=True, eq=False)
@@ -336,57 +340,6 @@ def order_at(created_ms: int, index: int = 0) -> int:
     return (created_ms << ORDER_BITS) | (index & _ORDER_INDEX_MASK)
 
 
-class Deadlines(Generic[Item]):
-    """A queue of agents or leases, sorted by deadline.
-
-    An item has one entry. If its deadline moves to a later time, the entry stays and is corrected
-    when it becomes due. So an agent that reports every ten seconds for a day needs one entry
-    instead of nine thousand, and one in a held lease needs none.
-    """
-
-    def __init__(self, deadline_ms: Callable[[Item], int]) -> None:
-        self._deadline_ms: Callable[[Item], int] = deadline_ms
-        self._heap: list[tuple[int, int, Item]] = []
-        self._queued: dict[Item, int] = {}  # the valid entry of each item
-        self._sequence = count()
-
-    def update(self, item: Item) -> None:
-        """Read the deadline of the item again."""
-        deadline_ms = self._deadline_ms(item)
-        if deadline_ms < self._queued.get(item, HELD_MS):
-            self._queued[item] = deadline_ms
-            heapq.heappush(self._heap, (deadline_ms, next(self._sequence), item))
-
-    def pop_due(self, now_ms: int) -> Iterator[Item]:
-        """Remove and yield the items whose deadline has passed."""
-        while self._heap and self._heap[0][0] <= now_ms:
-            queued_ms, _, item = heapq.heappop(self._heap)
-            if self._queued.get(item) != queued_ms:
-                continue
-            del self._queued[item]
-            if item.gone:
-                continue
-            if self._deadline_ms(item) <= now_ms:
-                yield item
-            else:
-                self.update(item)
-
-    def drop_gone(self, item_count: int) -> None:
-        """Drop the entries of removed items when they are the majority.
-
-        `item_count` is the number of current items.
-        """
-        if len(self._heap) <= 2 * item_count + DEADLINES_MIN:
-            return
-        self._heap = [
-            entry
-            for entry in self._heap
-            if not entry[2].gone and self._queued.get(entry[2]) == entry[0]
-        ]
-        heapq.heapify(self._heap)
-        self._queued = {item: deadline_ms for deadline_ms, _, item in self._heap}
-
-
 class AgentTable:
     """All agents by name, document number, tag, mailbox, slot and order of registration."""
 
@@ -405,12 +358,14 @@ class AgentTable:
         self.on_removed: Callable[[Agent], None] = ignore_result
         # Called before a deadline takes effect. It may move the deadline.
         self.on_due: Callable[[Agent], None] = ignore_result
+        self.changes: TableChanges[Agent] = TableChanges()
         self._changed: set[str] = set()  # see `take_changed`
         self._has_loaded = False
         self.by_name: dict[str, Agent] = {}
         self.by_doc: dict[int, Agent] = {}
         self.newest_order = 0  # no agent has a higher `order`
         self._is_in_order = True  # by_name is sorted by the order of registration
+        self._loads = 0  # each one disturbs that order
         self._by_slot: dict[bytes, dict[str, Agent]] = {}
         self._by_tag: dict[str, dict[str, Agent]] = {}
         # mailboxes that are not the name; if several agents share one, the newest
@@ -447,7 +402,7 @@ class AgentTable:
         agent.apply_registration(registration)
         if previous is not agent and self._names is not None:
             insort(self._names, agent.name)
-        self._add(agent)
+        self._add(agent, earlier_doc=(replaced or 0) if previous is agent else 0)
         return replaced
 
     def resize(self, agent: Agent, size_bytes: int, report_bytes: int) -> None:
@@ -507,7 +462,8 @@ class AgentTable:
             agent.account, sign * (agent.size_bytes + agent.report_bytes + agent.roster_bytes)
         )
 
-    def _add(self, agent: Agent) -> None:
+    def _add(self, agent: Agent, earlier_doc: int = 0) -> None:
+        self.changes.add(agent, earlier_doc)
         self._count(agent, 1)
         self.by_name[agent.name] = agent
         self.by_doc[agent.doc] = agent
@@ -546,6 +502,7 @@ class AgentTable:
         if self.by_name.get(agent.name) is not agent:
             return
         self._count(agent, -1)
+        self.changes.add(agent)
         self._changed.add(agent.name)
         del self.by_name[agent.name]
         self._expired_cards.pop(agent.name, None)
@@ -600,31 +557,52 @@ class AgentTable:
                 if not tagged:
                     del self._by_tag[tag]
 
-    def expire(self, now_ms: int) -> list[Agent]:
-        """Remove and return the expired agents.
+    def has_due(self, now_ms: int) -> bool:
+        """Return whether `expire` has more to do."""
+        return self._expiry.has_due(now_ms) or self._offline.has_due(now_ms)
 
-        Also mark the agents as unavailable whose heartbeats are missing.
+    def expire(self, now_ms: int, limit: int) -> list[Agent]:
+        """Remove and return up to `limit` expired agents.
+
+        Also mark as many agents as unavailable whose heartbeats are missing.
         """
-        expired = []
-        for agent in self._expiry.pop_due(now_ms):
-            self.on_due(agent)
-            if agent.expires_ms <= now_ms:
-                expired.append(agent)
-                self.remove(agent)
-        for agent in self._offline.pop_due(now_ms):
-            self.on_due(agent)
-            if agent.offline_ms <= now_ms:
-                self._unavailable.add(agent.name)
-                self._tell_watchers(agent)
-                self._note_change(agent, now_ms)
+        due = self._expiry.pop_due(now_ms, limit)
+        expired = [agent for agent in due if self._apply_ttl(agent, now_ms)]
+        for agent in self._offline.pop_due(now_ms, limit):
+            self._apply_silence(agent, now_ms)
         return expired
+
+    def expire_named(self, name: str, now_ms: int) -> list[Agent]:
+        """Like `expire`, for the agents with this name or mailbox."""
+        named = self.by_name.get(name), self._by_mailbox.get(name)
+        expired = []
+        for agent in dict.fromkeys(filter(None, (*named, *self._shared.get(name, {}).values()))):
+            if agent.expires_ms <= now_ms and self._apply_ttl(agent, now_ms):
+                expired.append(agent)
+            elif agent.offline_ms <= now_ms:
+                self._apply_silence(agent, now_ms)
+        return expired
+
+    def _apply_ttl(self, agent: Agent, now_ms: int) -> bool:
+        """Remove an agent whose time is over, unless `on_due` extends it. Return whether it is."""
+        self.on_due(agent)
+        if agent.expires_ms <= now_ms:
+            self.remove(agent)
+        return agent.gone
+
+    def _apply_silence(self, agent: Agent, now_ms: int) -> None:
+        self.on_due(agent)
+        if agent.offline_ms <= now_ms:
+            self._unavailable.add(agent.name)
+            self._tell_watchers(agent)
+            self._note_change(agent, now_ms)
 
     @property
     def available(self) -> int:
         """Number of available agents at the time of the last `expire`."""
         return len(self.by_name) - len(self._unavailable)
 
-    def visible(self, visibility: Visibility) -> dict[str, int] | None:
+    def visible(self, visibility: Visibility) -> Steps[dict[str, int] | None]:
         """Return the document numbers of the agents in a visibility, by name.
 
         None means that the visibility hides no agent. The result is valid until the table changes.
@@ -635,29 +613,55 @@ class AgentTable:
         if kept := self._selections.pop(visibility.rules, None):
             self._selections[visibility.rules] = kept
             return kept[1]
-        candidates = self._candidates(visibility)
-        docs = {
-            agent.name: agent.doc
-            for agent in candidates
-            if visibility.includes(agent.name, agent.mailbox)
-        }
+        candidates = yield from self._names_for(visibility)
+        docs = yield from self._select(
+            candidates, lambda agent: visibility.includes(agent.name, agent.mailbox)
+        )
         if len(candidates) >= SELECTION_KEPT_MIN:
             self._selections[visibility.rules] = (visibility, docs)
             if len(self._selections) > SELECTIONS_MAX:
                 del self._selections[next(iter(self._selections))]
         return docs
 
-    def _candidates(self, visibility: Visibility) -> Collection[Agent]:
-        """Return the agents that may be visible: all, unless a rule restricts their names."""
+    def _names_for(self, visibility: Visibility) -> Steps[list[str]]:
+        """Return the names that may be visible: all, unless a rule restricts them."""
         for rule in visibility.rules:
             if rule.is_for_mailboxes:
                 continue
             prefixes = rule.may.beginnings()
             if "" in prefixes:  # Every name begins with it.
                 continue
-            named = [self.by_name[name] for name in rule.may.exact if name in self.by_name]
-            return named + [agent for prefix in prefixes for agent in self.with_prefix(prefix)]
-        return self.by_name.values()
+            names = [name for name in rule.may.exact if name in self.by_name]
+            if prefixes:
+                yield from self.sort_names()
+            for prefix in prefixes:
+                names += self.names_with_prefix(prefix)
+            return names
+        return list(self.by_name)
+
+    def _select(
+        self, names: Sequence[str], passes: Callable[[Agent], bool], cost: int = 1
+    ) -> Steps[dict[str, int]]:
+        """Return the document numbers of the agents that pass a test, by name.
+
+        `names` must include all agents that pass it now. The numbers are current at the return.
+        """
+        changes = self.changes.reader()
+        docs: dict[str, int] = {}
+        for chunk in chunks(names):
+            agents = filter(None, map(self.by_name.get, chunk))
+            docs.update({agent.name: agent.doc for agent in agents if passes(agent)})
+            yield cost * len(chunk)
+
+        def examine_again(changed: Agent, _earlier_doc: int) -> None:
+            agent = self.by_name.get(changed.name)
+            if agent is not None and passes(agent):
+                docs[agent.name] = agent.doc
+            else:
+                docs.pop(changed.name, None)
+
+        yield from changes.catch_up(examine_again)
+        return docs
 
     def available_among(self, visible: dict[str, int] | None) -> int:
         """Return the number of available agents in a result of `visible`."""
@@ -665,70 +669,133 @@ class AgentTable:
             return self.available
         return len(visible) - len(visible.keys() & self._unavailable)
 
-    def count_newer(self, order: int) -> int:
+    def count_newer(self, order: int) -> Steps[int]:
         """Return the number of agents that first registered after the one with this `order`."""
-        return sum(1 for _ in takewhile(lambda agent: agent.order > order, self.newest_first()))
+        yield from self._sort_by_order()
+        newest_first = reversed(self.by_name.values())
+        return sum(1 for _ in takewhile(lambda agent: agent.order > order, newest_first))
 
-    def newest_first(self) -> Iterator[Agent]:
-        """Return all agents in reverse order of their first registration."""
-        if not self._is_in_order:
-            self.by_name = {
-                agent.name: agent
-                for agent in sorted(self.by_name.values(), key=attrgetter("order"))
-            }
-            self._is_in_order = True
-        return reversed(self.by_name.values())
+    def _sort_by_order(self) -> Steps[None]:
+        """Put `by_name` into the order of registration, which a load has disturbed."""
+        while not self._is_in_order:
+            loads = self._loads
+            by_name = yield from self._copy_in_order()
+            if loads == self._loads:
+                self.by_name, self._is_in_order = by_name, True
 
-    def matching(
+    def _copy_in_order(self) -> Steps[dict[str, Agent]]:
+        changes = self.changes.reader()
+        agents = yield from sorted_in_steps(list(self.by_name.values()), attrgetter("order"))
+        by_name: dict[str, Agent] = {}
+        for chunk in chunks(agents):
+            by_name.update({agent.name: agent for agent in chunk})
+            yield len(chunk)
+
+        def repeat(agent: Agent, _earlier_doc: int) -> None:
+            if agent.gone or by_name.get(agent.name) is not agent:
+                by_name.pop(agent.name, None)
+            if not agent.gone:
+                by_name[agent.name] = agent
+
+        yield from changes.catch_up(repeat)
+        return by_name
+
+    def listing(
+        self, params: DiscoverParams, now_ms: int, depth: int
+    ) -> Steps[tuple[list[Agent], int]]:
+        """Return the newest `depth` agents that pass the filters, and the number of all that do.
+
+        Agents that register meanwhile are left out, as on later pages.
+        """
+        newest = self.newest_order
+        visible = yield from self.visible(params.visibility)
+
+        def passes(agent: Agent) -> bool:
+            return agent.order <= newest and self.matches(agent, params, now_ms)
+
+        if not (params.has_filter or self._is_small_part(visible)):
+            total = self.available_among(visible)
+            agents = yield from self._newest_that(passes, depth)
+            return agents, max(total, len(agents))
+        names = yield from self._candidates(params, visible)
+        agents = yield from self._agents_that(names, passes)
+        first = yield from sorted_in_steps(agents, lambda agent: -agent.order, depth)
+        return first, len(agents)
+
+    def _newest_that(self, passes: Callable[[Agent], bool], count: int) -> Steps[list[Agent]]:
+        """Return the newest `count` agents that pass a test. Most agents are expected to pass."""
+        copied = 2 * count
+        while True:
+            yield from self._sort_by_order()
+            names = list(islice(reversed(self.by_name), copied))
+            agents: list[Agent] = []
+            for chunk in chunks(names):
+                agents += filter(passes, filter(None, map(self.by_name.get, chunk)))
+                yield len(chunk)
+                if len(agents) >= count:
+                    return agents[:count]
+            if len(names) < copied:
+                return agents
+            copied *= 8
+
+    def _agents_that(
+        self, names: Sequence[str], passes: Callable[[Agent], bool]
+    ) -> Steps[list[Agent]]:
+        def passing(chunk: Sequence[str]) -> list[Agent]:
+            return list(filter(passes, filter(None, map(self.by_name.get, chunk))))
+
+        return in_steps(names, passing, _MATCH_COST)
+
+    def _is_small_part(self, visible: dict[str, int] | None) -> bool:
+        # If a larger share is visible, walking through all agents fills a page sooner.
+        return visible is not None and 8 * len(visible) < len(self)
+
+    def _candidates(
+        self, params: DiscoverParams, visible: dict[str, int] | None
+    ) -> Steps[list[str]]:
+        """Return a small set of names that includes all agents that pass the filters."""
+        if params.name:
+            return [params.name]
+        if visible is not None and self._is_small_part(visible):
+            return list(visible)
+        if params.tags:
+            rarest = min((self._by_tag.get(tag, {}) for tag in params.tags), key=len)
+            return list(rarest)
+        if params.prefix:
+            yield from self.sort_names()
+            return self.names_with_prefix(params.prefix)
+        return list(self.by_name)
+
+    def matching_docs(
         self,
         params: DiscoverParams,
         now_ms: int,
         visible: dict[str, int] | None,
         *,
         with_stopped: bool = False,
-    ) -> Iterator[Agent]:
-        """Yield the agents that pass the filters of a DISCOVER, newest first.
+        admits: Callable[[Agent], bool] = lambda _agent: True,
+    ) -> Steps[list[int]]:
+        """Return the document numbers of the agents that pass the filters and `admits`.
 
-        `visible` is the result of `visible` for the same request. The branches only choose a small
-        set of candidates; `matches` decides.
+        A tag can have thousands of agents, and `matches` would take longer than the search. So if
+        tags are the only restriction, they and the lookup of availability decide alone. Like
+        `available`, that lookup is as of the last `expire`.
         """
-        if params.name:
-            agent = self.by_name.get(params.name)
-            candidates: Iterable[Agent] = (agent,) if agent is not None else ()
-        elif visible is not None and 8 * len(visible) < len(self):
-            # If a larger share is visible, walking through all agents fills a page sooner.
-            candidates = sorted(
-                map(self.by_name.__getitem__, visible), key=lambda each: -each.order
-            )
-        elif params.tags:
-            tagged = min((self._by_tag.get(tag, {}) for tag in params.tags), key=len)
-            candidates = sorted(tagged.values(), key=lambda each: -each.order)
-        elif params.prefix:
-            candidates = sorted(self.with_prefix(params.prefix), key=lambda each: -each.order)
-        else:
-            candidates = self.newest_first()
-        return (
-            agent
-            for agent in candidates
-            if self.matches(agent, params, now_ms, with_stopped=with_stopped)
-        )
+        names = yield from self._candidates(params, visible)
 
-    def matching_docs(
-        self, params: DiscoverParams, now_ms: int, visible: dict[str, int] | None
-    ) -> list[int]:
-        """Return the document numbers of the `matching` agents, in any order.
+        def is_tagged(agent: Agent) -> bool:
+            is_available = agent.name not in self._unavailable
+            return is_available and params.tags.issubset(agent.tags) and admits(agent)
 
-        A tag can have thousands of agents, and examining each would take longer than the search.
-        So if tags are the only restriction, the lookups by tag and availability decide alone.
-        Like `available`, they are as of the last `expire`.
-        """
+        def passes(agent: Agent) -> bool:
+            return self.matches(agent, params, now_ms, with_stopped=with_stopped) and admits(agent)
+
         has_only_tags = params.tags and not replace(params, tags=frozenset()).has_filter
-        if visible is not None or not has_only_tags:
-            return [agent.doc for agent in self.matching(params, now_ms, visible)]
-        agents, *other_tags = sorted((self._by_tag.get(tag, {}) for tag in params.tags), key=len)
-        for tagged in other_tags:
-            agents = {name: agent for name, agent in agents.items() if name in tagged}
-        return [agent.doc for name, agent in agents.items() if name not in self._unavailable]
+        if has_only_tags and visible is None and not with_stopped:
+            docs = yield from self._select(names, is_tagged)
+        else:
+            docs = yield from self._select(names, passes, _MATCH_COST)
+        return list(docs.values())
 
     def matches(
         self, agent: Agent, params: DiscoverParams, now_ms: int, *, with_stopped: bool = False
@@ -769,21 +836,40 @@ class AgentTable:
             return status_matches(params.statuses, agent.status_at(now_ms))
         return params.state == REVOKED or agent.is_available(now_ms)
 
-    def with_prefix(self, prefix: str, *, after: str = "") -> Iterator[Agent]:
-        """Yield all agents whose names begin with `prefix` and follow `after`, by name."""
+    def sort_names(self) -> Steps[None]:
+        """Sort the names after a load, so that `names_with_prefix` does not have to."""
+        if self._names is not None:
+            return
+        changes = self.changes.reader()
+        names = yield from sorted_in_steps(list(self.by_name), str)
+
+        def repeat(agent: Agent, _earlier_doc: int) -> None:
+            place = bisect_left(names, agent.name)
+            is_listed = names[place : place + 1] == [agent.name]
+            names[place : place + is_listed] = [agent.name] if agent.name in self.by_name else []
+
+        yield from changes.catch_up(repeat)
+        self._names = names
+
+    def names_with_prefix(
+        self, prefix: str, *, after: str = "", limit: int | None = None
+    ) -> list[str]:
+        """Return the first names that begin with `prefix` and follow `after`, sorted."""
         if self._names is None:
             self._names = sorted(self.by_name)
         first = max(bisect_left(self._names, prefix), bisect_right(self._names, after))
-        for index in range(first, len(self._names)):
-            name = self._names[index]
-            if not name.startswith(prefix):
-                return
-            yield self.by_name[name]
+        end = bisect_right(self._names, prefix, key=lambda name: name[: len(prefix)])
+        return self._names[first : end if limit is None else min(end, first + limit)]
+
+    def with_prefix(self, prefix: str) -> Iterator[Agent]:
+        """Return all agents whose names begin with `prefix`, by name."""
+        return map(self.by_name.__getitem__, self.names_with_prefix(prefix))
 
     def load(self, agents: list[Agent], now_ms: int) -> None:
         """Add stored agents: all after a start, or those of a slot that has arrived."""
         self._names = None
         self._is_in_order = not self.by_name
+        self._loads += 1
         self._has_loaded = self._has_loaded or bool(agents)
         for agent in sorted(agents, key=attrgetter("order")):
             self._add(agent)

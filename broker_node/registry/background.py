@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -31,6 +32,7 @@ from broker_node.registry.jobs import (
     WeighJob,
 )
 from broker_node.registry.records import checksum_of
+from broker_node.registry.scans import RegistryScans, Steps
 from broker_node.registry.worker import Worker
 from broker_node.storage.interface import Store
 from mq9.common.base.clock import Clock
@@ -56,6 +58,7 @@ LOADING_WAIT_S: Final = 2.0
 # wait longer for this, because without an engine they can only fail.
 IMPORT_WAIT_S: Final = 10.0
 ENGINE_RETRY_S: Final = 1.0  # between attempts to create the engine
+_CALLBACK_COST: Final = 20  # see scans.py; the time limit of a turn covers the slower ones
 
 Result = TypeVar("Result")
 MakeEmbedder = Callable[[Settings, Clock], "Embedder | None"]
@@ -92,6 +95,8 @@ class RegistryThreads:
         self._settings = settings
         self._clock = clock
         self._call_soon = call_soon_threadsafe
+        self.scans = RegistryScans(clock, call_soon_threadsafe)
+        self._callbacks: deque[Callable[[], None]] = deque()  # of finished jobs, in their order
         self._store_vectors = store_vectors
         self._make_embedder = make_embedder
         # the indexing thread creates both when it first has work
@@ -121,10 +126,14 @@ class RegistryThreads:
         self.searches: Worker[RankJob] = Worker(
             "mq9-rank", self._search, self._search_failed, group_max=SEARCHES_PER_GROUP
         )
+        # Keyword searches have their own thread, so that they never wait for a model.
+        self.words: Worker[SearchJob] = Worker(
+            "mq9-words", self._search_words, self._search_failed, group_max=1
+        )
 
     @property
     def is_ready(self) -> bool:
-        """Whether all stored agents are searchable. Keyword searches then need no other thread."""
+        """Whether all stored agents are searchable. Keyword searches then need not wait."""
         return self.engine is not None and self.loads.is_complete
 
     @property
@@ -147,13 +156,21 @@ class RegistryThreads:
         assert self.engine is not None
         return self.engine.search_keywords(query)
 
+    def submit_keywords(self, job: SearchJob, user: str) -> None:
+        """Like `search_keywords`, on another thread. Later changes do not affect the result."""
+        assert self.engine is not None
+        job.query.snapshot = self.engine.text.snapshot()
+        self.words.submit(job, user)
+
     def close(self) -> None:
         """End the threads. Jobs that are still in the queues fail, so every callback is called."""
         self._closed = True
         self.jobs.close()
         self._has_engine.set()  # No engine can come any more, so a search must stop waiting.
         self.searches.close()
+        self.words.close()
         self.texts.close()
+        self.scans.close()
         if self._embedder is not None:
             self._embedder.close()
 
@@ -172,28 +189,31 @@ class RegistryThreads:
     def _complete(
         self, results: Sequence[tuple[Callable[[Result | None], None], Result | None]]
     ) -> None:
-        """Call each callback with its result on the event loop, all in one turn of the loop."""
+        """Call each callback with its result on the event loop, in order and in steps."""
+        self._callbacks.extend([partial(done, result) for done, result in results])
+        self._call_soon(self._run_callbacks)
 
-        def call() -> None:
-            for done, result in results:
-                done(result)
+    def _run_callbacks(self) -> None:
+        # If a callback raises, or the registry closes, the others must still run.
+        self.scans.run_in_turns(
+            "#callbacks", self._callback_steps(), lambda _: self._run_callbacks()
+        )
 
-        self._call_soon(call)
+    def _callback_steps(self) -> Steps[None]:
+        while self._callbacks:
+            self._callbacks.popleft()()
+            yield _CALLBACK_COST
 
     def _fail(self, callbacks: Sequence[Callable[[None], None]]) -> None:
         """Call the callbacks without a result.
 
         `close` runs on the event loop, which may not run later: then call them now.
         """
-
-        def call() -> None:
-            for done in callbacks:
-                done(None)
-
-        if self._closed:
-            call()
-        else:
-            self._call_soon(call)
+        if not self._closed:
+            self._complete([(done, None) for done in callbacks])
+            return
+        for done in callbacks:
+            done(None)
 
     # --- The indexing thread ----------------------------------------------------------------------
 
@@ -310,7 +330,10 @@ class RegistryThreads:
             self.jobs.wake()  # see `_search`
         return result
 
-    def _search_failed(self, jobs: list[RankJob]) -> None:
+    def _search_words(self, jobs: list[SearchJob]) -> None:
+        self._complete([(job.done, self.search_keywords(job.query)) for job in jobs])
+
+    def _search_failed(self, jobs: Sequence[RankJob]) -> None:
         self._fail([job.done for job in jobs])
 
     # --- The thread for the messages of sessions --------------------------------------------------

@@ -1,17 +1,15 @@
 """Execution of DISCOVER: filters, ranking, pages, and loading the agents of a page.
 
 The search engine ranks document numbers. This module maps them to agents, and drops the agents that
-do not exist any more or do not pass the filters at that moment. It replies to keyword queries and
-lists immediately. Queries that need the embedding model, or that see only a part of the agents, run
-on the ranking thread.
+do not exist any more or do not pass the filters at that moment. All of this runs in steps
+(scans.py), and only a small registry is searched on the event loop.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice
 from typing import Final
 
 import msgspec
@@ -27,9 +25,11 @@ from broker_node.registry.jobs import (
     SearchResult,
 )
 from broker_node.registry.paging import KEPT_DEPTH, Ranking, RankingCache
-from broker_node.registry.replies import AgentView, discover_reply
+from broker_node.registry.replies import REPLY_BYTES_MAX, AgentView, discover_reply, encode_item
 from broker_node.registry.requests import DiscoverParams
 from broker_node.registry.rows import read_registration, read_report, read_version
+from broker_node.registry.scans import RegistryScans, Steps, chunks
+from broker_node.registry.table_changes import ChangeReader
 from broker_node.storage.interface import Store
 from mq9.common.base.clock import Clock
 from mq9.common.base.shares import share_of_one
@@ -39,11 +39,15 @@ from mq9.errors import Mq9Error, error
 SEARCHES_WAITING_MAX: Final = 1000
 # hits beyond page 1 that replace dropped ones; most clients never request page 2
 FIRST_PAGE_SPARE: Final = 32
-EXPLAINED_MAX: Final = 50  # agents of a page; each takes about 0.1 ms on the event loop
+EXPLAINED_MAX: Final = 50  # agents of a page
 DEPTH_FACTOR: Final = 8  # if too few hits remain, the next search is this much deeper
+# Up to so many agents, a keyword search is quicker on the event loop than a change of the thread.
+SEARCHED_ON_LOOP_MAX: Final = 256
+_HIT_COST: Final = 2  # of checking one hit; see scans.py
+_EXPLANATION_COST: Final = 20  # as a multiple of the cost of showing the agent
 
 OnReply = Callable[[Mq9Error | None, bytes], None]
-OnRanked = Callable[[Ranking[Agent]], None]
+OnRanked = Callable[[Ranking[Agent]], Steps[None]]  # its steps continue the scan of the ranking
 OnFailure = Callable[[Mq9Error], None]
 
 
@@ -65,146 +69,163 @@ class RankRequest:
     user: str = ""  # whose searches take turns with those of others
 
 
+@dataclass(slots=True)
+class _Search:
+    """A ranking that needs the engine."""
+
+    request: RankRequest
+    on_ranked: OnRanked
+    on_failure: OnFailure
+    depth: int
+
+
 class Discovery:
     """Executes DISCOVER. It reads the table and the store, and changes neither."""
 
     def __init__(
-        self, table: AgentTable, store: Store, clock: Clock, background: RegistryThreads
+        self,
+        table: AgentTable,
+        store: Store,
+        clock: Clock,
+        background: RegistryThreads,
+        scans: RegistryScans,
     ) -> None:
         self._table = table
         self._store = store
         self._clock = clock
         self._background = background
+        self._scans = scans
         self._rankings: RankingCache[Agent] = RankingCache()
 
     def discover(
         self, params: DiscoverParams, connection_id: int, done: OnReply, user: str = ""
-    ) -> None:
-        """Call `done(None, reply)`, either immediately or after the ranking."""
+    ) -> Steps[None]:
+        """Call `done(None, reply)`, either in these steps or after a search on another thread."""
         earlier = (
             self._rankings.find(connection_id, params, self._clock.wall_ms())
             if params.page
             else None
         )
         if earlier is not None and earlier.covers(params):
-            done(None, self._reply(params, earlier))
+            done(None, (yield from self._reply(params, earlier)))
             return
 
-        def on_ranked(ranking: Ranking[Agent]) -> None:
-            whole = ranking if earlier is None else earlier.extend(ranking)
+        def on_ranked(ranking: Ranking[Agent]) -> Steps[None]:
+            whole = ranking if earlier is None else (yield from earlier.extend(ranking))
             self._rankings.keep(connection_id, params, whole)
-            done(None, self._reply(params, whole))
+            done(None, (yield from self._reply(params, whole)))
 
         # `extend` drops the agents that are newer than the earlier ranking, so the search must
         # return that many more.
         needed = params.depth
         if earlier is not None:
-            needed += self._table.count_newer(earlier.newest)
+            needed += yield from self._table.count_newer(earlier.newest)
         expects_more_pages = params.page > 0 or params.mode == "list"
         depth = max(needed, KEPT_DEPTH) if expects_more_pages else needed + FIRST_PAGE_SPARE
-        self.rank(
+        yield from self.rank(
             RankRequest(params, needed, depth, user=user),
             on_ranked,
             lambda failure: done(failure, b""),
         )
 
-    def rank(self, request: RankRequest, on_ranked: OnRanked, on_failure: OnFailure) -> None:
+    def rank(self, request: RankRequest, on_ranked: OnRanked, on_failure: OnFailure) -> Steps[None]:
         """Rank the agents that pass the filters.
 
-        Calls one of the callbacks, either immediately or after the search.
+        Calls one of the callbacks, either in these steps or after a search on another thread.
         """
-        visible = self._table.visible(request.params.visibility)
         if request.params.mode == "list":
-            on_ranked(self._list(request.params, request.depth, visible))
-        elif not len(self._table if visible is None else visible):
-            on_ranked(self._ranking([], request.params.mode, 0, complete=True))
+            yield from on_ranked((yield from self._list(request.params, request.depth)))
         else:
-            self._search(request, visible, on_ranked, on_failure)
+            yield from self._search(_Search(request, on_ranked, on_failure, request.depth))
 
-    def _list(
-        self, params: DiscoverParams, depth: int, visible: dict[str, int] | None
-    ) -> Ranking[Agent]:
-        matching = self._table.matching(params, self._clock.wall_ms(), visible)
-        hits = [(agent, 0.0) for agent in islice(matching, depth)]
-        more = (
-            sum(1 for _ in matching)
-            if params.has_filter
-            else self._table.available_among(visible) - len(hits)
+    def _list(self, params: DiscoverParams, depth: int) -> Steps[Ranking[Agent]]:
+        now_ms, newest = self._clock.wall_ms(), self._table.newest_order
+        agents, total = yield from self._table.listing(params, now_ms, depth)
+        return Ranking(
+            hits=[(agent, 0.0) for agent in agents],
+            complete=len(agents) < depth,
+            total=total,
+            mode="list",
+            made_ms=now_ms,
+            newest=newest,
         )
-        return self._ranking(hits, "list", len(hits) + max(0, more), complete=len(hits) < depth)
 
-    def _search(
-        self,
-        request: RankRequest,
-        visible: dict[str, int] | None,
-        on_ranked: OnRanked,
-        on_failure: OnFailure,
-    ) -> None:
-        params, only = request.params, None
+    def _search(self, search: _Search) -> Steps[None]:
+        request, params, table = search.request, search.request.params, self._table
+        visible = yield from table.visible(params.visibility)
+        population = len(table if visible is None else visible)
+        if not population:
+            yield from search.on_ranked(self._ranking([], params.mode, 0, complete=True))
+            return
         # Unavailable agents are normally dropped from the hits. If they are the majority, that
         # would drop too many, so the engine gets the list of candidates as for a filter.
-        population = len(self._table if visible is None else visible)
-        if params.has_filter or 2 * self._table.available_among(visible) < population:
-            only = self._table.matching_docs(params, self._clock.wall_ms(), visible)
+        only = None
+        if params.has_filter or 2 * table.available_among(visible) < population:
+            only = yield from table.matching_docs(params, self._clock.wall_ms(), visible)
+            visible = yield from table.visible(params.visibility)  # It may have changed meanwhile.
         query = SearchQuery(
             text=params.query,
             mode=params.mode,
-            depth=request.depth,
+            depth=search.depth,
             only=only,
             frequencies=request.frequencies,
             vectors=request.vectors,
             min_score=params.min_score,
             explain=params.explain,
+            visible=None if visible is None else list(visible.values()),
         )
-        query.visible = None if visible is None else list(visible.values())
-        self._submit(query, request, on_ranked, on_failure)
+        take = partial(self._take_result, search, query, table.changes.reader())
+        is_by_index = query.mode == "keyword" and visible is None and self._background.is_ready
+        has_few_agents = len(table) <= SEARCHED_ON_LOOP_MAX
+        # If very many searches wait for the thread, this one makes its client wait instead.
+        if is_by_index and (has_few_agents or len(self._background.words) >= SEARCHES_WAITING_MAX):
+            yield from take(self._background.search_keywords(query))
+            return
 
-    def _on_result(
+        job = SearchJob(
+            query, lambda result: self._scans.run(request.user, take(result), search.on_failure)
+        )
+        if is_by_index:
+            self._background.submit_keywords(job, request.user)
+        elif (failure := self.overload(request.user)) is not None:
+            search.on_failure(failure)
+        else:
+            self._background.searches.submit(job, request.user)
+
+    def _take_result(
         self,
+        search: _Search,
         query: SearchQuery,
-        request: RankRequest,
-        on_ranked: OnRanked,
-        on_failure: OnFailure,
+        changes: ChangeReader[Agent],
         result: SearchResult | None,
-    ) -> None:
+    ) -> Steps[None]:
         if result is None:
-            on_failure(
+            search.on_failure(
                 error("UNAVAILABLE", reason="the registry is closing or could not rank the agents")
             )
             return
-        hits = list(self._hits(result, request.params))
-        if len(hits) < request.needed and not result.complete and query.depth <= len(result.docs):
+        params = search.request.params
+        hits = yield from self._hits(result, params, changes)
+        is_short = len(hits) < search.request.needed
+        if is_short and not result.complete and query.depth <= len(result.docs):
             # Too many of the best agents are gone or do not pass the filters.
-            query.depth *= DEPTH_FACTOR
-            self._submit(query, request, on_ranked, on_failure)
+            search.depth *= DEPTH_FACTOR
+            yield from self._search(search)
             return
-        total = (
-            len(hits)
-            if result.complete
-            else min(result.matches, self._count(query, request.params))
-        )
-        on_ranked(
+        total = len(hits)
+        if not result.complete:
+            total = min(result.matches, (yield from self._count(query, params)))
+        yield from search.on_ranked(
             self._ranking(
                 hits, result.mode, total, complete=result.complete, partial=result.loading
             )
         )
 
-    def _count(self, query: SearchQuery, params: DiscoverParams) -> int:
+    def _count(self, query: SearchQuery, params: DiscoverParams) -> Steps[int]:
         """Return the number of agents that pass the filters."""
         if query.only is not None:
             return len(query.only)
-        return self._table.available_among(self._table.visible(params.visibility))
-
-    def _submit(
-        self, query: SearchQuery, request: RankRequest, on_ranked: OnRanked, on_failure: OnFailure
-    ) -> None:
-        on_result = partial(self._on_result, query, request, on_ranked, on_failure)
-        if query.mode == "keyword" and query.visible is None and self._background.is_ready:
-            on_result(self._background.search_keywords(query))
-        elif (failure := self.overload(request.user)) is not None:
-            on_failure(failure)
-        else:
-            self._background.searches.submit(SearchJob(query, on_result), request.user)
+        return self._table.available_among((yield from self._table.visible(params.visibility)))
 
     def overload(self, user: str) -> Mq9Error | None:
         """Return the error for another search of this user, if too many wait."""
@@ -214,13 +235,29 @@ class Discovery:
             return None
         return error("LIMIT_EXCEEDED", reason=f"{SEARCHES_WAITING_MAX} queries are waiting")
 
-    def _hits(self, result: SearchResult, params: DiscoverParams) -> Iterator[tuple[Agent, float]]:
-        """Yield the agents of the documents that are current and pass the filters."""
-        now_ms = self._clock.wall_ms()
-        for doc, score in zip(result.docs, result.scores, strict=True):
-            agent = self._table.by_doc.get(doc)
-            if agent is not None and self._table.matches(agent, params, now_ms):
-                yield agent, score
+    def _hits(
+        self, result: SearchResult, params: DiscoverParams, changes: ChangeReader[Agent]
+    ) -> Steps[list[tuple[Agent, float]]]:
+        """Return the agents of the documents that pass the filters.
+
+        A card that was replaced during the search still counts, because the engine may not have
+        seen the new one. If it has seen both, the agent gets the better score.
+        """
+        table, now_ms = self._table, self._clock.wall_ms()
+        replaced: dict[int, Agent] = {}
+        hits: dict[Agent, tuple[Agent, float]] = {}
+
+        def note(agent: Agent, earlier_doc: int) -> None:
+            replaced[earlier_doc] = agent
+
+        for docs, scores in zip(chunks(result.docs), chunks(result.scores), strict=True):
+            yield from changes.catch_up(note)
+            for doc, score in zip(docs, scores, strict=True):
+                agent = table.by_doc.get(doc) or replaced.get(doc)
+                if agent is not None and table.matches(agent, params, now_ms):
+                    hits.setdefault(agent, (agent, score))
+            yield _HIT_COST * len(docs)
+        return list(hits.values())
 
     def _ranking(
         self,
@@ -241,33 +278,42 @@ class Discovery:
             partial=partial,
         )
 
-    def _reply(self, params: DiscoverParams, ranking: Ranking[Agent]) -> bytes:
+    def _reply(self, params: DiscoverParams, ranking: Ranking[Agent]) -> Steps[bytes]:
         now_ms = self._clock.wall_ms()
-        hits = [hit for hit in ranking.page(params) if self._table.matches(hit[0], params, now_ms)]
-        views = [
-            view for agent, score in hits if (view := self.view(agent, score, params)) is not None
-        ]
-        for view in views[:EXPLAINED_MAX]:
-            self.explain(view, params)
+        items: dict[Agent, bytes] = {}
+        free_bytes = REPLY_BYTES_MAX
+        for agent, score in ranking.page(params):
+            is_match = self._table.matches(agent, params, now_ms)
+            view = self.view(agent, score, params) if is_match else None
+            if view is None:
+                yield _HIT_COST
+                continue
+            cost = view.cost
+            if len(items) < EXPLAINED_MAX:
+                cost += self.explain(view, params)
+            free_bytes -= view.body_bytes
+            items[agent] = encode_item(view, now_ms, brief=free_bytes < 0)
+            yield cost
         return discover_reply(
-            views,
-            now_ms,
+            (item for agent, item in items.items() if not agent.gone),
             total=ranking.total,
             page=params.page + 1,
             limit=params.limit,
             mode=ranking.mode,
         )
 
-    def explain(self, view: AgentView, params: DiscoverParams) -> None:
-        """Add to an agent why it matches, if the client requested this."""
+    def explain(self, view: AgentView, params: DiscoverParams) -> int:
+        """Add to an agent why it matches, if the client requested this. Return the cost."""
         engine = self._background.engine
-        if params.explain and params.query and engine is not None:
-            card = flatten(
-                view.agent.name,
-                msgspec.json.decode(view.registration.body),
-                view.registration.tenant_prefix,
-            )
-            view.match = engine.explain(params.query, view.agent.doc, card)
+        if not (params.explain and params.query and engine is not None):
+            return 0
+        card = flatten(
+            view.agent.name,
+            msgspec.json.decode(view.registration.body),
+            view.registration.tenant_prefix,
+        )
+        view.match = engine.explain(params.query, view.agent.doc, card)
+        return _EXPLANATION_COST * view.cost
 
     def view(self, agent: Agent, score: float, params: DiscoverParams) -> AgentView | None:
         """Load the registration of an agent.

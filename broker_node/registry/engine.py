@@ -160,13 +160,17 @@ class SearchEngine:
         """Return the number of agents among which the rarity of a word is judged."""
         if query.frequencies is not None:
             return query.frequencies.documents
-        return self.text.documents if query.visible is None else len(query.visible)
+        if query.visible is not None:
+            return len(query.visible)
+        return self.text.documents if query.snapshot is None else query.snapshot.num_docs
 
     def _keyword_hits(
         self, query: SearchQuery, limit: int, *, prefixes: bool
     ) -> tuple[list[Hit], int]:
         if query.visible is None:
-            return self.text.search(query.text, limit, query.frequencies, prefixes=prefixes)
+            return self.text.search(
+                query.text, limit, query.frequencies, prefixes=prefixes, snapshot=query.snapshot
+            )
         return self.text.search_among(
             query.visible, query.text, limit, query.frequencies, prefixes=prefixes
         )

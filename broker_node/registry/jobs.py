@@ -11,6 +11,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from tantivy import Searcher
+
     from broker_node.registry.fit.query import Evidence
     from broker_node.registry.vector_records import VectorRecord
 
@@ -129,6 +131,7 @@ class SearchQuery:
     explain: bool = False  # keep the vectors of the query for `SearchEngine.explain`
     # the result is as if the engine had only these documents; they include `only`
     visible: list[int] | None = None
+    snapshot: Searcher | None = None  # of the keyword index; None: its newest state
 
 
 @dataclass(slots=True)
@@ -169,7 +172,7 @@ class FitSearch:
 class FitResult:
     """The scores by document, or the obstacle that prevents a reliable result at the moment."""
 
-    found: dict[int, Evidence] = field(default_factory=dict)
+    found: dict[int, Evidence] = field(default_factory=dict)  # best first
     mode: str = ""
     is_complete: bool = True  # a deeper search would find no more
     # documents that the indexing thread was adding or removing

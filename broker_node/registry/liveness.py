@@ -21,7 +21,8 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from broker_node.base.holdings import holds
-from broker_node.registry.agents import ONLINE, Agent, AgentTable, Deadlines
+from broker_node.registry.agents import ONLINE, Agent, AgentTable
+from broker_node.registry.deadlines import Deadlines
 from broker_node.registry.instances import AgentChange
 from broker_node.registry.pauses import Pauses
 from broker_node.registry.pulses import GAP_MS_MIN, NEVER_MS, Lease, Pulse, Renewal
@@ -32,7 +33,7 @@ from mq9.common.base.clock import Clock
 from mq9.common.config.bounds import internal_bound
 from mq9.errors import Mq9Error
 
-_VISITS_PER_TURN: Final = internal_bound("registry.liveness.visits_per_turn", 200)
+_VISITS_PER_TURN: Final = internal_bound("registry.liveness.visits_per_turn", 64)  # 1 ms
 # After this time, a loaded agent without a sign of life is silent, however rare its heartbeats.
 _RESUMED_MS_MAX: Final = 600_000
 
@@ -143,15 +144,22 @@ class Liveness:
             lease.closed_ms = closed_ms
             self._visit_members(lease)
 
-    def lapse(self, now_ms: int) -> None:
-        """Give the members of silent leases their deadlines."""
-        for lease in list(self._lapses.pop_due(now_ms)):
+    def has_due(self, now_ms: int) -> bool:
+        """Return whether `lapse` has more to do."""
+        return self._lapses.has_due(now_ms)
+
+    def lapse(self, now_ms: int, limit: int) -> None:
+        """Give the members of up to `limit` silent leases their deadlines."""
+        lapsed = []
+        for lease in list(self._lapses.pop_due(now_ms, limit)):
             lease.resumed_ms = self._pauses.resumed_ms(lease.seen_ms)
             if now_ms < lease.lapses_ms:
                 self._lapses.update(lease)
             else:
                 lease.is_held = False
-                self._visit_members(lease)
+                lapsed.append(lease)
+        if lapsed:
+            self._visit_members(*lapsed)
 
     def excuse(self, agent: Agent) -> bool:
         """Discount the broker's pauses for a running agent. Return whether its deadlines move."""
@@ -282,8 +290,9 @@ class Liveness:
 
     # --- Visits -----------------------------------------------------------------------------------
 
-    def _visit_members(self, lease: Lease) -> None:
-        self._visits.update(dict.fromkeys(lease.members))
+    def _visit_members(self, *leases: Lease) -> None:
+        for lease in leases:
+            self._visits.update(dict.fromkeys(lease.members))
         if not self._has_next_turn:
             self._step()
 

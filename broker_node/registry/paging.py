@@ -10,11 +10,13 @@ ranks again and appends the agents that are not in the ranking yet.
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from hashlib import blake2b
 from typing import Final, Generic, Protocol, TypeVar
 
 from broker_node.registry.requests import DiscoverParams
+from broker_node.registry.scans import Steps, chunks, in_steps
 
 KEPT_DEPTH: Final = 1000  # hits that the broker ranks and keeps if the page itself needs fewer
 # fewer if they are deeper: all together have as many hits as 256 rankings of KEPT_DEPTH
@@ -62,12 +64,17 @@ class Ranking(Generic[Entry]):
         """
         return self.hits[params.depth - params.limit : params.depth]
 
-    def extend(self, deeper: Ranking[Entry]) -> Ranking[Entry]:
+    def extend(self, deeper: Ranking[Entry]) -> Steps[Ranking[Entry]]:
         """Return this ranking with the further hits of a deeper one, except newer agents."""
-        known = {agent for agent, _ in self.hits}
-        hits = self.hits + [
-            hit for hit in deeper.hits if hit[0] not in known and hit[0].order <= self.newest
-        ]
+        known: set[Entry] = set()
+        for chunk in chunks(self.hits):
+            known.update(agent for agent, _ in chunk)
+            yield len(chunk)
+
+        def further(chunk: Sequence[tuple[Entry, float]]) -> list[tuple[Entry, float]]:
+            return [hit for hit in chunk if hit[0] not in known and hit[0].order <= self.newest]
+
+        hits = self.hits + (yield from in_steps(deeper.hits, further))
         return replace(
             self,
             hits=hits,

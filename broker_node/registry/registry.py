@@ -17,7 +17,7 @@ writes through the commit of that slot. `shard.py` contains the functions for ot
 
 `records.py` defines the rows, `background.py` receives the texts, and `agents.py` contains the
 active agents. `instances.py` decides whose card an agent has if several processes run it, and
-`liveness.py` keeps its heartbeats in memory.
+`liveness.py` keeps its heartbeats in memory. Work that grows with the agents runs in `scans.py`.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ import msgspec
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.change_log import Change, ChangeLog
 from broker_node.base.holdings import holds
+from broker_node.base.scans import Fail
 from broker_node.registry.agents import OFFLINE, Agent, AgentTable, order_at
 from broker_node.registry.background import MakeEmbedder, RegistryThreads
 from broker_node.registry.clients import (
@@ -87,6 +88,7 @@ from broker_node.registry.rows import (
     stage_registration,
     stage_removal,
 )
+from broker_node.registry.scans import Steps, chunks, finish
 from broker_node.registry.slot_moves import SlotMoves
 from broker_node.registry.unknown_keys import Proofs, UnknownKeys
 from broker_node.registry.visibility import PUBLIC, Visibility
@@ -96,6 +98,7 @@ from broker_node.storage.layout import agent_key, slot_of
 from mq9.common.base.clock import Clock
 from mq9.common.base.shares import Shares
 from mq9.common.config import limits
+from mq9.common.config.bounds import internal_bound
 from mq9.common.config.settings import Settings
 from mq9.errors import Mq9Error, StorageError, error
 
@@ -113,6 +116,13 @@ OnRegistered = Callable[[Mq9Error | None, str], None]  # with the address of the
 _U16: Final = struct.Struct(">H")
 # a REPORT up to this size needs no free space, so that a running agent does not become offline
 _HEARTBEAT_BYTES: Final = 1024
+# Deadlines of each kind that take effect in one step. Thousands can be due at the same time.
+_DUE_PER_STEP: Final = internal_bound("registry.due_per_step", 16)
+# The costs of background work, see scans.py.
+_DEADLINES_COST: Final = 100  # of one step
+_EXPIRY_COST: Final = 50  # this and the next two: of one agent
+_SETTLING_COST: Final = 50
+_DELETION_COST: Final = 20
 _encode: Final = msgspec.json.Encoder().encode
 
 
@@ -201,7 +211,8 @@ class Registry:
         self.background = RegistryThreads(
             store, settings, clock, call_soon_threadsafe, self._store_vectors, host.make_embedder
         )
-        self.discovery = Discovery(self.table, store, clock, self.background)
+        self.scans = self.background.scans
+        self.discovery = Discovery(self.table, store, clock, self.background, self.scans)
         # In a cluster: the loaded slots, each with the number of its load. A search compares the
         # numbers at its start and its end, and so notices a slot that has left and returned.
         self.slots: dict[int, int] = {}
@@ -220,6 +231,9 @@ class Registry:
         self._pending = Shares(PENDING_MAX)  # registrations in progress
         self._pending_bytes = Shares(PENDING_BYTES_MAX)
         self._expired: dict[str, Agent] = {}  # by name: expired agents that still have rows
+        self._call_soon = call_soon_threadsafe
+        self._is_expiring = False  # a scan works off deadlines that are due
+        self._is_ticking = False
         self._moves = SlotMoves(self._drop_slot, call_soon_threadsafe)
         self.after_moves, self.is_moving = self._moves.then, self._moves.is_moving
         self._parked = ParkedDocuments()
@@ -235,6 +249,7 @@ class Registry:
         They are listed immediately; the indexing thread then makes them searchable.
         """
         self._load(load(self._store))
+        finish(self._expire_all())
 
     def join_cluster(self, commit_of: CommitOf, slot_count: int) -> None:
         """Start as a member of a cluster. The registry is empty until `load_shard`."""
@@ -408,15 +423,28 @@ class Registry:
 
         It stores which agents are silent, deletes expired agents, and verifies cards again.
         """
-        self._settle_due(self.expire())
-        names = list(islice(self._expired, limits.RECLAIM_PER_TICK))
-        commits: dict[int, Commit] = {}  # by id, so that each commit gets one callback
-        for name in names:
-            if (commit := self._delete_expired(name)) is not None:
-                commits[id(commit)] = commit
-        for commit in commits.values():
-            commit.then(log_failure)
+        self.expire()
+        if not self._is_ticking:
+            self._is_ticking = True
+            self.scans.run("#upkeep", self._upkeep(), log_failure)
         self.unknown_keys.tick(is_changing=self._staged.__contains__)
+
+    def _upkeep(self) -> Steps[None]:
+        try:
+            yield from self._expire_all()
+            yield from self._settle_due()
+            for names in chunks(
+                list(islice(self._expired, limits.RECLAIM_PER_TICK)), _DUE_PER_STEP
+            ):
+                # by id, so that each commit gets one callback
+                commits = {
+                    id(each): each for each in map(self._delete_expired, names) if each is not None
+                }
+                for commit in commits.values():
+                    commit.then(log_failure)
+                yield _DELETION_COST * len(names)
+        finally:
+            self._is_ticking = False
 
     def log_changes(self, names: list[str] | None) -> None:
         """Record a result of `AgentTable.take_changed`, of this broker or of another one."""
@@ -440,7 +468,7 @@ class Registry:
             )
         self._prepare_slot(body.name)
         commit = self._commit_for(self._key(body.name))
-        now_ms = self.expire()
+        now_ms = self.expire(body.name)
         staged = self._staged.get(body.name)
         if staged is None and self.table.registered(body.name) is None:
             self._check_room(client.account)
@@ -539,8 +567,10 @@ class Registry:
         `name` replaces the name in the body. Raises AGENT_NOT_FOUND.
         """
         body = parse_agent(payload, names=client.names)
-        now_ms = self.expire()
-        agent, pending = self._find(name or body.name, by_mailbox=not name and not body.has_name)
+        by_mailbox = not name and not body.has_name
+        name = name or body.name
+        now_ms = self.expire(name)
+        agent, pending = self._find(name, by_mailbox=by_mailbox)
         registered = agent if pending is None else pending.registration
         self._check_owner(body, registered, client)
         change = self._change(agent, self._commit_for(agent.key), now_ms)
@@ -644,9 +674,9 @@ class Registry:
         `name` replaces the name in the body. Raises AGENT_NOT_FOUND.
         """
         body = parse_agent(payload, name_only=True, names=client.names)
-        now_ms = self.expire()
         by_mailbox = not name and not body.has_name
         name = name or body.name
+        now_ms = self.expire(name)
         is_final = body.fields.get("release") is True  # Routing forgets the card too.
         is_release = is_final or not body.mailbox
         hold = self.hold_of(name) if is_release else None
@@ -782,8 +812,18 @@ class Registry:
         Later pages on the same connection continue the ranking of its first page.
         """
         params = parse_discover(payload, visibility)
-        self.expire()
-        self.discovery.discover(params, connection_id, done, account or f"#{connection_id}")
+        user = account or f"#{connection_id}"
+        steps = self.discovery.discover(params, connection_id, done, user)
+        self.search(user, steps, lambda failure: done(failure, b""))
+
+    def search(self, user: str, steps: Steps[None], fail: Fail) -> None:
+        """Run the steps of a request that reads many agents, once all deadlines have had effect."""
+
+        def scan() -> Steps[None]:
+            yield from self._expire_all()
+            yield from steps
+
+        self.scans.run(user, scan(), fail)
 
     def when_committed(self, names: Iterable[str], done: Done) -> None:
         """Call `done` when no failover can undo the present rows of these active agents.
@@ -816,20 +856,20 @@ class Registry:
 
     def find(self, mailbox: str) -> Agent:
         """Return the agent with this name, or else with this mailbox. Raises AGENT_NOT_FOUND."""
-        self.expire()
+        self.expire(mailbox)
         return self._find(mailbox, by_mailbox=True)[0]
 
     def mailbox_of(self, name: str) -> tuple[int, str] | None:
         """Return the `name_order` and the address of an agent. Raises UNAVAILABLE."""
         self._prepare_slot(name)
-        self.expire()
+        self.expire(name)
         current = self._current(name)
         return None if current is None else (name_order(current), current.mailbox)
 
     def hold_of(self, name: str) -> Hold | None:
         """Return the hold that reserves a name for its last owner, if any. Raises UNAVAILABLE."""
         self._prepare_slot(name)
-        self.expire()
+        self.expire(name)
         if (commit := self._delete_expired(name)) is not None:
             commit.then(log_failure)
         return self.held.get(self._key(name))
@@ -875,7 +915,7 @@ class Registry:
         `done` receives None if no agent has registered the address, or if the clients were not
         allowed to create the mailbox. Only a cluster calls `on_unknown`.
         """
-        self.expire()
+        self.expire(address)
         agent = self.table.owner_of(address)
         registration = read_registration(self._store, agent.key) if agent is not None else None
         if agent is None or registration is None:
@@ -883,12 +923,54 @@ class Registry:
         else:
             done(MailboxOwner(registration.owner_hash, registration.account, agent.mailbox_order))
 
-    def expire(self) -> int:
-        """Remove expired agents from the table. Return the time in milliseconds since 1970."""
+    def expire(self, name: str = "") -> int:
+        """Remove expired agents from the table. Return the time in milliseconds since 1970.
+
+        If many deadlines are due, a scan works them off. Only those of the agents with this name
+        or mailbox are then certain to have had effect.
+        """
         now_ms = self._clock.wall_ms()
+        # Commands help that scan a little, so that they cannot add deadlines faster than it works.
+        self._expire_some(now_ms, 1 if self._is_expiring else _DUE_PER_STEP)
+        if not self._has_due(now_ms):
+            return now_ms
+        self._on_expired(self.table.expire_named(name, now_ms), now_ms)
+        if not self._is_expiring:
+            self._is_expiring = True
+            # The scan begins later, because the caller may be in the middle of a change.
+            self._call_soon(lambda: self.scans.run("#expiry", self._expire_rest(), ignore_result))
+        return now_ms
+
+    def _has_due(self, now_ms: int) -> bool:
+        return self.table.has_due(now_ms) or self.liveness.has_due(now_ms)
+
+    def _expire_rest(self) -> Steps[None]:
+        try:
+            if not self._is_closed:
+                yield from self._expire_all()
+        finally:
+            self._is_expiring = False
+
+    def _expire_all(self) -> Steps[None]:
+        while True:
+            now_ms = self._clock.wall_ms()
+            count = self._expire_some(now_ms, _DUE_PER_STEP)
+            if not self._has_due(now_ms):
+                return
+            yield _DEADLINES_COST + _EXPIRY_COST * count
+
+    def _expire_some(self, now_ms: int, limit: int) -> int:
+        """Let up to `limit` deadlines of each kind take effect. Return how many agents expired."""
         self.pauses.observe(now_ms)
-        self.liveness.lapse(now_ms)
-        for agent in self.table.expire(now_ms):
+        if not self._has_due(now_ms):
+            return 0
+        self.liveness.lapse(now_ms, limit)
+        expired = self.table.expire(now_ms, limit)
+        self._on_expired(expired, now_ms)
+        return len(expired)
+
+    def _on_expired(self, agents: list[Agent], now_ms: int) -> None:
+        for agent in agents:
             is_changing = agent.name in self._staged
             if not is_changing:
                 # If a card expires before its agent's rows are deleted, only the agent knows them.
@@ -896,7 +978,6 @@ class Registry:
             card = None if is_changing else self._card_left_by(agent, now_ms)
             if card is None or not self._keep_card(card, now_ms):
                 self.background.submit(RemoveJob([agent.doc]))
-        return now_ms
 
     def _card_left_by(self, agent: Agent, now_ms: int) -> Agent | None:
         """Return the card that routing may keep of an agent. It must be searchable already."""
@@ -949,16 +1030,28 @@ class Registry:
             staged=pending.registration if pending is not None else None,
         )
 
-    def _settle_due(self, now_ms: int) -> None:
+    def _settle_due(self) -> Steps[None]:
         """Update the rows of some agents whose instances or heartbeats may have lapsed."""
-        for agent in list(islice(self.table.upkeep.pop_due(now_ms), limits.RECLAIM_PER_TICK)):
-            commit = self._open_commit(agent.key)
-            if commit is None or agent.is_unregistering:
-                self.table.upkeep.update(agent)
-                continue
-            self._postpone(agent)
-            with commit.atomic():
-                self._settle(self._change(agent, commit, now_ms))
+        due: dict[Agent, None] = {}
+        now_ms = self._clock.wall_ms()
+        # All are taken first, because an agent that must wait for the next tick stays due.
+        while len(due) < limits.RECLAIM_PER_TICK and self.table.upkeep.has_due(now_ms):
+            due.update(dict.fromkeys(self.table.upkeep.pop_due(now_ms, _DUE_PER_STEP)))
+            yield _DEADLINES_COST
+        for agent in due:
+            self._settle_agent(agent, self.expire(agent.name))
+            yield _SETTLING_COST
+
+    def _settle_agent(self, agent: Agent, now_ms: int) -> None:
+        if agent.gone:
+            return
+        commit = self._open_commit(agent.key)
+        if commit is None or agent.is_unregistering:
+            self.table.upkeep.update(agent)
+            return
+        self._postpone(agent)
+        with commit.atomic():
+            self._settle(self._change(agent, commit, now_ms))
 
     def _settle_then(self, change: AgentChange, done: Done) -> None:
         """Settle a change, and call `done` once: when it is durable, or its card is active."""
@@ -988,8 +1081,14 @@ class Registry:
 
     def _check_room(self, account: str) -> None:
         """Raise LIMIT_EXCEEDED if the broker or the account has no room for another agent."""
-        is_full = self.table.shares.used + len(self._staged) >= self._settings.max_agents
-        if is_full or not self.table.shares.has_room(account, 1 + self._pending.of(account)):
+        while True:
+            is_full = self.table.shares.used + len(self._staged) >= self._settings.max_agents
+            if not is_full and self.table.shares.has_room(account, 1 + self._pending.of(account)):
+                return
+            now_ms = self._clock.wall_ms()
+            if self.table.has_due(now_ms):  # An agent whose time is over must not take the place.
+                self._expire_some(now_ms, _DUE_PER_STEP)
+                continue
             share = "" if is_full else f", and {account} has its share of them"
             raise error(
                 "LIMIT_EXCEEDED",

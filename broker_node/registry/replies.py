@@ -18,6 +18,8 @@ from mq9.protocol.schema_fields import INPUT_SCHEMA
 # bodies in one reply; a reply contains further agents without their bodies
 REPLY_BYTES_MAX: Final = 4 * 1024 * 1024
 DESCRIPTION_CHARS_MAX: Final = 2000
+_ITEM_COST: Final = 30  # of reading and encoding an agent; see scans.py
+_ITEM_BYTES_PER_COST: Final = 150
 
 _encoder: Final = msgspec.json.Encoder()
 _IDENTITY: Final = frozenset(("name", "mailbox", "instance", "program"))  # Each report has these.
@@ -43,15 +45,20 @@ class AgentView:
             len(self.report.body) if self.report is not None else 0
         )
 
+    @property
+    def cost(self) -> int:
+        """What it costs a scan to read and encode the agent."""
+        return _ITEM_COST + self.body_bytes // _ITEM_BYTES_PER_COST
 
-def discover_reply(views: Iterable[AgentView], now_ms: int, **fields: Any) -> bytes:
-    """Return the JSON reply to a DISCOVER. `fields` follow `agents`."""
-    free_bytes = REPLY_BYTES_MAX
-    agents = []
-    for view in views:
-        free_bytes -= view.body_bytes
-        agents.append(full_item(view, now_ms) if free_bytes >= 0 else short_item(view, now_ms))
-    return _encoder.encode({"error": "", "agents": agents, **fields})
+
+def discover_reply(items: Iterable[bytes], **fields: Any) -> bytes:
+    """Return the JSON reply to a DISCOVER from the JSON of its agents. `fields` follow `agents`."""
+    return _encoder.encode({"error": "", "agents": list(map(msgspec.Raw, items)), **fields})
+
+
+def encode_item(view: AgentView, now_ms: int, *, brief: bool = False) -> bytes:
+    """Return an agent as JSON; with `brief`, without its body."""
+    return _encoder.encode(short_item(view, now_ms) if brief else full_item(view, now_ms))
 
 
 def full_item(view: AgentView, now_ms: int) -> dict[str, Any]:

@@ -16,21 +16,20 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
-import msgspec
-
 from broker_node.registry.agents import Agent
 from broker_node.registry.discovery import EXPLAINED_MAX, OnFailure, RankRequest
 from broker_node.registry.jobs import Frequencies, WeighJob
 from broker_node.registry.paging import Ranking
 from broker_node.registry.registry import Registry
-from broker_node.registry.replies import full_item, short_item
+from broker_node.registry.replies import encode_item
 from broker_node.registry.requests import DiscoverParams
+from broker_node.registry.scans import Steps, chunks, in_steps, sorted_in_steps
 from mq9.errors import NotFound
 
 # agents in one reply to another broker, which then requests the rest
 ITEMS_BYTES_MAX: Final = 1024 * 1024
-
-_encoder: Final = msgspec.json.Encoder()
+_MERGING_COST: Final = 2  # of one hit; see scans.py
+_MISSING_COST: Final = 2  # of an agent that is not shown
 
 
 class AgentRef(NamedTuple):
@@ -64,7 +63,7 @@ class Item(NamedTuple):
 
 
 class RegistryShard:
-    """The functions that other brokers call. They run on the thread of the event loop."""
+    """The functions that other brokers call. The steps are for `Registry.search`."""
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
@@ -76,12 +75,12 @@ class RegistryShard:
 
     def weigh(
         self, params: DiscoverParams, user: str, done: Callable[[Frequencies | None], None]
-    ) -> None:
+    ) -> Steps[None]:
         """Count the query's terms among the agents that the client sees, at once or later.
 
         `done` receives None if there are no agents to count.
         """
-        visible = self._registry.table.visible(params.visibility)
+        visible = yield from self._registry.table.visible(params.visibility)
         background = self._registry.background
         if visible is None:
             done(self.term_frequencies(params.query))
@@ -91,29 +90,32 @@ class RegistryShard:
             done(None)
 
     def rank(
-        self, request: RankRequest, done: Callable[[ShardRanking], None], on_failure: OnFailure
-    ) -> None:
+        self,
+        request: RankRequest,
+        done: Callable[[ShardRanking], Steps[None]],
+        on_failure: OnFailure,
+    ) -> Steps[None]:
         """Rank the agents of this broker.
 
-        Calls one of the callbacks, either immediately or after the search.
+        Calls one of the callbacks, either in these steps or after a search on another thread.
         """
         registry = self._registry
-        registry.expire()
         slots = dict(registry.slots)
-        newer = registry.table.count_newer(request.newest) if request.newest else 0
+        newer = (yield from registry.table.count_newer(request.newest)) if request.newest else 0
 
-        def on_ranked(ranking: Ranking[Agent]) -> None:
-            hits = [
+        def references(chunk: Sequence[tuple[Agent, float]]) -> list[tuple[AgentRef, float]]:
+            return [
                 (AgentRef(agent.name, agent.order), score)
-                for agent, score in ranking.hits
-                if not agent.gone
+                for agent, score in chunk
+                if not (agent.gone or 0 < request.newest < agent.order)
             ]
-            if request.newest:
-                hits = [hit for hit in hits if hit[0].order <= request.newest]
+
+        def on_ranked(ranking: Ranking[Agent]) -> Steps[None]:
+            hits = yield from in_steps(ranking.hits, references)
             covered = frozenset(
                 slot for slot, load_id in slots.items() if registry.slots.get(slot) == load_id
             )
-            done(
+            yield from done(
                 ShardRanking(
                     hits=hits,
                     complete=ranking.complete,
@@ -127,11 +129,11 @@ class RegistryShard:
 
         # A later page omits the agents that are newer than its first page, so rank that many more.
         deeper = replace(request, needed=request.needed + newer, depth=request.depth + newer)
-        registry.discovery.rank(deeper, on_ranked, on_failure)
+        yield from registry.discovery.rank(deeper, on_ranked, on_failure)
 
     def items(
         self, params: DiscoverParams, agents: Sequence[tuple[str, float]], *, brief: bool = False
-    ) -> list[Item]:
+    ) -> Steps[list[Item]]:
         """Return the agents with these names and scores, as JSON.
 
         The result ends early if it would be too large for one reply, but it has at least one agent.
@@ -149,14 +151,17 @@ class RegistryShard:
                 view = registry.discovery.view(agent, score, params)
             if view is None:
                 items.append(Item(b"", 0))
+                yield _MISSING_COST
                 continue
+            cost = view.cost
             if len(items) < EXPLAINED_MAX:
-                registry.discovery.explain(view, params)
-            item = _encoder.encode(short_item(view, now_ms) if brief else full_item(view, now_ms))
+                cost += registry.discovery.explain(view, params)
+            item = encode_item(view, now_ms, brief=brief)
             free_bytes -= len(item)
             if free_bytes < 0 and items:
                 break
             items.append(Item(item, view.body_bytes))
+            yield cost
         return items
 
     def find(self, mailbox: str) -> AgentRef | None:
@@ -168,26 +173,31 @@ class RegistryShard:
         return AgentRef(agent.name, agent.order)
 
 
-def merge(rankings: Collection[ShardRanking], mode: str, now_ms: int) -> Ranking[AgentRef]:
+def merge(rankings: Collection[ShardRanking], mode: str, now_ms: int) -> Steps[Ranking[AgentRef]]:
     """Merge the rankings of several brokers.
 
     If a ranking is incomplete, its broker may have further agents behind the last hit. The merged
     ranking therefore ends at the first such position.
     """
-    hits: dict[str, tuple[tuple[float, int], AgentRef, float]] = {}
-    for ranking in rankings:
-        for agent, score in ranking.hits:
-            # If a slot moves during the search, two rankings can contain the same agent.
-            hits.setdefault(agent.name, (_position(agent, score, mode), agent, score))
     ends = [
         _position(*ranking.hits[-1], mode)
         for ranking in rankings
         if ranking.hits and not ranking.complete
     ]
     end = min(ends, default=None)
-    merged = sorted(hit for hit in hits.values() if end is None or hit[0] <= end)
+    seen: set[str] = set()
+    hits: list[tuple[float, int, str, tuple[AgentRef, float]]] = []
+    for chunk in (chunk for ranking in rankings for chunk in chunks(ranking.hits)):
+        for hit in chunk:
+            name, position = hit[0].name, _position(*hit, mode)
+            # If a slot moves during the search, two rankings can contain the same agent.
+            if name not in seen and (end is None or position <= end):
+                hits.append((*position, name, hit))
+            seen.add(name)
+        yield _MERGING_COST * len(chunk)
+    merged = yield from sorted_in_steps(hits, tuple)
     return Ranking(
-        hits=[(agent, score) for _, agent, score in merged],
+        hits=[hit for _, _, _, hit in merged],
         complete=all(ranking.complete for ranking in rankings),
         total=sum(ranking.total for ranking in rankings),
         mode=mode,

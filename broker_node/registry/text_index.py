@@ -91,6 +91,7 @@ class TextIndex:
         self._writer = self._index.writer(heap_size=WRITER_HEAP_BYTES, num_threads=1)
         self._term_list_of = term_list_of
         self._kept = Corpus({})
+        self._last_query: tuple[str, list[tuple[str, set[str]]]] = "", []
 
     def add(self, number: int, terms: Terms) -> None:
         """Add a document with the next `commit`. A thread of tantivy indexes it meanwhile."""
@@ -112,6 +113,10 @@ class TextIndex:
         self._writer.commit()
         self._index.reload()
 
+    def snapshot(self) -> tantivy.Searcher:
+        """Return the searchable documents, which later commits do not change."""
+        return self._index.searcher()
+
     def search(
         self,
         query: str,
@@ -119,6 +124,7 @@ class TextIndex:
         frequencies: Frequencies | None = None,
         *,
         prefixes: bool = False,
+        snapshot: tantivy.Searcher | None = None,
     ) -> tuple[list[Hit], int]:
         """Return the best `limit` hits (at least 1), best first, and the number of all matching
         documents.
@@ -127,7 +133,7 @@ class TextIndex:
         are comparable. With `prefixes`, a query word also matches the beginning of a word in the
         name of an agent.
         """
-        searcher = self._index.searcher()
+        searcher = snapshot or self.snapshot()
         parsed = self._build(query, searcher, frequencies, prefixes=prefixes)
         if parsed is None:
             return [], 0
@@ -201,12 +207,15 @@ class TextIndex:
     def common_words(self, query: str, text: str) -> list[str]:
         """Return the words of the query that the text contains, in any form."""
         stems = set(self._analyzer.analyze(widen(text)))
-        words = islice(dict.fromkeys(widen(query[:QUERY_CHARS_MAX]).split()), QUERY_WORDS_MAX)
-        return [
-            word
-            for word in words
-            if len(word) > 1 and stems.intersection(self._analyzer.analyze(word))
-        ]
+        return [word for word, own in self._query_words(query[:QUERY_CHARS_MAX]) if stems & own]
+
+    def _query_words(self, query: str) -> list[tuple[str, set[str]]]:
+        """Return the words of a query with their stems. All agents of a page need the same."""
+        if query != self._last_query[0]:
+            words = islice(dict.fromkeys(widen(query).split()), QUERY_WORDS_MAX)
+            stems = [(word, set(self._analyzer.analyze(word))) for word in words if len(word) > 1]
+            self._last_query = query, stems
+        return self._last_query[1]
 
     @property
     def documents(self) -> int:

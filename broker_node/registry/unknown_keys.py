@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from typing import Final
 
 import msgspec
 
@@ -16,6 +17,8 @@ from mq9.common.config.limits import CARDS_VERIFIED_PER_TICK
 from mq9.errors import Mq9Error
 
 Proofs = tuple[str, ...]  # see access/trust.py
+
+_EXAMINED_PER_TICK: Final = 5000  # agents: about a millisecond
 
 
 class UnknownKeys:
@@ -36,6 +39,7 @@ class UnknownKeys:
         self._clock = clock
         self._commit_of = commit_of
         self._names: set[str] = set()
+        self._unexamined: list[str] = []  # names of agents that may have such a signature
 
     def add(self, agents: Iterable[Agent]) -> None:
         """Queue the agents that have a signature from an unknown key for verification."""
@@ -43,10 +47,12 @@ class UnknownKeys:
 
     def on_new_keys(self) -> None:
         """Queue all agents with an unknown key, because the broker trusts a new one."""
-        self.add(self._table.by_name.values())
+        self._unexamined = list(self._table.by_name)
 
     def tick(self, is_changing: Callable[[str], bool]) -> None:
         """Verify some cards. Skip agents that are changing, whose new cards get new proofs."""
+        self.add(filter(None, map(self._table.by_name.get, self._unexamined[-_EXAMINED_PER_TICK:])))
+        del self._unexamined[-_EXAMINED_PER_TICK:]
         for _ in range(min(len(self._names), CARDS_VERIFIED_PER_TICK)):
             agent = self._table.by_name.get(self._names.pop())
             if agent is not None and agent.has_unknown_key and not is_changing(agent.name):

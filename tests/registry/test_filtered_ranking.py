@@ -10,6 +10,7 @@ from broker_node.registry.engine import KEYWORD_HITS, SearchEngine
 from broker_node.registry.flatten import CardText
 from broker_node.registry.jobs import SearchQuery
 from broker_node.registry.requests import parse_discover
+from broker_node.registry.scans import finish
 from broker_node.storage.memory_store import MemoryStore
 from tests.registry.broker import WordModel
 from tests.registry.conftest import MakeBroker
@@ -54,7 +55,8 @@ def test_search_by_tags_counts_only_available_agents(make_broker: MakeBroker) ->
 
     def matching(**filters: object) -> list[str]:
         params = parse_discover(json.dumps(filters).encode())
-        return sorted(table.by_doc[doc].name for doc in table.matching_docs(params, now_ms, None))
+        docs = finish(table.matching_docs(params, now_ms, None))
+        return sorted(table.by_doc[doc].name for doc in docs)
 
     assert matching(tags=["art"]) == ["both", "one"]
     assert matching(tags=["oil", "art"]) == ["both"]

@@ -204,7 +204,7 @@ def test_new_lease_ids_leave_nothing_behind(server: InProcessBroker) -> None:
         assert program.keep_alive(0) == 1
     liveness = server.broker.registry.liveness
     assert len(liveness.leases) == 1
-    assert len(liveness._lapses._heap) < 1100
+    assert len(liveness._lapses) < 1100
 
 
 def test_crashed_instance_lapses_and_returns_to_its_place(server: InProcessBroker) -> None:

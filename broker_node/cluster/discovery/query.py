@@ -17,8 +17,9 @@ from broker_node.cluster.discovery.responder import unpack_share, unpack_slots
 from broker_node.registry.discovery import FIRST_PAGE_SPARE, OnReply
 from broker_node.registry.jobs import EmbedJob, Frequencies, QueryVectors
 from broker_node.registry.paging import KEPT_DEPTH, Ranking
-from broker_node.registry.replies import REPLY_BYTES_MAX
+from broker_node.registry.replies import REPLY_BYTES_MAX, discover_reply
 from broker_node.registry.requests import DiscoverParams
+from broker_node.registry.scans import Steps
 from broker_node.registry.shard import AgentRef, Item, ShardRanking, merge, merge_frequencies
 from broker_node.registry.visibility import PUBLIC, Visibility
 from mq9.common.config.limits import DISCOVER_SHOW_S
@@ -168,13 +169,20 @@ class DiscoverQuery:
         )
 
     def _on_ranked(self, nodes: Sequence[str], replies: Replies) -> None:
+        self._coordinator.registry.scans.run(
+            self._user,
+            self._take_shares(nodes, replies),
+            lambda failure: self._finish(failure, b""),
+        )
+
+    def _take_shares(self, nodes: Sequence[str], replies: Replies) -> Steps[None]:
         for node, reply in zip(nodes, replies, strict=True):
             if reply is None:
                 continue
             if reply.error:
                 self._failure = from_reply(reply.error, reply.text)
             elif _is_usable(reply, self._params):
-                self._shares[node] = unpack_share(reply)
+                self._shares[node] = yield from unpack_share(reply)
             else:
                 # Asking again would not help: count the slots as covered, but as partial.
                 self._shares[node] = ShardRanking(loading=True, slots=unpack_slots(reply.slots))
@@ -193,7 +201,7 @@ class DiscoverQuery:
                 self._shares = {}
                 self._rank(self._nodes())
                 return
-        self._merge()
+        yield from self._merge()
 
     def _missing_slots(self) -> set[int]:
         covered = {slot for share in self._shares.values() for slot in share.slots}
@@ -208,7 +216,7 @@ class DiscoverQuery:
         else:
             self._on_ranked((), ())
 
-    def _merge(self) -> None:
+    def _merge(self) -> Steps[None]:
         shares = [share for share in self._shares.values() if share.slots]
         if not shares and (self._failure is not None or not self._params.name):
             self._finish(
@@ -216,10 +224,10 @@ class DiscoverQuery:
                 b"",
             )
             return
-        ranking = merge(shares, self._mode, self._coordinator.clock.wall_ms())
+        ranking = yield from merge(shares, self._mode, self._coordinator.clock.wall_ms())
         ranking.partial = bool(self._missing_slots()) or any(share.loading for share in shares)
         if self._earlier_ranking is not None:
-            ranking = self._earlier_ranking.extend(ranking)
+            ranking = yield from self._earlier_ranking.extend(ranking)
         self._coordinator.rankings.keep(self._connection_id, self._params, ranking)
         self._show(ranking)
 
@@ -227,20 +235,25 @@ class DiscoverQuery:
 
     def _show(self, ranking: Ranking[AgentRef]) -> None:
         def on_loaded(items: list[bytes], is_complete: bool) -> None:
-            reply = {
-                "error": "",
-                "agents": [msgspec.Raw(item) for item in items],
-                "total": ranking.total,
-                "page": self._params.page + 1,
-                "limit": self._params.limit,
-                "mode": ranking.mode,
-            }
-            if ranking.partial or not is_complete:
-                reply["partial"] = True
-            self._finish(None, _encoder.encode(reply))
+            incomplete = {"partial": True} if ranking.partial or not is_complete else {}
+            reply = discover_reply(
+                items,
+                total=ranking.total,
+                page=self._params.page + 1,
+                limit=self._params.limit,
+                mode=ranking.mode,
+                **incomplete,
+            )
+            self._finish(None, reply)
 
+        show = wire.Discover(
+            kind=wire.Discover.SHOW,
+            body=self._body,
+            sight=_pack_visibility(self._params.visibility),
+            user=self._user,
+        )
         PageLoader(
-            self._coordinator, self._body, self._params, ranking.page(self._params), on_loaded
+            self._coordinator, show, self._params, ranking.page(self._params), on_loaded
         ).load()
 
     def _finish(self, failure: Mq9Error | None, reply: bytes) -> None:
@@ -259,14 +272,17 @@ class PageLoader:
     def __init__(
         self,
         coordinator: DiscoveryCoordinator,
-        body: bytes,
+        show: wire.Discover,
         params: DiscoverParams,
         hits: Sequence[tuple[AgentRef, float]],
         done: Callable[[list[bytes], bool], None],
     ) -> None:
-        """`done` gets the agents as JSON, and whether all their brokers have replied."""
+        """`show` has the fields that all requests share.
+
+        `done` gets the agents as JSON, and whether all their brokers have replied.
+        """
         self._coordinator = coordinator
-        self._body = body
+        self._show = show
         self._params = params
         self._hits = hits
         self._done = done
@@ -285,10 +301,8 @@ class PageLoader:
         requests = []
         for (node, brief), hits in groups:
             names, scores = [name for name, _ in hits], [score for _, score in hits]
-            request = wire.Discover(
-                kind=wire.Discover.SHOW, body=self._body, names=names, scores=scores, brief=brief
-            )
-            request.sight = _pack_visibility(self._params.visibility)
+            request = wire.Discover(names=names, scores=scores, brief=brief)
+            request.MergeFrom(self._show)
             requests.append((node, request))
         self._coordinator.request_all(requests, self._deadline_s, partial(self._on_items, groups))
 

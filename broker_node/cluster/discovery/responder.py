@@ -7,6 +7,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache, partial
+from itertools import islice
 
 import msgspec
 
@@ -17,6 +18,7 @@ from broker_node.registry.fit.search import ShareSearch
 from broker_node.registry.jobs import Frequencies, QueryVectors
 from broker_node.registry.registry import Registry
 from broker_node.registry.requests import DiscoverParams, parse_discover
+from broker_node.registry.scans import Steps, chunks, in_steps
 from broker_node.registry.shard import AgentRef, RegistryShard, ShardRanking, with_mode
 from broker_node.registry.visibility import PUBLIC, Visibility
 from mq9.errors import Mq9Error, error
@@ -54,40 +56,54 @@ class DiscoveryResponder:
         if not self._may_serve():
             raise _no_lease()
         if request.kind == wire.Discover.RANK:
-            self._rank(request, reply)
+            self._search(request, reply, self._rank(request, reply))
         elif request.kind == wire.Discover.FIT:
             self._fit(request, reply)
         elif request.kind == wire.Discover.WEIGH:
-            self._shard.weigh(
+            weighing = self._shard.weigh(
                 _params(request),
                 request.user,
                 lambda terms: reply(_weighed(request, terms or Frequencies(0, ()))),
             )
+            self._search(request, reply, weighing)
         elif request.kind in (wire.Discover.REPORT, wire.Discover.UNREGISTER):
             self._change(request, reply)
         elif request.kind == wire.Discover.SHOW:
-            self._show(request, reply)
+            self._search(request, reply, self._show(request, reply))
         else:
             reply(self._read(request))
 
-    def _show(self, request: wire.Discover, reply: Reply) -> None:
-        shown = self._read(request)
+    def _search(self, request: wire.Discover, reply: Reply, steps: Steps[None]) -> None:
+        # Each kind has its own deadline, so a SHOW must not wait behind the RANKs of its user.
+        user = f"{request.user} {request.kind}"
+        self._registry.search(user, steps, lambda failure: reply(_failed(request, failure)))
+
+    def _show(self, request: wire.Discover, reply: Reply) -> Steps[None]:
+        loads = dict(self._registry.slots)
+        hits = list(zip(request.names, request.scores, strict=True))
+        was_moving = self._registry.is_moving()
+        items = yield from self._shard.items(_params(request), hits, brief=request.brief)
+        if was_moving or loads != self._registry.slots or not self._may_serve():
+            # A failover may have undone rows that an earlier step has read.
+            self.process(request, reply)
+            return
+        shown = self._reply_with_slots(request)
+        shown.items.extend(item.json for item in items)
+        shown.sizes.extend(item.size for item in items)
 
         def on_committed(failure: Mq9Error | None) -> None:
             reply(shown if failure is None else _failed(request, failure))
 
         self._registry.when_committed(request.names, on_committed)
 
-    def _read(self, request: wire.Discover) -> wire.Discovered:
-        reply = wire.Discovered(
+    def _reply_with_slots(self, request: wire.Discover) -> wire.Discovered:
+        return wire.Discovered(
             request=request.request, slots=pack_slots(self._registry.slots), knows_sight=True
         )
-        if request.kind == wire.Discover.SHOW:
-            hits = list(zip(request.names, request.scores, strict=True))
-            for item in self._shard.items(_params(request), hits, brief=request.brief):
-                reply.items.append(item.json)
-                reply.sizes.append(item.size)
-        elif request.kind == wire.Discover.FIND:
+
+    def _read(self, request: wire.Discover) -> wire.Discovered:
+        reply = self._reply_with_slots(request)
+        if request.kind == wire.Discover.FIND:
             agent = self._shard.find(request.names[0])
             if agent is not None:
                 reply.names.append(agent.name)
@@ -97,7 +113,7 @@ class DiscoveryResponder:
                 self._registry.find_mailbox_owner(address, partial(_add_owner, reply, position))
         return reply
 
-    def _rank(self, request: wire.Discover, reply: Reply) -> None:
+    def _rank(self, request: wire.Discover, reply: Reply) -> Steps[None]:
         query = with_mode(_params(request), request.mode)
         frequencies = None
         if request.documents:
@@ -105,12 +121,10 @@ class DiscoveryResponder:
                 request.documents, tuple(request.frequencies), tuple(request.lengths)
             )
 
-        def on_ranked(share: ShardRanking) -> None:
+        def on_ranked(share: ShardRanking) -> Steps[None]:
+            packed = yield from pack_share(request.request, share)
             # The lease can have ended during the search.
-            if self._may_serve():
-                reply(pack_share(request.request, share))
-            else:
-                reply(_failed(request, _no_lease()))
+            reply(packed if self._may_serve() else _failed(request, _no_lease()))
 
         def on_failure(failure: Mq9Error) -> None:
             reply(_failed(request, failure))
@@ -124,7 +138,7 @@ class DiscoveryResponder:
             vectors=_vectors(request),
             user=request.user,
         )
-        self._shard.rank(rank, on_ranked, on_failure)
+        yield from self._shard.rank(rank, on_ranked, on_failure)
 
     def _fit(self, request: wire.Discover, reply: Reply) -> None:
         loads = dict(self._registry.slots)
@@ -206,14 +220,11 @@ def _vectors(request: wire.Discover) -> QueryVectors | None:
     return QueryVectors(request.space, request.vectors)
 
 
-def pack_share(number: int, share: ShardRanking) -> wire.Discovered:
+def pack_share(number: int, share: ShardRanking) -> Steps[wire.Discovered]:
     """Return the reply to RANK request `number`."""
-    return wire.Discovered(
+    reply = wire.Discovered(
         request=number,
         slots=pack_slots(share.slots),
-        names=[found.name for found, _ in share.hits],
-        orders=[found.order for found, _ in share.hits],
-        scores=[score for _, score in share.hits],
         complete=share.complete,
         total=share.total,
         mode=share.mode,
@@ -221,13 +232,22 @@ def pack_share(number: int, share: ShardRanking) -> wire.Discovered:
         loading=share.loading,
         knows_sight=True,
     )
+    for hits in chunks(share.hits):
+        reply.names.extend([found.name for found, _ in hits])
+        reply.orders.extend([found.order for found, _ in hits])
+        reply.scores.extend([score for _, score in hits])
+        yield len(hits)
+    return reply
 
 
-def unpack_share(reply: wire.Discovered) -> ShardRanking:
+def unpack_share(reply: wire.Discovered) -> Steps[ShardRanking]:
     """Return the ranking in a reply to RANK. Surplus elements of a list are ignored."""
-    agents = map(AgentRef, reply.names, reply.orders)
+    found = zip(map(AgentRef, reply.names, reply.orders), reply.scores, strict=False)
+    hits = yield from in_steps(
+        range(len(reply.names)), lambda part: list(islice(found, len(part))), cost=2
+    )
     return ShardRanking(
-        hits=list(zip(agents, reply.scores, strict=False)),
+        hits=hits,
         complete=reply.complete,
         total=reply.total,
         mode=reply.mode,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -82,9 +83,13 @@ class WatchedAgents:
         query = msgspec.msgpack.decode(body, type=AgentQuery)
 
         def read() -> None:
-            share = _Share(pack_slots(self._registry.slots), read_agents(self._registry, query))
-            if not self._view.may_serve():  # Other brokers may lead these slots by now.
-                share = _Share(b"", {})
+            read_agents(self._registry, query, partial(on_read, dict(self._registry.slots)))
+
+        def on_read(loads: dict[int, int], failure: Mq9Error | None, items: AgentItems) -> None:
+            # Other brokers may lead the slots by now, or have led some between two steps.
+            has_kept_slots = self._view.may_serve() and loads == self._registry.slots
+            is_valid = failure is None and has_kept_slots
+            share = _Share(pack_slots(loads), items) if is_valid else _Share(b"", {})
             done(None, msgspec.msgpack.encode(share))
 
         self._registry.after_moves(read)

@@ -147,4 +147,5 @@ class Scorer:
         missing = set(docs).difference(found)
         if search.only is not None:
             missing.update(doc for doc in search.only if doc not in cards.places)
-        return FitResult(found, missing=missing, unread=unread)
+        best_first = dict(sorted(found.items(), key=lambda each: -each[1].score))
+        return FitResult(best_first, missing=missing, unread=unread)

@@ -8,7 +8,7 @@ more depth if further agents may fit. If neither helps, it fails with a retryabl
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -28,6 +28,7 @@ from broker_node.registry.fit.query import (
 )
 from broker_node.registry.fit.verdicts import confidence, contenders, decide, may_fit, ranked
 from broker_node.registry.jobs import FitJob, FitResult, FitSearch, QueryVectors
+from broker_node.registry.scans import Steps, chunks
 from mq9.errors import Mq9Error, error
 
 if TYPE_CHECKING:
@@ -35,6 +36,8 @@ if TYPE_CHECKING:
 
 DEPTH: Final = 24  # cards that the first search scores
 REPEATS_MAX: Final = 3  # of a search during which cards are replaced
+_MATCH_COST: Final = 10  # of adding the state of an agent to its evidence; see scans.py
+_MATCHES_PER_STEP: Final = 64
 
 OnShare = Callable[[Mq9Error | None, BrokerMatches], None]
 
@@ -73,16 +76,26 @@ class ShareSearch:
         self._missed: set[int] = set()  # documents for which the search was repeated
 
     def begin(self) -> None:
+        self._run(self._submit())
+
+    def _run(self, steps: Steps[None]) -> None:
+        self._registry.search(
+            self._query.user, steps, lambda failure: self._done(failure, BrokerMatches())
+        )
+
+    def _submit(self) -> Steps[None]:
         registry, query, search = self._registry, self._query, self._search
         now_ms, table = registry.expire(), registry.table
-        visible = table.visible(query.visibility)
+        visible = yield from table.visible(query.visibility)
         has_filter = query.name or query.prefix or query.owner or query.verified or query.tags
         if has_filter or query.unserved_imports or query.served_imports is not None:
-            search.only = [
-                agent.doc
-                for agent in table.matching(self._filters, now_ms, visible, with_stopped=True)
-                if not agent.is_imported or query.admits_import(agent.name)
-            ]
+            search.only = yield from table.matching_docs(
+                self._filters,
+                now_ms,
+                visible,
+                with_stopped=True,
+                admits=lambda agent: not agent.is_imported or query.admits_import(agent.name),
+            )
         elif visible is not None:
             search.only = list(visible.values())
         if not len(table if search.only is None else search.only):
@@ -90,9 +103,10 @@ class ShareSearch:
         elif (failure := registry.discovery.overload(query.user)) is not None:
             self._done(failure, BrokerMatches())
         else:
-            registry.background.searches.submit(FitJob(search, self._on_result), query.user)
+            job = FitJob(search, lambda result: self._run(self._take_result(result)))
+            registry.background.searches.submit(job, query.user)
 
-    def _on_result(self, result: FitResult | None) -> None:
+    def _take_result(self, result: FitResult | None) -> Steps[None]:
         if result is None or result.obstacle:
             self._fail(
                 "the registry could not rank the agents" if result is None else result.obstacle
@@ -106,20 +120,21 @@ class ShareSearch:
             if self._repeats > REPEATS_MAX:
                 self._fail("the cards of the nearest agents are changing")
             else:
-                self.begin()
+                yield from self._submit()
             return
-        matches = ranked(self._matches(result))
+        matches = yield from ranked((yield from self._matches(result)))
+        equal, others = yield from may_fit(self._query, matches)
         # If many of the cards fit, or do not count, others that fit can lie behind them.
         not_counted = len(result.found) - len(matches)
-        taken = len(may_fit(self._query, matches)) + not_counted
+        taken = len(equal) + not_counted
         if not result.is_complete and 2 * taken > self._search.depth:
             self._search.depth *= DEPTH_FACTOR
-            self.begin()
-        elif result.is_downloading and not may_fit(self._query, matches):
+            yield from self._submit()
+        elif result.is_downloading and not equal:
             # A refusal is final, and the model may find an agent that the words have missed.
             self._fail("the search model is not downloaded yet")
         else:
-            found = contenders(self._query, matches)
+            found = yield from contenders(self._query, equal, others)
             if not self._query.needs_short_list:  # other brokers do not need the texts then
                 found = [Match(agent, replace(evidence, texts=())) for agent, evidence in found]
             self._done(
@@ -128,16 +143,27 @@ class ShareSearch:
 
     def _missing(self, result: FitResult) -> set[int]:
         """Return the documents whose agents a new card may have hidden from the search."""
-        best = max(result.found, key=lambda doc: result.found[doc].score, default=None)
+        best = next(iter(result.found), None)
         if best is None or best in self._registry.table.by_doc:
             return result.missing
         return {best, *result.missing}
 
-    def _matches(self, result: FitResult) -> list[Match]:
-        """Return the found agents that count for the query, with their evidence."""
+    def _matches(self, result: FitResult) -> Steps[list[Match]]:
+        """Return the found agents that count for the query, with their evidence.
+
+        The best one is in the first step, so no new card can replace it after `_missing`.
+        """
+        matches: list[Match] = []
+        for chunk in chunks(list(result.found), _MATCHES_PER_STEP):
+            matches += self._matches_among(chunk, result)
+            yield _MATCH_COST * len(chunk)
+        return matches
+
+    def _matches_among(self, docs: Sequence[int], result: FitResult) -> list[Match]:
         now_ms, table = self._registry.expire(), self._registry.table
         matches = []
-        for doc, evidence in result.found.items():
+        for doc in docs:
+            evidence = result.found[doc]
             agent = table.by_doc.get(doc)
             if agent is None or self._query.is_referee(agent.name):
                 continue

@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 import operator
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from typing import Final
@@ -35,6 +35,7 @@ from broker_node.registry.fit.query import (
     Match,
     Option,
 )
+from broker_node.registry.scans import Steps, chunks, finish, in_steps, sorted_in_steps
 from mq9.common.config.limits import JUDGE_KEYWORD_OPTIONS_MAX, JUDGE_OPTIONS_MAX
 
 EVEN_SCORE: Final = 0.325  # has the confidence 0.5 without a lead
@@ -48,6 +49,8 @@ CERTAIN_LEAD: Final = 0.15
 SAME_WORDING_MARGIN: Final = 0.35
 MARGIN_SHARE: Final = 0.2  # of the best score
 LIKENESS_MIN: Final = 0.8  # the cosine of two abilities that say the same in other words
+_COMPARISON_COST: Final = 4  # of `is_equal`, unless it has to compare vectors; see scans.py
+_COMPARED_PER_STEP: Final = 16  # so few, because a comparison of vectors takes ten times as long
 
 
 def confidence(score: float, lead: float = 0.0) -> float:
@@ -85,33 +88,41 @@ def is_alike(first: Evidence, second: Evidence) -> bool:
     return is_comparable and _likeness(first.vector, second.vector) >= LIKENESS_MIN
 
 
-def ranked(matches: Iterable[Match]) -> list[Match]:
+def ranked(matches: Iterable[Match]) -> Steps[list[Match]]:
     """Return the matches, best first.
 
     Among near agents, one moves to the front if it has the direction of the request ("into
     French"), or if it has the same wording as the best and more words of the request.
     """
-    result = sorted(
-        matches,
-        key=lambda each: (-each.evidence.score, -len(each.evidence.words), each.candidate.name),
+    result = yield from sorted_in_steps(
+        list(matches),
+        lambda each: (-each.evidence.score, -len(each.evidence.words), each.candidate.name),
     )
-    for place, (_, other) in enumerate(result):
-        best = result[0].evidence
-        is_meant = any(
-            ">" in word or best.wording == other.wording for word in other.words - best.words
-        )
-        if is_meant and _is_near(best, other):
-            return [result.pop(place), *result]
+    for places in chunks(range(len(result)), _COMPARED_PER_STEP):
+        for place in places:
+            best, other = result[0].evidence, result[place].evidence
+            is_meant = any(
+                ">" in word or best.wording == other.wording for word in other.words - best.words
+            )
+            if is_meant and _is_near(best, other):
+                return [result.pop(place), *result]
+        yield len(places)
     return result
 
 
-def may_fit(query: FitQuery, matches: list[Match]) -> list[Match]:
-    """Return the ranked matches of one broker that fit, unless other brokers have rivals."""
-    return [
-        each
-        for each in matches
-        if may_be_confident(query, each) and is_equal(matches[0].evidence, each.evidence)
-    ]
+def may_fit(query: FitQuery, matches: list[Match]) -> Steps[tuple[list[Match], list[Match]]]:
+    """Divide the ranked matches of one broker.
+
+    The first part fits, unless other brokers have rivals.
+    """
+    equal: list[Match] = []
+    others: list[Match] = []
+    for chunk in chunks(matches, _COMPARED_PER_STEP):
+        for each in chunk:
+            fits = may_be_confident(query, each) and is_equal(matches[0].evidence, each.evidence)
+            (equal if fits else others).append(each)
+        yield _COMPARISON_COST * len(chunk)
+    return equal, others
 
 
 def may_be_confident(query: FitQuery, match: Match) -> bool:
@@ -119,21 +130,25 @@ def may_be_confident(query: FitQuery, match: Match) -> bool:
     return confidence(match.evidence.score, CLEAR_LEAD) >= query.threshold
 
 
-def contenders(query: FitQuery, matches: list[Match]) -> list[Match]:
-    """Return what `decide` needs of one broker's matches, which may lack the best agent."""
-    equal = may_fit(query, matches)
-    others = _without(matches, equal)
+def contenders(query: FitQuery, equal: list[Match], others: list[Match]) -> Steps[list[Match]]:
+    """Return what `decide` needs of the result of `may_fit`, which may lack the best agent."""
     nearest = JUDGE_KEYWORD_OPTIONS_MAX if query.needs_short_list else NEAREST_MAX
-    confident = [each for each in others[nearest:] if may_be_confident(query, each)]
-    confident.sort(key=lambda each: _usefulness(each.candidate))
-    return [*_cut(query, equal), *others[:nearest], *confident[:FITTING_MAX]]
+
+    def are_confident(chunk: Sequence[Match]) -> list[Match]:
+        return [each for each in chunk if may_be_confident(query, each)]
+
+    confident = yield from in_steps(others[nearest:], are_confident, cost=2)
+    useful = yield from sorted_in_steps(
+        confident, lambda each: _usefulness(each.candidate), FITTING_MAX
+    )
+    return [*(yield from _cut(query, equal)), *others[:nearest], *useful]
 
 
 def decide(query: FitQuery, share: BrokerMatches) -> Fit:
     """Return the answer to a query, from the matches of all brokers."""
     answer = Fit(threshold=query.threshold, mode=share.mode, is_unreadable=share.is_unreadable)
     # two brokers can report a slot that moves
-    matches = ranked({each.candidate.name: each for each in share.matches}.values())
+    matches = finish(ranked({each.candidate.name: each for each in share.matches}.values()))
     if not matches:
         return answer
 
@@ -149,7 +164,7 @@ def decide(query: FitQuery, share: BrokerMatches) -> Fit:
         [*_without(leaders, fitting), *rivals], key=lambda each: -each.candidate.confidence
     )
     candidates = (
-        *(replace(each.candidate, verdict=FITS) for each in _cut(query, fitting)),
+        *(replace(each.candidate, verdict=FITS) for each in finish(_cut(query, fitting))),
         *(each.candidate for each in others[:NEAREST_MAX]),
     )
     is_confident = leaders[0].candidate.confidence >= max(CERTAIN_CONFIDENCE, query.threshold)
@@ -181,7 +196,7 @@ def _short_list(query: FitQuery, matches: list[Match], mode: str) -> tuple[Optio
     options: list[Option] = []
     while matches and len(options) < places:
         equal, matches = _split(matches)
-        agents = tuple(each.candidate for each in _cut(query, equal))
+        agents = tuple(each.candidate for each in finish(_cut(query, equal)))
         options.append(Option(agents, equal[0].evidence.texts))
     return tuple(options)
 
@@ -191,7 +206,7 @@ def _without(matches: list[Match], excluded: list[Match]) -> list[Match]:
     return [each for each in matches if each.candidate.name not in names]
 
 
-def _cut(query: FitQuery, equal: list[Match]) -> list[Match]:
+def _cut(query: FitQuery, equal: list[Match]) -> Steps[list[Match]]:
     """Return at most FITTING_MAX of the equally fit agents.
 
     The best agent always stays, because it sets the bar. Of the others, those that can take a
@@ -204,7 +219,8 @@ def _cut(query: FitQuery, equal: list[Match]) -> list[Match]:
         lot = blake2b(f"{query.seed} {match.candidate.name}".encode(), digest_size=8).digest()
         return _usefulness(match.candidate), -match.candidate.left_ms, lot
 
-    return [equal[0], *ranked(sorted(equal[1:], key=place)[: FITTING_MAX - 1])]
+    chosen = yield from sorted_in_steps(equal[1:], place, FITTING_MAX - 1)
+    return [equal[0], *(yield from ranked(chosen))]
 
 
 def _usefulness(agent: Candidate) -> tuple[bool, ...]:

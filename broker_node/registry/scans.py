@@ -1,0 +1,154 @@
+"""Runs the registry's work in steps, so that no search or background job delays a message.
+
+The work is a scan (broker_node/base/scans.py) that yields its cost after each step. The unit of
+the cost is about a microsecond, so that the registry takes about a millisecond of each turn. See
+docs/design/registry.md#steps.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Generator, Iterator, Sequence
+from itertools import islice
+from typing import Any, Final, TypeVar
+
+from broker_node.base.holdings import holds
+from broker_node.base.scans import Fail, ScanQueue
+from mq9.common.base.clock import Clock
+from mq9.common.config.bounds import internal_bound
+from mq9.errors import Mq9Error, error
+
+Item = TypeVar("Item")
+Result = TypeVar("Result")
+Steps = Generator[int, None, Result]
+
+CHUNK: Final = internal_bound("registry.scans.chunk", 128)  # agents or hits that one step examines
+# What a request may spend before it queues: enough for a page of the default size.
+AT_ONCE: Final = internal_bound("registry.scans.at_once", 1500)
+# With so many unfinished scans, the registry takes longer turns, or searches would time out.
+_BACKLOG: Final = 8
+_BACKLOG_SPEEDUP: Final = 3
+_OWNER: Final = 0  # of all scans: they outlast a connection, because each must call its callback
+
+
+def chunks(items: Sequence[Item], size: int = CHUNK) -> Iterator[Sequence[Item]]:
+    """Divide a sequence into the parts for one step each."""
+    return (items[start : start + size] for start in range(0, len(items), size))
+
+
+def in_steps(
+    items: Sequence[Item], convert: Callable[[Sequence[Item]], list[Result]], cost: int = 1
+) -> Steps[list[Result]]:
+    """Call `convert` for each chunk of the items, and join its results. `cost` is for one item."""
+    results: list[Result] = []
+    for chunk in chunks(items):
+        results += convert(chunk)
+        yield cost * len(chunk)
+    return results
+
+
+def sorted_in_steps(
+    items: Sequence[Item], key: Callable[[Item], Any], limit: int | None = None
+) -> Steps[list[Item]]:
+    """Return `sorted(items, key=key)[:limit]`."""
+    runs = yield from in_steps(items, lambda chunk: [sorted(chunk, key=key)])
+    merged = islice(heapq.merge(*runs, key=key), limit)
+    result: list[Item] = []
+    while chunk := list(islice(merged, CHUNK)):
+        result += chunk
+        yield len(chunk)
+    return result
+
+
+def finish(steps: Steps[Result]) -> Result:
+    """Run all steps without a pause, and return their result."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            result: Result = end.value
+            return result
+
+
+@holds(for_requests="_unfinished")
+class RegistryScans:
+    """The unfinished scans of a registry. Users take turns, and the scans of one keep their order.
+
+    Unlike a scan of messages, none is rejected or dropped: it ends, or its `fail` is called. Each
+    kind of background work is a user of its own, whose name begins with `#` as no account's does.
+    """
+
+    def __init__(self, clock: Clock, call_soon: Callable[[Callable[[], None]], object]) -> None:
+        self._queue = ScanQueue(clock, call_soon)
+        self._unfinished: dict[Steps[None], Fail] = {}
+        self._depth = 0  # of the calls of `_ends_at_once`
+        self._budget = 0  # that they have left
+        self._is_closed = False
+
+    def run(self, user: str, scan: Steps[None], fail: Fail) -> None:
+        """Run the scan of a request: a small one at once, and the rest of a large one in turns.
+
+        A user with many unfinished scans waits, because each begun scan holds its candidates.
+        """
+        if not (self._queue.has_few(_OWNER, user) and self._ends_at_once(scan, fail)):
+            self.run_in_turns(user, scan, fail)
+
+    def _ends_at_once(self, scan: Steps[None], fail: Fail) -> bool:
+        """Run the first steps. A scan that one of them starts shares their budget."""
+        if not self._depth:
+            self._budget = AT_ONCE
+        self._depth += 1
+        try:
+            while self._budget > 0:
+                cost = next(scan)
+                self._budget -= cost
+        except StopIteration:
+            return True
+        except Mq9Error as failure:
+            fail(failure)
+            return True
+        finally:
+            self._depth -= 1
+        return False
+
+    def run_in_turns(self, user: str, scan: Steps[None], fail: Fail) -> None:
+        """Run a scan within the budget of each turn. `fail` gets the error that it raises."""
+        has_begun = False
+
+        def tracked() -> Steps[None]:
+            nonlocal has_begun
+            has_begun = True
+            try:
+                for cost in scan:
+                    has_backlog = len(self._unfinished) >= _BACKLOG
+                    yield 1 + cost // _BACKLOG_SPEEDUP if has_backlog else cost
+            finally:
+                self._unfinished.pop(scan, None)
+
+        def on_failure(failure: Mq9Error) -> None:
+            if has_begun:
+                fail(failure)
+            else:
+                # The queue is full. Without a pause, the scan makes its client wait instead.
+                self._finish(scan)
+
+        self._unfinished[scan] = fail
+        if self._is_closed:
+            self._finish(scan)
+        else:
+            self._queue.run(_OWNER, tracked(), on_failure, user)
+
+    def _finish(self, scan: Steps[None]) -> None:
+        fail = self._unfinished.pop(scan)
+        try:
+            finish(scan)
+        except Mq9Error as failure:
+            fail(failure)
+
+    def close(self) -> None:
+        """Fail the unfinished scans. Later ones run without a pause."""
+        self._is_closed = True
+        unfinished, self._unfinished = self._unfinished, {}
+        self._queue.drop(_OWNER)
+        for fail in unfinished.values():
+            fail(error("UNAVAILABLE", reason="the registry is closing"))
