@@ -11,7 +11,6 @@ from functools import partial
 from pathlib import Path
 
 from broker_node.base import c_functions
-from broker_node.base.event_loop import new_event_loop
 from broker_node.cluster.membership.server_data import MergeWorkers, cannot_merge
 from broker_node.process.growing_server import GrowingServer
 from broker_node.process.ready import ready_line
@@ -21,6 +20,7 @@ from mq9.common.base.clock import SystemClock
 from mq9.common.config.settings import FIELDS, Settings, resolve
 from mq9.common.files.file_systems import warn_if_remote
 from mq9.common.process import logs, program
+from mq9.common.process.event_loop import new_event_loop
 
 
 def run(settings: Settings, merge_workers: MergeWorkers = cannot_merge) -> int:

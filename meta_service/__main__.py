@@ -13,6 +13,7 @@ from mq9.common.base.clock import SystemClock
 from mq9.common.config.settings import host_port
 from mq9.common.files.file_systems import warn_if_remote
 from mq9.common.process import logs, program
+from mq9.common.process.event_loop import new_event_loop
 
 
 def run(settings: MetaSettings) -> int:
@@ -21,7 +22,9 @@ def run(settings: MetaSettings) -> int:
     # LMDB ends the process with a signal if a page is damaged while the node runs
     faulthandler.enable()
     warn_if_remote(settings.data_dir)
-    return program.run("mq9 meta", lambda: Server(settings, SystemClock()), ready_line)
+    return program.run(
+        "mq9 meta", lambda: Server(settings, SystemClock()), ready_line, new_event_loop
+    )
 
 
 def ready_line(server: Server) -> str:

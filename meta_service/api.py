@@ -490,7 +490,7 @@ class Api:
                 # earlier fence and no other node has been elected, so the renewal is safe.
                 self._on_heartbeat(request)
                 rev = await self._committed(self._engine.barrier(soon=False), context)
-                times = self._time.times()
+                times, balancer = self._time.times(), self._sessions.balancer
                 yield meta.HeartbeatReply(
                     seq=request.seq,
                     term=self._engine.raft.term,
@@ -499,8 +499,9 @@ class Api:
                     renewed=self._has_session(request.node, request.incarnation),
                     time_ms=times.broker_ms,
                     real_ms=times.real_ms,
-                    cut_from=self._sessions.balancer.cuts.of(request.node),
-                    wants_census=self._sessions.balancer.rebuilds.wants_census,
+                    cut_from=balancer.cuts.of(request.node),
+                    wants_census=balancer.rebuilds.wants_census,
+                    has_no_plan=balancer.on_heartbeat(request, self._clock.monotonic_s()),
                 )
                 if self._is_closing:
                     return

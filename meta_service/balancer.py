@@ -136,6 +136,21 @@ class Balancer:
             )
         return reply
 
+    def on_heartbeat(self, request: meta.HeartbeatRequest, now_s: float) -> bool:
+        """Let a heartbeat stand for an empty request with an empty reply. Return whether it does.
+
+        If it does not, the broker asks for its plan.
+        """
+        member = self._members.get(request.node)
+        if not request.awaits_plan or member is None or member.incarnation != request.incarnation:
+            return False
+        is_report_known = member.kept == frozenset() and not member.is_full
+        is_anything_planned = bool(self._planned or self._reshapes or self.jobs.current)
+        if not is_report_known or is_anything_planned:
+            return False
+        member.asked_s = now_s
+        return True
+
     def on_transfer(self, slot: meta.Slot, now_s: float) -> None:
         """Note a requested transfer. If it was not planned, balancing will not undo it at once."""
         first = shard_of(slot).start

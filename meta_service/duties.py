@@ -155,17 +155,24 @@ class LeaderDuties:
         self._in_flight: set[asyncio.Future[pb.CommandResult]] = set()
         self._planner = Planner(sessions.balancer)
         self._is_computing = False
+        self._role_changed = asyncio.Event()
+
+    def on_role_changed(self) -> None:
+        """This node has become the leader, or no longer is. `Sessions` knows that already."""
+        self._role_changed.set()
 
     async def run(self) -> None:
         """Do the duties until cancelled."""
         async with anyio.create_task_group() as group:
             while True:
+                while not self._sessions.is_leader:
+                    self._role_changed.clear()
+                    await self._role_changed.wait()
+                self._check_sessions()
+                self._end_upgrade()
+                self._apply_rebuild_time()
+                self._place_shards(group)
                 await anyio.sleep(min(INTERVAL_S_MAX, self._sessions.leases.pause_s / 4))
-                if self._sessions.is_leader:
-                    self._check_sessions()
-                    self._end_upgrade()
-                    self._apply_rebuild_time()
-                    self._place_shards(group)
 
     def _check_sessions(self) -> None:
         now_s, brokers = self._clock.monotonic_s(), self._cache.view.brokers.values()

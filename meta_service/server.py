@@ -85,6 +85,9 @@ class Server:
         own = members[settings.node]
         self._time = ClusterTime(settings.node, clock)
         self._api = Api(self.engine, self._cache, self._sessions, clock, self._time, own)
+        self._duties = LeaderDuties(
+            self.engine, self._cache, self._sessions, self._api.heartbeats, clock
+        )
         tokens = options.identity.tokens
         self._token_check = TokenCheck(tokens, clock)
         token_checks = (self._token_check,) if tokens else ()
@@ -99,10 +102,7 @@ class Server:
             await self._start()
             on_ready()
             async with anyio.create_task_group() as tasks:
-                duties = LeaderDuties(
-                    self.engine, self._cache, self._sessions, self._api.heartbeats, self._clock
-                )
-                tasks.start_soon(duties.run)
+                tasks.start_soon(self._duties.run)
                 if self.settings.raise_replication:
                     tasks.start_soon(
                         raise_replication,
@@ -187,6 +187,7 @@ class Server:
     def on_role_changed(self, is_leader: bool) -> None:
         self._post(self._sessions.on_role_changed, is_leader)
         self._post(self._time.on_role_changed)
+        self._post(self._duties.on_role_changed)
 
     def on_barrier(self, rev: int, proposed_s: float) -> None:
         self._post(lambda: self._sessions.on_barrier(proposed_s, self._clock.monotonic_s()))

@@ -32,11 +32,11 @@ from pathlib import Path
 from typing import Final, NoReturn
 from xml.etree import ElementTree as ET
 
-from broker_node.base.event_loop import new_event_loop
 from broker_node.process.server import Server
 from mq9.common.base.clock import SystemClock
 from mq9.common.config.settings import resolve
 from mq9.common.process import logs, program
+from mq9.common.process.event_loop import new_event_loop
 
 SERVERS: Final = ("nats-server", "mq9")
 IN_NAMESPACE: Final = "MQ9_SUITES_NAMESPACE"

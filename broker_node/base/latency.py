@@ -27,6 +27,7 @@ from typing import Final, NamedTuple
 
 from broker_node.base.counters import Durations
 from broker_node.base.loop_hooks import Cancellable, LoopHooks
+from broker_node.base.ticks import aligned_delay_s
 from mq9.common.base.clock import Clock
 from mq9.common.config import limits
 
@@ -171,8 +172,9 @@ class Latency:
         """Measure how late this timer is, which is the lag of the event loop."""
         now_s = self._now_s()
         due_s = min(self._tick_due_s, now_s)
-        self._tick_due_s = now_s + limits.LOOP_TICK_S
-        self._timer = hooks.call_later(limits.LOOP_TICK_S, lambda: self._tick(hooks))
+        delay_s = aligned_delay_s(now_s, limits.LOOP_TICK_S)
+        self._tick_due_s = now_s + delay_s
+        self._timer = hooks.call_later(delay_s, lambda: self._tick(hooks))
         if now_s - due_s < limits.LOOP_TICK_S:
             self.arrival_s = now_s
         else:

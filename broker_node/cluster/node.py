@@ -24,6 +24,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from broker_node.base.callbacks import Done
+from broker_node.base.ticks import aligned_delay_s
 from broker_node.cluster.discovery.coordinator import DiscoveryCoordinator
 from broker_node.cluster.membership import disk_identity
 from broker_node.cluster.membership.broker_session import BrokerSession, Storage
@@ -32,6 +33,7 @@ from broker_node.cluster.membership.isolation import IsolationDetector
 from broker_node.cluster.membership.lost_links import LostLinks, explain_missing_links
 from broker_node.cluster.membership.peer_status import PeerStatuses
 from broker_node.cluster.membership.readiness import Readiness
+from broker_node.cluster.membership.rest import Rest
 from broker_node.cluster.membership.shortages import Shortages
 from broker_node.cluster.membership.standstills import Standstills
 from broker_node.cluster.pubsub.router import ClusterRouter
@@ -157,6 +159,9 @@ class ClusterNode:
         self._peer_statuses = PeerStatuses(self.session.has_meta_lease, clock)
         self._lost_links = LostLinks(settings.node_id)
         self._standstills = Standstills(clock.monotonic_s)
+        self._rest = Rest()
+        self._stored_bytes = 0  # by the broker's commits, until the last tick that was not skipped
+        self._has_trouble = False  # A link is missing, or another broker often stands still.
         self.backlogs = self._peer_statuses.backlogs
         self._reported_backlog = broker.lag_reporter.backlog  # as the other brokers know it
         self.isolation = IsolationDetector(
@@ -324,9 +329,15 @@ class ClusterNode:
         return any(each.push_dispatcher.is_waiting() for each in partitions)
 
     def _tick(self) -> None:
-        self._ticking = self._broker.hooks.call_later(TICK_S, self._tick)
+        delay_s = aligned_delay_s(self._broker.clock.monotonic_s(), TICK_S)
+        self._ticking = self._broker.hooks.call_later(delay_s, self._tick)
         if self._pauses is not None:
             self._pauses.tick()
+        if self._is_busy():
+            self._rest.interrupt()
+        if self._rest.skips_tick():
+            return
+        self._stored_bytes = self._broker.commit.stats.bytes
         self.replicator.tick()
         self._exchange_disk_reports()
         self._watch_failures()
@@ -335,6 +346,18 @@ class ClusterNode:
         if self._broker.lag_reporter.backlog is not self._reported_backlog:
             self._reported_backlog = self._broker.lag_reporter.backlog
             self._peer_statuses.set_backlog(self._broker.report())
+
+    def _is_busy(self) -> bool:
+        """Return whether the tick may have work, for a reason that no event reports."""
+        replicator, session = self.replicator, self.session
+        has_stored = self._broker.commit.stats.bytes != self._stored_bytes
+        if has_stored or replicator.staged_bytes:
+            return True
+        if len(replicator.serving) < len(replicator.leaders):
+            return True  # A shard waits to be opened.
+        if session.is_renewal_late() or not session.has_meta_lease():
+            return True
+        return self._has_trouble or self._standstills.share() > 0
 
     def _exchange_disk_reports(self) -> None:
         disk = self._broker.disk
@@ -370,6 +393,7 @@ class ClusterNode:
         }
         self.replicator.slow_brokers.standstills = shares | {self.node: standstill}
         self.isolation.update()
+        self._has_trouble = not links.has_all_links or any(shares.values())
 
     def _commit_of(self, key: bytes) -> Commit | None:
         """Return the commit for the row of an agent, whose key begins with its slot."""
@@ -382,6 +406,7 @@ class ClusterNode:
         """The lease has ended, or is valid again."""
         if not self._is_started:
             return
+        self._rest.interrupt()
         self.replicator.on_lease_changed(is_valid)
         self._peer_statuses.broadcast()
         self.isolation.update()
@@ -390,6 +415,7 @@ class ClusterNode:
         """Brokers, slots or the configuration have changed; the session has the new state."""
         if self._is_closed or not self._is_started:
             return
+        self._rest.interrupt()
         self._load_access()
         alive = [broker for broker in self.session.brokers.values() if broker.state != meta.FENCED]
         places = {broker.id: (broker.peer_address, broker.incarnation) for broker in alive}
@@ -408,6 +434,8 @@ class ClusterNode:
         self._peer_statuses.on_standings(link, standings)
         if (standing := self._peer_statuses.received.get(link)) is not None:
             self.replicator.on_room(link.node, standing.room)
+            if standing.standstill or standing.room != ENOUGH_ROOM:
+                self._rest.interrupt()
         self._update_websockets()
 
     def _update_websockets(self) -> None:
@@ -512,6 +540,7 @@ class ClusterNode:
 
     def on_link_down(self, link: BrokerLink) -> None:
         """A link that this broker opened has closed."""
+        self._rest.interrupt()
         self._peer_statuses.on_link_down(link)
         self._interest.on_link_down(link)
         self.replicator.on_link_down(link)
@@ -525,6 +554,7 @@ class ClusterNode:
 
     def on_accepted_down(self, link: BrokerLink) -> None:
         """A link that another broker opened has closed."""
+        self._rest.interrupt()
         self._backlog.drop(link)
         self._peer_statuses.on_link_down(link)
         self._interest.on_link_down(link)

@@ -31,6 +31,7 @@ from broker_node.base.callbacks import ignore_result
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.base.memory import available_bytes
 from broker_node.base.start_wait import StartWait
+from broker_node.base.ticks import aligned_delay_s
 from broker_node.clients.arrival import TLS_HELLO, WITHOUT_TLS, copy_socket
 from broker_node.clients.base_session import AnySession
 from broker_node.clients.connection import Connection, Timing
@@ -430,7 +431,7 @@ class Server:
         """Close connections whose deadline has passed, a few times a second."""
         while True:
             self._keep_time()  # also at the start, so that the time is saved with the first message
-            await anyio.sleep(self._timing.tick_s)
+            await anyio.sleep(aligned_delay_s(self.broker.clock.monotonic_s(), self._timing.tick_s))
             self.clients.sweep()
             self._stop_if_failed()
             if self._end_warnings is not None:

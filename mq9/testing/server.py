@@ -31,10 +31,10 @@ from mq9.testing.clock import ManualClock
 from mq9.testing.rest import wait_for_rest
 
 try:
-    from broker_node.base.event_loop import new_event_loop
     from broker_node.base.loop_hooks import Cancellable, LoopHooks
     from broker_node.dispatch.broker import Broker
     from broker_node.process.server import Server
+    from mq9.common.process.event_loop import new_event_loop
 except ModuleNotFoundError as missing:
     text = (
         f"mq9.testing.server runs a real server and needs its packages: {install_command('server')}"

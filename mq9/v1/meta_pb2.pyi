@@ -278,7 +278,7 @@ class GroupLag(_message.Message):
     def __init__(self, mailbox: _Optional[int] = ..., address: _Optional[str] = ..., group: _Optional[str] = ..., lag: _Optional[int] = ..., oldest_age_ms: _Optional[int] = ...) -> None: ...
 
 class HeartbeatRequest(_message.Message):
-    __slots__ = ("node", "incarnation", "seq", "free_bytes", "offsets_waiting", "groups", "archive_fails", "clock_ms", "time_ms", "time_doubt_ms", "disk_full", "other_clusters", "lease_ms", "lost_brokers", "unlinked_brokers", "used_bytes", "spare_bytes", "feature_level", "release", "slot_sizes")
+    __slots__ = ("node", "incarnation", "seq", "free_bytes", "offsets_waiting", "groups", "archive_fails", "clock_ms", "time_ms", "time_doubt_ms", "disk_full", "other_clusters", "lease_ms", "lost_brokers", "unlinked_brokers", "used_bytes", "spare_bytes", "feature_level", "release", "slot_sizes", "awaits_plan")
     NODE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     SEQ_FIELD_NUMBER: _ClassVar[int]
@@ -299,6 +299,7 @@ class HeartbeatRequest(_message.Message):
     FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
     SLOT_SIZES_FIELD_NUMBER: _ClassVar[int]
+    AWAITS_PLAN_FIELD_NUMBER: _ClassVar[int]
     node: str
     incarnation: int
     seq: int
@@ -319,7 +320,8 @@ class HeartbeatRequest(_message.Message):
     feature_level: int
     release: str
     slot_sizes: _containers.RepeatedCompositeFieldContainer[SlotSize]
-    def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., seq: _Optional[int] = ..., free_bytes: _Optional[int] = ..., offsets_waiting: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupLag, _Mapping]]] = ..., archive_fails: _Optional[bool] = ..., clock_ms: _Optional[int] = ..., time_ms: _Optional[int] = ..., time_doubt_ms: _Optional[int] = ..., disk_full: _Optional[bool] = ..., other_clusters: _Optional[_Iterable[_Union[OtherCluster, _Mapping]]] = ..., lease_ms: _Optional[int] = ..., lost_brokers: _Optional[_Iterable[str]] = ..., unlinked_brokers: _Optional[_Iterable[str]] = ..., used_bytes: _Optional[int] = ..., spare_bytes: _Optional[int] = ..., feature_level: _Optional[int] = ..., release: _Optional[str] = ..., slot_sizes: _Optional[_Iterable[_Union[SlotSize, _Mapping]]] = ...) -> None: ...
+    awaits_plan: bool
+    def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., seq: _Optional[int] = ..., free_bytes: _Optional[int] = ..., offsets_waiting: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupLag, _Mapping]]] = ..., archive_fails: _Optional[bool] = ..., clock_ms: _Optional[int] = ..., time_ms: _Optional[int] = ..., time_doubt_ms: _Optional[int] = ..., disk_full: _Optional[bool] = ..., other_clusters: _Optional[_Iterable[_Union[OtherCluster, _Mapping]]] = ..., lease_ms: _Optional[int] = ..., lost_brokers: _Optional[_Iterable[str]] = ..., unlinked_brokers: _Optional[_Iterable[str]] = ..., used_bytes: _Optional[int] = ..., spare_bytes: _Optional[int] = ..., feature_level: _Optional[int] = ..., release: _Optional[str] = ..., slot_sizes: _Optional[_Iterable[_Union[SlotSize, _Mapping]]] = ..., awaits_plan: _Optional[bool] = ...) -> None: ...
 
 class SlotSize(_message.Message):
     __slots__ = ("slot", "history_bytes", "kept_bytes")
@@ -360,7 +362,7 @@ class OtherCluster(_message.Message):
     def __init__(self, name: _Optional[str] = ..., connected: _Optional[bool] = ..., links: _Optional[int] = ..., release: _Optional[str] = ..., waiting_messages: _Optional[int] = ..., waiting_bytes: _Optional[int] = ..., oldest_s: _Optional[float] = ..., sent: _Optional[int] = ..., refused: _Optional[int] = ..., expired: _Optional[int] = ..., received: _Optional[int] = ..., problem: _Optional[str] = ...) -> None: ...
 
 class HeartbeatReply(_message.Message):
-    __slots__ = ("seq", "term", "rev", "renewed", "changed_rev", "time_ms", "real_ms", "cut_from", "wants_census")
+    __slots__ = ("seq", "term", "rev", "renewed", "changed_rev", "time_ms", "real_ms", "cut_from", "wants_census", "has_no_plan")
     SEQ_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     REV_FIELD_NUMBER: _ClassVar[int]
@@ -370,6 +372,7 @@ class HeartbeatReply(_message.Message):
     REAL_MS_FIELD_NUMBER: _ClassVar[int]
     CUT_FROM_FIELD_NUMBER: _ClassVar[int]
     WANTS_CENSUS_FIELD_NUMBER: _ClassVar[int]
+    HAS_NO_PLAN_FIELD_NUMBER: _ClassVar[int]
     seq: int
     term: int
     rev: int
@@ -379,7 +382,8 @@ class HeartbeatReply(_message.Message):
     real_ms: int
     cut_from: _containers.RepeatedScalarFieldContainer[str]
     wants_census: bool
-    def __init__(self, seq: _Optional[int] = ..., term: _Optional[int] = ..., rev: _Optional[int] = ..., renewed: _Optional[bool] = ..., changed_rev: _Optional[int] = ..., time_ms: _Optional[int] = ..., real_ms: _Optional[int] = ..., cut_from: _Optional[_Iterable[str]] = ..., wants_census: _Optional[bool] = ...) -> None: ...
+    has_no_plan: bool
+    def __init__(self, seq: _Optional[int] = ..., term: _Optional[int] = ..., rev: _Optional[int] = ..., renewed: _Optional[bool] = ..., changed_rev: _Optional[int] = ..., time_ms: _Optional[int] = ..., real_ms: _Optional[int] = ..., cut_from: _Optional[_Iterable[str]] = ..., wants_census: _Optional[bool] = ..., has_no_plan: _Optional[bool] = ...) -> None: ...
 
 class WatchRequest(_message.Message):
     __slots__ = ("from_rev", "cluster_id")

@@ -13,12 +13,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from broker_node.base.event_loop import new_event_loop
 from broker_node.clients.connection import Timing
 from broker_node.dispatch.broker import Broker
 from broker_node.installed import FullBroker
 from broker_node.process.server import Server
 from mq9.common.config import limits
+from mq9.common.process.event_loop import new_event_loop
 from mq9.testing.clock import ManualClock
 from mq9.testing.server import MemoryServer
 from tests.support.raw import RawClient

@@ -15,11 +15,11 @@ from typing import Any
 
 import pytest
 
-from broker_node.base.event_loop import new_event_loop
 from broker_node.clients.session import Session
 from broker_node.installed import FullBroker
 from broker_node.pubsub.client import Client
 from mq9.common.config.limits import READ_PAUSE_PENDING_BYTES
+from mq9.common.process.event_loop import new_event_loop
 from mq9.testing.clock import BusyClock
 from tests.broker.conftest import Host
 from tests.broker.hosted import Hosted

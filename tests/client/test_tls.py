@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import mq9
-from broker_node.base.event_loop import new_event_loop
+from mq9.common.process.event_loop import new_event_loop
 from tests.cli.conftest import Cli
 from tests.conftest import MakeServer
 from tests.support.certificates import Authority, SecretVolume

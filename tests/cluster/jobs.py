@@ -20,9 +20,11 @@ import pytest
 
 from broker_node.cluster.membership import hand_overs
 from broker_node.cluster.membership.hand_overs import HandOvers
+from broker_node.cluster.membership.plan_notices import PlanNotices
 from meta_service import rules
 from meta_service.balancer import Balancer
 from meta_service.duties import INTERVAL_S_MAX, Planner
+from meta_service.sessions import Leases
 from meta_service.state import RULES
 from mq9.meta.shard_plan import Target
 from mq9.meta.shards import shard_of
@@ -84,6 +86,16 @@ class Requests:
         self.client = self
         self._world = world
         self._broker = broker
+        self.plan_notices = PlanNotices(broker.clock.monotonic_s)
+
+    def send_heartbeats(self) -> None:
+        """Exchange the notices of plans, as the heartbeats of a session do."""
+        request = meta.HeartbeatRequest(
+            node=self.node, incarnation=self.incarnation, awaits_plan=self.plan_notices.is_awaited
+        )
+        has_no_plan = self._world.planner.balancer.on_heartbeat(request, self._world.now_s)
+        self.plan_notices.on_reply(has_no_plan=has_no_plan)
+        asyncio.get_running_loop().call_later(Leases().heartbeat_s, self.send_heartbeats)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._broker.session, name)
@@ -156,14 +168,16 @@ class JobSimulation(LinkSpeeds, FullDiskSimulation):
         if name not in self.brokers:
             super().start(name)
             broker = self.brokers[name]
+            requests = Requests(self, broker)
             work = HandOvers(
-                cast("Any", Requests(self, broker)),
+                cast("Any", requests),
                 broker.replicator,
                 partial(self._find, broker),
                 broker.clock,
             )
             self._loops[name] = SimulatedLoop(broker)
             self._loops[name].call_soon(work.start)
+            self._loops[name].call_soon(requests.send_heartbeats)
 
     def _find(self, broker: Broker, slot: int) -> Any:
         return (

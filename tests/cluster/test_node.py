@@ -5,24 +5,18 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import pytest
 from websockets.asyncio.client import connect
 
-from broker_node.cluster.node import ClusterNode
-from broker_node.cluster.pubsub.router import ClusterRouter
-from broker_node.cluster.routing.mailbox_router import MailboxRouter
-from broker_node.dispatch.broker import Broker
-from broker_node.installed import FullBroker
 from mq9.common.config.limits import STAGED_BYTES_MAX
-from mq9.common.config.settings import Settings
-from mq9.testing.clock import ManualClock, ManualLoop
+from mq9.testing.clock import ManualClock
 from tests.cluster.broker_processes import SETTINGS, SLOTS, BrokerProcesses, in_thread, nodes
 from tests.cluster.in_process_cluster import StubLeader
 from tests.cluster.monitor_pages import cluster, metrics, page
+from tests.cluster.unstarted_node import make_node
 from tests.meta.cluster import MetaCluster, until
 from tests.support.raw import RawClient
 from tests.support.server import ServerProcess
@@ -231,42 +225,6 @@ async def test_broker_without_a_lease_is_unhealthy_and_serves_nothing(
     nodes.meta.processes["n0"].signal(signal.SIGCONT)
     await nodes.wait_until_served()
     assert page(a, "/healthz")[0] == 200
-
-
-class NoServer:
-    """The events of a ClusterNode without a server."""
-
-    def on_urls_changed(self, urls: list[str]) -> None:
-        """There are no clients."""
-
-    def on_websockets_changed(self, addresses: Mapping[str, str]) -> None:
-        """There are no clients."""
-
-    def on_isolation_changed(self, is_isolated: bool) -> None:
-        """There are no clients."""
-
-
-def make_node(directory: Path) -> tuple[ClusterNode, Broker]:
-    """A broker whose meta service does not exist."""
-    settings = Settings(
-        data_dir=str(directory),
-        node_id="a",
-        meta="127.0.0.1:1",
-        peer_port=0,
-        embedding="none",
-        disk_reserve=0,
-    )
-    nodes: list[ClusterNode] = []
-
-    def make_cluster(broker: Broker) -> MailboxRouter:
-        nodes.append(ClusterNode(broker, NoServer()))
-        return nodes[0].router
-
-    loop = ManualLoop(ManualClock())
-    broker = FullBroker(
-        settings, loop.clock, loop, make_cluster=make_cluster, core=ClusterRouter(loop)
-    )
-    return nodes[0], broker
 
 
 @pytest.mark.slow

@@ -57,6 +57,12 @@ class Cluster:
         )
         return list(self.balancer.on_request(request, self.now_s).slots)
 
+    def heartbeat(self, name: str, *, awaits_plan: bool = True) -> bool:
+        """Return whether the reply says that the broker need not ask."""
+        incarnation = self.view.brokers[name].incarnation
+        request = meta.HeartbeatRequest(node=name, incarnation=incarnation, awaits_plan=awaits_plan)
+        return self.balancer.on_heartbeat(request, self.now_s)
+
     def run(self, seconds: float, *, helps: bool = True) -> Counter[str]:
         """Let time pass. Brokers hand over what the plan says, if they help. Returns how many slots each broker leads."""
         for _ in range(round(seconds * 2)):
@@ -201,3 +207,23 @@ def test_declined_transfer_comes_first_and_leaves_no_mark() -> None:
     cluster.run(HAND_OVER_S + 1, helps=False)
     cluster.lead(last.slot, "b")
     assert cluster.balancer.hand_over(cluster.view.slots[last.slot], "c", cluster.now_s)
+
+
+def test_heartbeats_replace_requests_until_there_is_a_plan() -> None:
+    cluster = Cluster()
+    cluster.run(1)
+    cluster.now_s += SILENT_S
+    assert not cluster.heartbeat("a", awaits_plan=False)
+    assert not cluster.balancer.hand_over(cluster.view.slots[0], "b", cluster.now_s)
+    assert cluster.heartbeat("a")
+    assert cluster.balancer.hand_over(cluster.view.slots[0], "b", cluster.now_s)
+    assert not cluster.heartbeat("a")
+
+
+def test_broker_must_ask_unless_this_leader_has_its_empty_report() -> None:
+    cluster = Cluster()
+    cluster.silent, cluster.kept = {"a"}, {"b": [1]}
+    cluster.run(1)
+    assert [cluster.heartbeat(name) for name in "abc"] == [False, False, True]
+    cluster.restart("c")
+    assert not cluster.heartbeat("c")

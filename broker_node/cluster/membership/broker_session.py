@@ -33,6 +33,7 @@ import msgspec
 
 from broker_node.base.callbacks import Done
 from broker_node.base.start_wait import StartWait
+from broker_node.base.ticks import aligned_delay_s
 from broker_node.cluster.membership.cluster_time import ClusterTime
 from broker_node.cluster.membership.first_broker import check_view
 from broker_node.cluster.membership.heartbeats import HeartbeatThread
@@ -40,6 +41,7 @@ from broker_node.cluster.membership.isr_client import IsrClient
 from broker_node.cluster.membership.known_addresses import KnownAddresses
 from broker_node.cluster.membership.lease import BrokerLease, short_lease_s
 from broker_node.cluster.membership.offset_reporter import OffsetReporter
+from broker_node.cluster.membership.plan_notices import PlanNotices
 from broker_node.cluster.membership.view_check import ViewCheck, has_data
 from broker_node.cluster.membership.without_storage import check_cluster_level
 from broker_node.cluster.transport.certificates import cluster_certificates
@@ -123,8 +125,7 @@ class BrokerSession:
         self.holds_data = False  # whether this broker is a data broker
         self.config: meta.ClusterConfig | None = None
         self.rev = 0
-        # The revision of the last change, according to the latest reply to a heartbeat.
-        self._announced_rev = 0
+        self._announced_rev = 0  # of the last change, according to the latest heartbeat reply
         self.certificates = cluster_certificates(settings)
         self._access = Access(settings.cluster_token, certificates=self.certificates)
         self.addresses = KnownAddresses.load(settings)
@@ -147,7 +148,7 @@ class BrokerSession:
         self.has_lost_data = storage.store is not None and storage.store.may_lack_commits
         self.view_check = ViewCheck(self.node, storage.store)
         self._heartbeat_s = 0.0
-        self._registered_s = float("-inf")
+        self._registered_s = -math.inf
         self._lease = BrokerLease(clock.monotonic_s)
         self._had_lease = False
         self.lease_lasts = self._lease.lasts
@@ -159,6 +160,7 @@ class BrokerSession:
         self.cut_from: set[str] = set()
         self.wants_census = False  # The meta leader asks for `slot_sizes`, which the owner sets.
         self.slot_sizes: Mapping[int, SlotSize] = {}
+        self.plan_notices = PlanNotices(clock.monotonic_s)
         self._must_reregister = False
         self._is_registering = False
         # Set when the session has ended, or when the heartbeat has urgent news.
@@ -414,7 +416,7 @@ class BrokerSession:
         """Keep the known addresses up to date, for a failure of the name server."""
         while True:
             self.addresses.update(self.brokers.values())
-            await asyncio.sleep(SAVE_S)
+            await asyncio.sleep(aligned_delay_s(self._clock.monotonic_s(), SAVE_S))
 
     # --- The session ------------------------------------------------------------------------------
 
@@ -465,8 +467,9 @@ class BrokerSession:
                     self._heartbeat_s,
                     max(self._heartbeat_s, ANSWER_SHARE * self.lease_s),
                 )
+                pause_s = aligned_delay_s(self._clock.monotonic_s(), self._heartbeat_s)
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(self._heartbeat_s):
+                    async with asyncio.timeout(pause_s):
                         await self._wake_heartbeat.wait()
                 self._wake_heartbeat.clear()
         finally:
@@ -495,6 +498,7 @@ class BrokerSession:
             lost_brokers=self._lost_brokers,
             unlinked_brokers=sorted(self.other_data_brokers - self._recently_linked),
             feature_level=FEATURE_LEVEL,
+            awaits_plan=self.plan_notices.is_awaited,
             other_clusters=[
                 meta.OtherCluster(**msgspec.structs.asdict(each)) for each in self.other_clusters()
             ],
@@ -527,6 +531,7 @@ class BrokerSession:
         """Apply the reply to a heartbeat. Without a renewal, its session has ended."""
         self.cut_from = set(reply.cut_from)
         self.wants_census = reply.wants_census
+        self.plan_notices.on_reply(has_no_plan=reply.has_no_plan)
         self._announced_rev = reply.changed_rev
         if reply.renewed:
             self._update_lease()

@@ -18,6 +18,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from broker_node.base.ticks import aligned_delay_s
 from broker_node.cluster.membership.broker_session import BrokerSession
 from broker_node.cluster.membership.delays import DelayedJobs
 from broker_node.cluster.replication.leader import Leader
@@ -77,6 +78,7 @@ class HandOvers:
         if self._runner is not None:
             self._runner.cancel()
             await asyncio.wait([self._runner])
+        self._session.plan_notices.is_awaited = False
 
     async def _run(self) -> None:
         while True:
@@ -97,7 +99,7 @@ class HandOvers:
             except Exception:  # The other slots do not depend on this one.
                 log.exception("a slot could not be handed over")
                 pause_s = RETRY_S
-            await asyncio.sleep(pause_s)
+            await self._session.plan_notices.wait(aligned_delay_s(self._now_s(), pause_s))
 
     async def _ask(self) -> meta.HandOverReply:
         """Report the jobs and the slots that must stay here, and return the next plan."""
@@ -116,7 +118,17 @@ class HandOvers:
         )
         for partition in filter(None, map(self._find_partition, self._replicator.leaders)):
             request.kept.extend(partition.kept_slots())
-        return await session.client.plan_hand_overs(request)
+        notices = session.plan_notices
+        has_news = bool(request.jobs or request.kept or request.is_full)
+        if not has_news and notices.has_no_plan(within_s=ASK_S):
+            return meta.HandOverReply()
+        try:
+            plan = await session.client.plan_hand_overs(request)
+        except Mq9Error:
+            notices.is_awaited = False
+            raise
+        notices.is_awaited = not has_news and plan == meta.HandOverReply()
+        return plan
 
     def _partitions_of(
         self, shards: Sequence[meta.HandOver | meta.ShardEnd]

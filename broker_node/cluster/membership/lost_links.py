@@ -84,6 +84,11 @@ class LostLinks:
         self._pairs: dict[tuple[str, int], _Pair] = {}  # by broker and incarnation
         self.recently_linked: set[str] = set()
 
+    @property
+    def has_all_links(self) -> bool:
+        """Whether no link with a broker with storage was missing in the last tick."""
+        return not any(pair.missing_ticks for pair in self._pairs.values())
+
     def tick(
         self, incarnation: int, brokers: Iterable[meta.Broker], links: Collection[LinkEnd]
     ) -> list[str]:

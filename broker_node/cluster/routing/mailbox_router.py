@@ -24,6 +24,7 @@ import msgspec
 
 from broker_node.base.loop_hooks import Cancellable
 from broker_node.base.subjects import PUBLIC_LIST
+from broker_node.base.ticks import aligned_delay_s
 from broker_node.cluster.extension import ClusterExtension
 from broker_node.cluster.partitions import ServedPartitions
 from broker_node.cluster.push.remote_subscribers import RemoteSubscribers
@@ -432,7 +433,8 @@ class MailboxRouter:
         return partition
 
     def _tick(self) -> None:
-        self._tick_timer = self._broker.hooks.call_later(RECLAIM_TICK_S, self._tick)
+        delay_s = aligned_delay_s(self._broker.clock.monotonic_s(), RECLAIM_TICK_S)
+        self._tick_timer = self._broker.hooks.call_later(delay_s, self._tick)
         self.subscribers.tick()
         self.remote_requests.end_dropped()
 

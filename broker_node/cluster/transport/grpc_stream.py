@@ -42,6 +42,7 @@ from h2.exceptions import ProtocolError
 from h2.settings import SettingCodes, Settings
 
 from broker_node.base.callbacks import ignore_result
+from broker_node.base.ticks import aligned_delay_s
 from mq9.common.config import limits
 
 Headers = dict[bytes, bytes]
@@ -416,9 +417,9 @@ class GrpcStream(asyncio.Protocol):
         return False
 
     def _schedule_check(self) -> None:
-        self._keepalive = asyncio.get_running_loop().call_later(
-            self._keepalive_s / _CHECKS_PER_KEEPALIVE, self._check_alive
-        )
+        loop = asyncio.get_running_loop()
+        delay_s = aligned_delay_s(loop.time(), self._keepalive_s / _CHECKS_PER_KEEPALIVE)
+        self._keepalive = loop.call_later(delay_s, self._check_alive)
 
     # --- Output -----------------------------------------------------------------------------------
 

@@ -1,4 +1,4 @@
-"""The event loop of the broker process."""
+"""The event loop of a broker, and of the API of a meta node."""
 
 from __future__ import annotations
 
