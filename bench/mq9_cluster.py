@@ -42,7 +42,7 @@ class Mq9Cluster:
     name = "mq9"
     id_header = "mq9-msg-id"
 
-    def __init__(  # noqa: PLR0913  # All but two are options with a default.
+    def __init__(
         self,
         directory: Path,
         stack: ExitStack,
@@ -51,12 +51,8 @@ class Mq9Cluster:
         replicas: int = 3,
         slots: int = 256,
         broker_flags: dict[str, list[str]] | None = None,
-        token: str = "",
     ) -> None:
-        """Start it, with as many meta nodes as replicas; the stack stops it.
-
-        With a `token`, the brokers have access control, and clients need that token.
-        """
+        """Start it, with as many meta nodes as replicas; the stack stops it."""
         self._numbers = itertools.count(1)
         self._replicas = replicas
         self._files = cluster_files.prepare(directory, brokers=brokers, metas=replicas, port=0)
@@ -69,11 +65,7 @@ class Mq9Cluster:
             str(min(2, replicas)),
         ]
         self._metas = processes_of(local_cluster.meta_plans(self._files, flags))
-        plans = local_cluster.broker_plans(self._files, flags=broker_flags)
-        if token:
-            for plan in plans:
-                plan.environ[settings.env("token")] = token
-        self._brokers = processes_of(plans)
+        self._brokers = processes_of(local_cluster.broker_plans(self._files, flags=broker_flags))
         stack.callback(self._stop)
         for processes in (self._metas, self._brokers):
             start_all(processes)

@@ -7,9 +7,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from bench.jetstream_cluster import JetStreamCluster
+from bench.jetstream_cluster import NODES, JetStreamCluster
 from bench.mq9_cluster import Mq9Cluster
 from bench.systems import HOST
+from broker_node.maintenance.cluster_files import broker_names
 from tests.support.nats_server import NatsServer
 from tests.support.ports import free_ports
 from tests.support.server import ServerProcess
@@ -60,7 +61,10 @@ def start_cluster(system: str, directory: Path, stack: ExitStack) -> Servers:
     """Start three servers with three replicas of everything, which the stack stops."""
     cluster: Mq9Cluster | JetStreamCluster
     if system == "mq9":
-        cluster = Mq9Cluster(directory, stack, token=TOKEN)
+        config = directory / "brokers.toml"
+        config.write_text(f'token = "{TOKEN}"\n')
+        flags = {name: ["--config", str(config)] for name in broker_names(len(NODES))}
+        cluster = Mq9Cluster(directory / "cluster", stack, broker_flags=flags)
     else:
         cluster = JetStreamCluster(directory, stack, _SYNC_INTERVALS[system])
     return Servers(system == "mq9", cluster.ports, cluster.monitor_ports[0], cluster.pids())

@@ -72,7 +72,7 @@ async def test_agent_that_fails_to_start_is_forgotten(client: mq9.Client) -> Non
     assert not known_agents(client)
 
 
-def test_mailbox_stays_known_while_any_instance_of_any_agent_runs_there() -> None:
+def test_mailbox_stays_known_while_any_instance_runs() -> None:
     by_name: dict[str, str] = {}
     by_address: dict[str, str] = {}
     agents = OwnAgents(by_name, by_address)
