@@ -31,9 +31,14 @@ def table_of_times(lines: Iterable[str]) -> Iterator[str]:
 
 
 def modules_of(part: str) -> list[str]:
-    """The paths of the product's modules in a part."""
-    files = (file for package in PACKAGES for file in (ROOT / package).rglob("*.py"))
-    paths = (file.relative_to(ROOT).as_posix() for file in files)
+    """The paths of the product's modules in a part. A stub replaces its module."""
+    files = {
+        file.with_suffix(""): file
+        for pattern in ("*.py", "*.pyi")
+        for package in PACKAGES
+        for file in (ROOT / package).rglob(pattern)
+    }
+    paths = (file.relative_to(ROOT).as_posix() for file in files.values())
     return sorted(path for path in paths if part_of(path) == part)
 
 
