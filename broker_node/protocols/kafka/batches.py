@@ -30,6 +30,7 @@ _TRANSACTION: Final = 0x30
 _SNAPPY_BLOCKS: Final = b"\x82SNAPPY\0"  # then two version numbers, and blocks with their sizes
 _SNAPPY_NUMBER_BYTES: Final = 4  # of such a version or size
 _SNAPPY_BLOCKS_MAX: Final = 4096  # clients put 32 KiB into each
+_QUICK_COMPRESSED_BYTES: Final = 32 * 1024  # gzip needs about a millisecond for them
 _Decompress = Callable[[bytes, Any], int]  # fills a buffer, and returns the size
 NO_TRANSACTIONS: Final = "mq9 has no Kafka transactions: remove transactional.id"
 
@@ -65,6 +66,14 @@ def head_of(data: bytes) -> Batch | None:
         return None
     batch = Batch(producer, epoch, sequence, length, b"")
     return batch if batch.is_idempotent else None
+
+
+def is_slow_to_parse(data: bytes) -> bool:
+    """Whether a batch has so much compressed data that `parse_batch` can take milliseconds."""
+    if len(data) <= _QUICK_COMPRESSED_BYTES:
+        return False
+    _, _, _, attributes, *_ = _HEADER.unpack_from(data)
+    return bool(attributes & _COMPRESSION)
 
 
 def parse_batch(data: bytes, bytes_max: int) -> Batch:

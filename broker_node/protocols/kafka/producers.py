@@ -39,6 +39,7 @@ from broker_node.protocols.kafka.batches import (
     Refusal,
     head_of,
     invalid,
+    is_slow_to_parse,
     parse_batch,
     records_of,
 )
@@ -106,6 +107,15 @@ class Producers:
         self.held_bytes = Shares(KAFKA_BATCHES_BYTES_MAX + 4 * broker.settings.max_payload)
         self.gaps = SequenceGaps(broker.clock)
         self.turn = asyncio.Lock()  # one batch works in each turn of the event loop
+        # One batch expands at a time, because `held_bytes` counts its memory only afterwards.
+        self._expanding = asyncio.Lock()
+
+    async def parse(self, data: bytes) -> Batch:
+        """Parse a batch. Decompression cannot pause, so a long one runs on another thread."""
+        if not is_slow_to_parse(data):
+            return parse_batch(data, self.batch_bytes_max)
+        async with self._expanding:
+            return await asyncio.to_thread(parse_batch, data, self.batch_bytes_max)
 
     def init(self, request: InitProducerIdRequest) -> InitProducerIdResponse:
         """Reply with a new producer id. The broker stores nothing until the producer sends."""
@@ -215,9 +225,10 @@ class _Append:
             self._producers.held_bytes.add(self._account, -self._held_bytes)
 
     async def _store(self, data: bytes) -> int:
+        self._open()  # Only a client that may write gets any work.
+        batch = await self._producers.parse(data)
         _, mailbox = self._open()
         stream = mailbox.definition.stream
-        batch = parse_batch(data, self._producers.batch_bytes_max)
         self._hold(2 * len(batch.content) + batch.length * _RECORD_BYTES)
         messages = await self._convert(batch, json.loads(stream) if stream else None)
         policy = Screening(self._broker, self._client.port)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gzip
+import random
 import time
 from pathlib import Path
 
@@ -9,6 +11,7 @@ import confluent_kafka
 import kafka
 import pytest
 
+from broker_node.protocols.kafka.batches import is_slow_to_parse, parse_batch
 from broker_node.protocols.kafka.messages import (
     ErrorCode,
 )
@@ -16,7 +19,7 @@ from broker_node.protocols.kafka.records import Record
 from broker_node.protocols.kafka.sequences import new_producer
 from tests.conftest import MakeServer
 from tests.protocols.kafka.clients import TIMEOUT_S, ConfluentReader, leaves_sockets
-from tests.protocols.kafka.raw import RawKafka, produce
+from tests.protocols.kafka.raw import RawKafka, batch_of, produce, produce_batch
 from tests.protocols.kafka.records import ODD, ask, create, fetched, records, write
 from tests.support.server import ServerProcess
 
@@ -36,6 +39,20 @@ def test_records_return_as_they_were_sent(shared_kafka: ServerProcess, compressi
         4,
     ]
     with RawKafka(shared_kafka.kafka_address) as client:
+        assert fetched(ask(client, topic)) == sent
+
+
+def test_long_compressed_batch_is_stored_or_refused(shared_kafka: ServerProcess) -> None:
+    topic = create(shared_kafka, "long.compressed")
+    sent = [Record(0, 0, None, random.Random(1).randbytes(100_000), [])]
+    content = gzip.compress(parse_batch(batch_of(sent), 1).content)
+    whole, cut = (batch_of(sent, attributes=1, content=each) for each in (content, content[:-99]))
+    assert is_slow_to_parse(whole)
+    assert is_slow_to_parse(cut)
+    assert not is_slow_to_parse(batch_of(sent))
+    with RawKafka(shared_kafka.kafka_address) as client:
+        assert produce_batch(client, topic, cut).error == ErrorCode.MESSAGE_TOO_LARGE
+        assert produce_batch(client, topic, whole).error == ErrorCode.NONE
         assert fetched(ask(client, topic)) == sent
 
 
