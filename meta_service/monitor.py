@@ -118,7 +118,7 @@ class MetaMonitor(MonitorServer):
         return json_page(raftz(self._engine.status()))
 
     async def _metrics(self, request: web.Request) -> web.Response:
-        return metrics_page(request, self._registry)
+        return await metrics_page(request.headers.get("Accept", ""), self._registry)
 
 
 def raftz(status: meta.StatusReply) -> dict[str, Any]:

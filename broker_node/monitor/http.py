@@ -48,7 +48,7 @@ class MetricsServer(MonitorServer):
         )
 
     async def _metricsz(self, request: web.Request) -> web.Response:
-        return metrics_page(request, self._metrics)
+        return await metrics_page(request.headers.get("Accept", ""), self._metrics)
 
 
 class Monitor(MetricsServer):

@@ -54,6 +54,8 @@ Query = Mapping[str, str]
 Item = TypeVar("Item")
 
 MAILBOXES_SORTED_MAX: Final = 100  # in a sorted list
+# A page does about this much work in one turn of the event loop, counted as in a scan.
+STEP_ROWS: Final = max(limits.SCAN_ROWS // 5, 2)
 FULL: Final = "the disk is full: the broker accepts no new messages"
 SILENT: Final = "the broker does not answer"
 _SORT_KEYS: Final[dict[str, Callable[[MailboxState], int]]] = {
@@ -121,13 +123,13 @@ def _in_turns(
     """Yield the items of one list of a page.
 
     The list contains None where the clients of the broker must have their turn, because the items
-    before took as long as reading SCAN_ROWS rows.
+    before took as long as reading STEP_ROWS rows.
     """
     rows = 0
     for item in items:
         yield show(item)
         rows += rows_of(item)
-        if rows >= limits.SCAN_ROWS:
+        if rows >= STEP_ROWS:
             rows = 0
             yield None
 
@@ -633,7 +635,7 @@ def _largest(
 def _states(backend: StorageBackend) -> Iterator[list[tuple[int, MailboxState]]]:
     """The ids and counters of all mailboxes, in lists of limited length."""
     start, stop = shard_range(backend.shard)
-    while rows := backend.store.scan(Table.STATE, start, stop, limits.SCAN_ROWS):
+    while rows := backend.store.scan(Table.STATE, start, stop, STEP_ROWS):
         states: list[tuple[int, MailboxState]] = []
         for key, row in rows:
             with suppress(StorageError):  # `mq9 verify` reports damage

@@ -15,7 +15,7 @@ from typing import Any, Final, cast
 
 import msgspec
 from aiohttp import web
-from prometheus_client import CollectorRegistry
+from prometheus_client import CollectorRegistry, Metric
 from prometheus_client.exposition import choose_encoder
 
 from mq9.common.config.limits import MONITOR_CONNECTIONS_MAX, MONITOR_REQUEST_S
@@ -28,6 +28,7 @@ log = logging.getLogger("mq9.monitor")
 
 _LOGGED_HOSTS_MAX: Final = 20  # a web page can send any number of names
 _HOST_CHARS_MAX: Final = 253  # of a name in the DNS
+_SAMPLES_PER_TURN: Final = 30  # lines of metrics; about half a millisecond
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -203,7 +204,30 @@ def page_with_status(page: dict[str, Any]) -> web.Response:
     return json_page(page, status=503 if page.get("status") == "unavailable" else 200)
 
 
-def metrics_page(request: web.Request, registry: CollectorRegistry) -> web.Response:
-    """The metrics, in the format that the request prefers."""
-    encode, content_type = choose_encoder(request.headers.get("Accept", ""))
-    return web.Response(body=encode(registry), headers={"Content-Type": content_type})
+async def metrics_page(accept: str, registry: CollectorRegistry) -> web.Response:
+    """The metrics, in the format that the header `Accept` prefers.
+
+    The library needs milliseconds for all of them, so the event loop has a turn after each part.
+    """
+    encode, content_type = choose_encoder(accept)
+    ending = encode(_Families([]))  # OpenMetrics has a last line, which the page needs only once.
+    parts = []
+    samples = 0
+    for family in registry.collect():
+        parts.append(encode(_Families([family])).removesuffix(ending))
+        samples += len(family.samples)
+        if samples >= _SAMPLES_PER_TURN:
+            samples = 0
+            await asyncio.sleep(0)
+    return web.Response(body=b"".join(parts) + ending, headers={"Content-Type": content_type})
+
+
+class _Families(CollectorRegistry):
+    """Metrics that are already collected, in the form that an encoder takes."""
+
+    def __init__(self, families: list[Metric]) -> None:
+        super().__init__()
+        self._families = families
+
+    def collect(self) -> Iterable[Metric]:
+        return self._families

@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 PUBLIC: Final = "mq9.public"  # the key in the metadata of a stream; its value is "true"
 _ACCOUNT: Final = "$G"  # the name that nats-server gives to its default account
 _SUMS: Final = ("streams", "consumers", "messages", "bytes", "memory", "storage")
-_ROWS: Final = 5  # describing a stream or a consumer takes as long as reading this many rows
+# What a stream or a consumer counts of SCAN_ROWS, so that a turn takes about a millisecond.
+_ROWS: Final = 25
 _STREAM_CONFIG: Final = (
     "name",
     "subjects",
