@@ -461,11 +461,16 @@ class Broker:
         request.is_authorized = True
         self.process(request)
 
-    def on_burst(self, client: Client, burst: list[Publish]) -> None:
-        """Process consecutive SENDs, or consecutive ACKs for one mailbox. Never raises."""
+    def on_burst(
+        self, client: Client, burst: list[Publish], end_s: float = math.inf
+    ) -> list[Publish]:
+        """Process consecutive SENDs, or consecutive ACKs for one mailbox. Never raises.
+
+        Returns the messages that are left when the monotonic clock has reached `end_s`. At least
+        one is processed. The caller must pass the rest again before any later input of the client.
+        """
         if _is_uniform(burst):
-            self._process_in_order(client, burst)
-            return
+            return self._process_in_order(client, burst, end_s)
 
         # Only SENDs can have different subjects in one burst.
         is_known = self.known_routes(client).__contains__
@@ -482,9 +487,11 @@ class Broker:
                 # The next subject has ended the batch, so process its messages on their own.
                 _, first_group = next(groupby(remaining, _subject_of))
                 same_subject = list(first_group)
-                self._process_in_order(client, same_subject)
-                remaining = remaining[len(same_subject) :]
-        self._process_in_order(client, from_first_sampled)
+                left = self._process_in_order(client, same_subject, end_s)
+                remaining = left + remaining[len(same_subject) :]
+            if remaining and self.clock.monotonic_s() >= end_s:
+                return remaining + from_first_sampled
+        return self._process_in_order(client, from_first_sampled, end_s)
 
     def _learn_routes(self, client: Client, burst: list[Publish]) -> None:
         """Add the subjects of a burst to `known_routes`, as far as the gate permits them.
@@ -516,15 +523,17 @@ class Broker:
             local = local[staged:]
         if local:
             handled = self._process_first(client, local)
-            self._process_in_order(client, local[handled:])
+            self._process_in_order(client, local[handled:], math.inf)
         return taken
 
     def known_routes(self, client: Client) -> Mapping[bytes, Route]:
         """Return the routes of the subjects that the client may use without another check."""
         return self.routes if client.access is None else client.access.routes
 
-    def _process_in_order(self, client: Client, burst: list[Publish]) -> None:
-        """Process messages in order: in batches where possible, otherwise singly."""
+    def _process_in_order(
+        self, client: Client, burst: list[Publish], end_s: float
+    ) -> list[Publish]:
+        """Process messages in batches where possible, otherwise singly. Returns like `on_burst`."""
         use_batches = True
         while burst:
             if use_batches and len(burst) > 1:
@@ -536,6 +545,9 @@ class Broker:
             if burst:
                 handled = self._process_first(client, burst)
                 burst = burst[handled:]
+            if burst and self.clock.monotonic_s() >= end_s:
+                break
+        return burst
 
     def _process_first(self, client: Client, burst: list[Publish]) -> int:
         """Give the first message the full path. Returns how many messages have been handled.
