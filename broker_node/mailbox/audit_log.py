@@ -518,22 +518,26 @@ class SlotAudit:
 
     def read(self, offset: int, limit: int, bytes_max: int = 1 << 62) -> list[AuditRecord]:
         """Return up to `limit` events from `offset` on. Only the first may exceed `bytes_max`."""
-        records: list[AuditRecord] = []
+        return list(self.events(offset, limit, bytes_max))
+
+    def events(self, offset: int, limit: int, bytes_max: int) -> Iterator[AuditRecord]:
+        """Like `read`, for a caller that pauses between the events."""
+        count = 0
         offset = max(0, offset)
         bytes_left = bytes_max
         # A further scan is needed only if all rows of the last one were damaged.
-        while not records and offset < self.next_offset:
+        while not count and offset < self.next_offset:
             rows = self._scan(offset, limit, bytes_left)
             if not rows:
                 break
             for row in rows:
                 for record in self._decode(row, offset):
                     bytes_left -= len(record.key) + len(record.value)
-                    if len(records) >= limit or (records and bytes_left < 0):
-                        return records
-                    records.append(record)
+                    if count >= limit or (count and bytes_left < 0):
+                        return
+                    count += 1
+                    yield record
                 offset = _offset_after(row)
-        return records
 
     def _decode(self, row: Row, offset: int) -> Iterator[AuditRecord]:
         """Yield the events of a row from `offset` on, or none if the row is damaged."""

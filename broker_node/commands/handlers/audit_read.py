@@ -6,13 +6,16 @@ from typing import Final
 
 import msgspec
 
+from broker_node.base.scans import Scan
 from broker_node.commands.request import Request
+from broker_node.mailbox.audit_log import AuditRecord, SlotAudit
 from mq9.common.config.limits import AUDIT_EVENTS_PER_ROW, FETCH_BYTES_MAX
 from mq9.errors import error
 from mq9.protocol.replies import success
 from mq9.protocol.requests import bounded, decode
 
 _OFFSET_MAX: Final = 1 << 62
+_ROWS_PER_EVENT: Final = 4  # Formatting an event takes as long as reading this many messages.
 
 
 class AuditRead(msgspec.Struct):
@@ -46,7 +49,18 @@ def handle(request: Request) -> None:
         offset = max(audit_log.first_offset, bounded("offset", body.offset, 0, 0, _OFFSET_MAX))
     else:
         offset = audit_log.offset_at(bounded("since_ms", body.since_ms, 0, 0, _OFFSET_MAX))
-    records = audit_log.read(offset, limit, FETCH_BYTES_MAX // 4)
+    scan = _read(request, audit_log, offset, limit)
+    scans = request.partition.mailboxes.scans
+    scans.run(request.client.id, scan, request.fail, request.account.name)
+
+
+def _read(request: Request, audit_log: SlotAudit, offset: int, limit: int) -> Scan:
+    """Read the events in steps, and reply with them."""
+    records: list[AuditRecord] = []
+    for record in audit_log.events(offset, limit, FETCH_BYTES_MAX // 4):
+        records.append(record)
+        yield _ROWS_PER_EVENT
+        request.partition.check_open()
     # Each record is a JSON object, which gets its offset as the first field without being parsed.
     events = [
         msgspec.Raw(b'{"offset":%d,%b' % (record.offset, record.value[1:])) for record in records

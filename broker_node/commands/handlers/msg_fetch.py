@@ -7,6 +7,7 @@ from functools import partial
 from broker_node.base.callbacks import ignore_result
 from broker_node.commands.feeds import FEED_FETCH, fetch_for_feed, log_lease
 from broker_node.commands.handlers.msg_ack import lease_ms
+from broker_node.commands.message_lists import MessageList
 from broker_node.commands.request import Request
 from broker_node.commands.windows import check_windows, end_window, open_window
 from broker_node.mailbox.model import Mailbox
@@ -29,7 +30,7 @@ from mq9.common.config import limits
 from mq9.common.config.features import FIXED_TAGS
 from mq9.errors import Mq9Error, error
 from mq9.protocol.message import Fetched, shifted
-from mq9.protocol.replies import fetch_encoding, messages_reply
+from mq9.protocol.replies import fetch_encoding, messages_reply, success
 from mq9.protocol.requests import (
     FetchConfig,
     FetchRequest,
@@ -82,15 +83,24 @@ def handle(request: Request) -> None:
     # client has chosen it.
     is_lease_unknown = fence and config is not None and config.ack_wait_ms is None
     shown_lease_ms = params.lease_ms if is_lease_unknown else 0
+    listed = None
+    if not (params.group or is_stream):
+        listed = MessageList(partition.clock, encoding)
+        params = params._replace(prepare_reply=listed.encode)
 
     def on_fetched(failure: Mq9Error | None, messages: list[Fetched]) -> None:
         if failure is None and request.event is not None:
             request.event.set_messages(messages)
         last_id = _complete_until(messages, params) if params.tags else 0
-        messages = shifted(messages, partition.clock.shift_ms)
         if failure is not None:
             request.fail(failure)
-        elif is_stream:
+            return
+        if messages and listed is not None:
+            more = {"last_msg_id": last_id} if last_id else {}
+            request.respond(success(messages=listed.parts, **more))
+            return
+        messages = shifted(messages, partition.clock.shift_ms)
+        if is_stream:
             _stream(request, messages, fence, shown_lease_ms, last_id)
         else:
             request.respond(messages_reply(messages, encoding, fence, shown_lease_ms, last_id))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator
 
 from broker_node.base.scans import Scan
+from broker_node.commands.message_lists import MessageList
 from broker_node.commands.request import Request
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.reading.reader import Query, has_tags
@@ -13,8 +14,8 @@ from broker_node.partitions.partition import Partition
 from mq9.common.base.clock import stored_ms
 from mq9.common.config.limits import QUERY_MESSAGES_DEFAULT, QUERY_MESSAGES_MAX
 from mq9.errors import NotLoaded
-from mq9.protocol.message import Fetched, shifted
-from mq9.protocol.replies import message_reply, query_encoding, success
+from mq9.protocol.message import Fetched
+from mq9.protocol.replies import query_encoding, success
 from mq9.protocol.requests import (
     QueryRequest,
     bounded,
@@ -57,8 +58,9 @@ def handle(request: Request) -> None:
                 snapshots.close(snapshot)
         if request.event is not None:
             request.event.set_messages(messages)
-        shown = shifted(messages, partition.clock.shift_ms)
-        fields: dict[str, object] = {"messages": [message_reply(*each, encoding) for each in shown]}
+        listed = MessageList(partition.clock, encoding)
+        yield from listed.encode(messages)
+        fields: dict[str, object] = {"messages": listed.parts}
         if has_next:
             fields["next"] = read_id + 1
         if body.paged is True:

@@ -414,11 +414,14 @@ class AckProcessor:
         for a later turn. So the row says that the message is dead, and the next broker moves it.
         """
         has_dead_letter_mailbox = bool(mailbox.definition.dead_letter)
-        self._store_return(mailbox, group, delivery, ack, 0.0)
         # Without a dead-letter mailbox, rules may route the letter themselves. Such a letter gets
         # no mark, because the next broker would drop it without asking them.
         if has_dead_letter_mailbox or mailbox.rules is None:
-            self.fetcher.leases.store_dead(mailbox, group, delivery, _dead_letter_reason(ack))
+            failure = _history_entry(group.stored.get(delivery.msg_id), ack)
+            reason = _dead_letter_reason(ack)
+            self.fetcher.leases.store_dead(mailbox, group, delivery, reason, failure)
+        else:
+            self._store_return(mailbox, group, delivery, ack, 0.0)
         if has_dead_letter_mailbox and letters_before >= FAILURES_PER_TURN:
             withhold(group, delivery)
             self.fetcher.events.on_waiting_letter(mailbox, group, delivery)

@@ -140,6 +140,10 @@ class FetchBatch:
         """False if the search stopped at its limit of work, so that more messages may match."""
         return self.rows_skipped < _SKIPPED_ROWS_MAX
 
+    def postpone(self) -> None:
+        """End the search as incomplete, so that it is repeated after other work has had a turn."""
+        self.rows_skipped = _SKIPPED_ROWS_MAX
+
     def take_place(self, delivery: Delivery, header: bytes) -> bool:
         """Return whether `key_limit` admits a READY message. If not, it waits for a place."""
         if self.places is None or self.places.take(delivery, digest_in(header), task_in(header)):

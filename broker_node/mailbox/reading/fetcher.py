@@ -162,6 +162,7 @@ class Fetcher:
                 # The broker of that reader may never report its end, and later messages must not
                 # overtake those in its leases.
                 self.on_disconnected(former_reader)
+                self.leases.finish_closing(former_reader)  # Its connection may still be open.
         if not params.keep_leases and poll.window is None:
             self.leases.end_leases_of(mailbox, group, params.owner)
         if params.request or NO_CONNECTION in group.leases:
@@ -353,7 +354,7 @@ class Fetcher:
         mailbox, params, window = poll.mailbox, poll.params, poll.window
         if window is None or poll.done is None or poll.is_searching:
             return False
-        if params.tags or message.header.startswith(TASK_START):
+        if params.tags or message.header.startswith(TASK_START) or self.leases.closing:
             return False
         group = self.groups.find(mailbox, params.group)
         if group is None or not group.is_start_durable or not group.has_read(msg_id - 1):
@@ -461,6 +462,8 @@ class Fetcher:
         while not messages and poll.after_id < mailbox.visible_id:
             visible_id = mailbox.visible_id
             yield from self.reader.stateless(mailbox, poll.after_id, params, messages)
+            if params.prepare_reply is not None:
+                yield from params.prepare_reply(messages)
             self._check_served(mailbox)
             # A pause can begin during the scan, so this check follows it.
             if messages and mailbox.definition.pause and self.pauses.hold_back(mailbox):

@@ -87,7 +87,7 @@ import heapq
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from itertools import repeat, zip_longest
+from itertools import filterfalse, repeat, zip_longest
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
@@ -122,6 +122,8 @@ _maybe_delivered_id: Final = attrgetter("last_maybe_delivered_id")
 # Obsolete entries stay in the heaps and in `TierCursor.order`, because removing one from the middle
 # is slow. A collection is rebuilt when it exceeds a multiple of its live entries by this number.
 _OBSOLETE_SLACK: Final = internal_bound("mailbox.group.obsolete_slack", 1024)
+# `separate` cannot pause, so a group has about this many messages in joined deliveries at most.
+_JOINED_MAX: Final = internal_bound("mailbox.group.joined", 8000)
 # Few cursors ever have an unread range, and a SortedList is the most expensive part of a cursor.
 # So they share this one, which must stay empty: `add_ahead` replaces it.
 _NO_RANGES: Final[SortedList] = SortedList()
@@ -366,6 +368,8 @@ class Group:
 
     def lease_new(self, lease: Lease, messages: list[Fetched]) -> None:
         """Reach the next messages of one tier, and lease them as one joined delivery."""
+        if len(self._joined) + self._joined_more > _JOINED_MAX:
+            self.separate()
         msg_ids = tuple(map(_msg_id, messages))
         tier, last_id = messages[0].tier, msg_ids[-1]
         cursor = self.tiers[tier]
@@ -508,11 +512,19 @@ class Group:
         return current_owner if stamp > current_stamp else None
 
     def end_all_leases(self) -> None:
-        """End the leases of all connections, before the group object is dropped."""
-        for owner in list(self.leases):
-            self.end_leases_of(owner)
-        # Break the reference cycles, because the garbage collector rarely examines old objects.
+        """End the leases of all connections, before the group object is dropped.
+
+        The group delivers nothing afterwards, so their messages do not enter the heaps.
+        """
+        for leases in list(self.leases.values()):
+            for lease in list(leases):
+                lease.held = 0
+                self._drop_lease(lease)
+        self.returned += 1
         for delivery in self.separate_by_id().values():
+            if delivery.state == LEASED:
+                delivery.state = READY
+            # Break the reference cycle, because the garbage collector rarely examines old objects.
             delivery.lease = None
         self.fair = None
         if self.parked is not None:
@@ -875,6 +887,10 @@ class Group:
             or msg_id in self._by_id
             or bool(cursor.acked_ahead(msg_id))
         )
+
+    def count_unreached(self, msg_ids: Iterable[int]) -> int:
+        """Count the ids without a delivery. They must follow the position, and be in no range."""
+        return len(list(filterfalse(self._by_id.__contains__, msg_ids)))
 
     def held_by(self, owner: int, window: bytes) -> int:
         """Return how many messages are leased to one window of this connection."""

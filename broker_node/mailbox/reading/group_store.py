@@ -12,11 +12,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import chain
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 import msgspec
 
 from broker_node.base.callbacks import ignore_result
+from broker_node.base.scans import Scan
 from broker_node.mailbox.model import (
     GROUP_ROW_BYTES,
     ConnectionId,
@@ -60,6 +62,7 @@ FROM_ID: Final = "from_id"
 FROM_TIME: Final = "from_time"
 ALL_TIERS: Final = (1 << TIERS) - 1
 
+_id_in_key: Final = itemgetter(slice(-8, None))
 _SEEK_ROWS: Final = 4  # One lookup in a table takes as long as reading this many keys.
 _ALL_ROWS: Final = 1 << 30  # A limit that no scan reaches.
 _group_rows: Final = msgspec.msgpack.Decoder(GroupRow)
@@ -85,6 +88,8 @@ class FetchParams(NamedTuple):
     budget: int = FETCH_BYTES_MAX  # Stop when the messages have this many bytes.
     # Called with the messages before the commit, if the lease needs one.
     on_leased: Callable[[list[Fetched]], None] = ignore_result
+    # Without a group: further steps of the search, which prepare the reply for these messages.
+    prepare_reply: Callable[[list[Fetched]], Scan] | None = None
     account: str = ""  # The user or network whose share a wait or a new group uses.
     # Names the feed of an extension; 0 for other requests. The request of a feed waits until it has
     # messages, or until the next request of the same feed arrives.
@@ -426,7 +431,7 @@ def _count_between(
         if position < low:
             keys = _all_keys(mailbox, tier, position, low, rows_max - rows)
             if keys is not None:
-                count += sum(not group.has_reached(tier, int.from_bytes(key[-8:])) for key in keys)
+                count += group.count_unreached(map(int.from_bytes, map(_id_in_key, keys)))
                 rows += _SEEK_ROWS + len(keys)
             elif group.tags:
                 count += low - position

@@ -60,7 +60,7 @@ those of its lease are, or when an attempt fails.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import groupby
 from typing import Final, Protocol
@@ -69,7 +69,6 @@ import msgspec
 
 from broker_node.base.callbacks import Done, ignore_result
 from broker_node.base.holdings import holds
-from broker_node.base.timers import RUN_MAX
 from broker_node.mailbox.model import ConnectionId, Mailbox
 from broker_node.mailbox.reading.attempts import (
     definition_for,
@@ -106,7 +105,13 @@ from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import TIERS, delivery_key, tier_range, unpack_delivery_key
 from broker_node.storage.records import seal, unseal
 from mq9.common.config.bounds import internal_bound
-from mq9.common.config.limits import ATTEMPTS_KEPT, RECONNECT_S, RENEWED_S, UNACKED_PER_GROUP_MAX
+from mq9.common.config.limits import (
+    ATTEMPTS_KEPT,
+    RECONNECT_S,
+    RENEWED_S,
+    SCANS_S,
+    UNACKED_PER_GROUP_MAX,
+)
 from mq9.errors import Mq9Error, error
 from mq9.protocol.attempts import NO_ATTEMPTS, Attempts
 from mq9.protocol.message import Fetched
@@ -118,7 +123,9 @@ STORE_AFTER_S: Final = 1.0
 
 # One ACK moves this many dead letters at once, and one timer ends this many attempts. The rest
 # follow in later turns of the event loop.
-FAILURES_PER_TURN: Final = internal_bound("mailbox.leases.failures_per_turn", 200)
+FAILURES_PER_TURN: Final = internal_bound("mailbox.leases.failures_per_turn", 25)
+# After this many rows, a timer stores no further lease.
+_STORED_PER_TURN: Final = internal_bound("mailbox.leases.stored_per_turn", 250)
 # Times that are closer than this count as equal: the wall clock and the monotonic clock are read a
 # moment apart, and one of them is rounded.
 _SAME_TIME_S: Final = 0.01
@@ -169,7 +176,7 @@ class LeaseEvents(Protocol):
         """This dead letter must move in a later turn."""
 
 
-@holds(for_clients="groups_of")
+@holds(for_requests="closing", for_clients="groups_of")
 class Leases:
     """The leases of one partition."""
 
@@ -187,6 +194,8 @@ class Leases:
         """
         self.mailboxes = groups.reader.mailboxes
         self.groups_of: dict[ConnectionId, _ConnectionGroups] = {}
+        # The closed connections whose leases have not all ended, each with the remaining steps.
+        self.closing: dict[ConnectionId, Iterator[bool]] = {}
         self._groups = groups
         self._holders = self.mailboxes.owner.holders
         self._wake = wake
@@ -280,7 +289,11 @@ class Leases:
         rows = 0
         now_s = self.mailboxes.clock.monotonic_s()
         # Use the same sum as the timer does, so that rounding cannot make a due lease look early.
-        while rows < RUN_MAX and self._unstored and self._unstored[0][0] + STORE_AFTER_S <= now_s:
+        while (
+            rows < _STORED_PER_TURN
+            and self._unstored
+            and self._unstored[0][0] + STORE_AFTER_S <= now_s
+        ):
             _, mailbox, group, lease = self._unstored[0]
             rows += lease.held
             self._store_oldest()
@@ -342,6 +355,8 @@ class Leases:
 
     def close(self) -> None:
         """Store all unstored leases at once, before the partition closes or is handed over."""
+        for owner in list(self.closing):
+            self.finish_closing(owner)
         while self._unstored:
             self._store_oldest()
         # A lease lacks its tenure if it has begun during an upgrade, or while the disk was full.
@@ -502,11 +517,14 @@ class Leases:
 
     def end_all(self, mailbox: Mailbox, group: Group) -> None:
         """End the leases of all connections, before the group is replaced or removed."""
+        if not group.stored:
+            return  # `GroupStore.remove` ends them, and nothing else depends on them.
+        for owner in list(group.leases):
+            group.end_leases_of(owner)
         group.end_all_leases()
-        if group.stored:
-            deliveries = group.separate_by_id().values()
-            with_row = [each for each in deliveries if each.msg_id in group.stored]
-            self.on_returned(mailbox, group, with_row)
+        deliveries = group.separate_by_id().values()
+        with_row = [each for each in deliveries if each.msg_id in group.stored]
+        self.on_returned(mailbox, group, with_row)
 
     def remove_group(self, mailbox: Mailbox, name: str, done: Done) -> None:
         """Remove a group, and call `done` when that is durable. Raises GROUP_NOT_FOUND."""
@@ -596,19 +614,66 @@ class Leases:
                 group.move_lease(lease, NO_CONNECTION)
 
     def on_disconnected(self, owner: ConnectionId) -> None:
-        """End the ordinary leases of a closed connection. Fenced ones wait for their worker."""
-        for mailbox, group in self.groups_of.pop(owner, ()):
-            returned: list[Delivery] = []
+        """End the ordinary leases of a closed connection. Fenced ones wait for their worker.
+
+        What takes longer than SCANS_S continues in later turns. Meanwhile, a group that still has
+        such leases delivers nothing (`release_closed`), so later messages do not overtake theirs.
+        """
+        self.finish_closing(owner)
+        if groups := self.groups_of.pop(owner, None):
+            self.closing[owner] = self._release_all(owner, groups)
+            self._continue_closing(owner)
+
+    def _release_all(self, owner: ConnectionId, groups: _ConnectionGroups) -> Iterator[bool]:
+        """Release the leases of a closed connection, one in each step."""
+        while groups:
+            mailbox, group = groups.pop()
             for lease in list(group.leases.get(owner, ())):
-                if not lease.fence:
-                    returned += group.end_lease(lease)
-                elif not lease.lasting:
-                    group.move_lease(lease, NO_CONNECTION)
-                    lease.is_deserted = True
-                    left_s = lease.deadline_s - self.mailboxes.clock.monotonic_s()
-                    self._start_timer(mailbox, group, lease, min(left_s, RECONNECT_S))
-            if returned:
-                self._on_ended(mailbox, group, returned, DISCONNECTED)
+                # Between two steps, a lease can end, or pass to another connection.
+                if lease in group.leases.get(owner, ()):
+                    self._release(mailbox, group, lease)
+                    yield True
+
+    def _release(self, mailbox: Mailbox, group: Group, lease: Lease) -> None:
+        """End a lease of a closed connection, or let it wait for its worker."""
+        if not lease.fence:
+            self._on_ended(mailbox, group, group.end_lease(lease), DISCONNECTED)
+        elif not lease.lasting:
+            group.move_lease(lease, NO_CONNECTION)
+            lease.is_deserted = True
+            left_s = lease.deadline_s - self.mailboxes.clock.monotonic_s()
+            self._start_timer(mailbox, group, lease, min(left_s, RECONNECT_S))
+
+    def _continue_closing(self, owner: ConnectionId) -> None:
+        """Release leases of a closed connection for SCANS_S, and set a timer for the rest."""
+        now_s = self.mailboxes.clock.monotonic_s
+        end_s = now_s() + SCANS_S
+        while self._release_next(owner):
+            if now_s() >= end_s:
+                self.mailboxes.timers.at(now_s(), self._continue_closing, owner)
+                return
+
+    def _release_next(self, owner: ConnectionId) -> bool:
+        """Release one lease of a closed connection. Return False if it had none left."""
+        # The entry is absent during the step, so that an error ends the work.
+        steps = self.closing.pop(owner, None)
+        if steps is None or not next(steps, False):
+            return False
+        self.closing[owner] = steps
+        return True
+
+    def finish_closing(self, owner: ConnectionId) -> None:
+        """Release the remaining leases of a closed connection at once."""
+        while self._release_next(owner):
+            pass
+
+    def release_closed(self, group: Group) -> bool:
+        """Do one step for a closed connection that has leases in this group, if there is one."""
+        for owner in self.closing:
+            if owner in group.leases:
+                self._release_next(owner)
+                return True
+        return False
 
     def _on_ended(
         self, mailbox: Mailbox, group: Group, returned: list[Delivery], reason: str
@@ -712,12 +777,21 @@ class Leases:
         reason: str = "",
     ) -> StoredDelivery:
         """Stage the DELIVERY row of a message. A `reason` records one more failed attempt."""
+        stored = self._update_row(mailbox, group, delivery, fence, reason)
+        stored.due_ms = due_ms
+        _put_row(mailbox, group, delivery.msg_id, stored)
+        return stored
+
+    def _update_row(
+        self, mailbox: Mailbox, group: Group, delivery: Delivery, fence: int, reason: str
+    ) -> StoredDelivery:
+        """Give the row in memory the state of its delivery, without a pause, and return it."""
         stored = group.stored.get(delivery.msg_id)
         if stored is None:
             stored = group.stored[delivery.msg_id] = StoredDelivery(delivery.tier, delivery.count)
         stored.count = delivery.count
         stored.fence = fence
-        stored.due_ms = due_ms
+        stored.due_ms = 0
         stored.dead = ""
         stored.is_ahead = delivery.msg_id > group.tiers[delivery.tier].last_delivered_id
         lease = delivery.lease
@@ -730,12 +804,16 @@ class Leases:
         if reason:
             earlier = stored.attempts[1 - ATTEMPTS_KEPT :]  # This leaves room for the new entry.
             stored.attempts = [*earlier, (self.mailboxes.clock.wall_ms(), reason)]
-        _put_row(mailbox, group, delivery.msg_id, stored)
         return stored
 
-    def store_dead(self, mailbox: Mailbox, group: Group, delivery: Delivery, reason: str) -> None:
-        """Stage the row of a dead letter that waits for its move."""
-        stored = self.store(mailbox, group, delivery)
+    def store_dead(
+        self, mailbox: Mailbox, group: Group, delivery: Delivery, reason: str, failure: str = ""
+    ) -> None:
+        """Stage the row of a dead letter that waits for its move.
+
+        A `failure` records one more failed attempt.
+        """
+        stored = self._update_row(mailbox, group, delivery, fence=0, reason=failure)
         stored.dead = reason
         _put_row(mailbox, group, delivery.msg_id, stored)
 

@@ -114,6 +114,12 @@ class Taker:
         if params.is_lasting:
             lease.lasting = StoredLease(batch.now_ms + params.lease_ms, params.fence)
         self.groups.on_used(mailbox, group, batch.now_ms)
+        if self.leases.closing:
+            # A connection of another broker can appear again, and must keep its new lease.
+            self.leases.finish_closing(params.owner)
+            if self.leases.release_closed(group):
+                batch.postpone()
+                return batch
         if group.reserved:
             reserved = group.reserved.open_to(lease.worker, params.release, lease.owner)
             wanted = (each for each in reserved if self._is_wanted(mailbox, each, batch))

@@ -55,7 +55,7 @@ from mq9.protocol.message import StoredMessage
 from mq9.protocol.options import is_task_id
 
 # messages of one mailbox that are promoted in one step
-_PROMOTE_MAX: Final = internal_bound("mailbox.delay_queue.promote", 256)
+_PROMOTE_MAX: Final = internal_bound("mailbox.delay_queue.promote", 48)
 _RETRY_MS: Final = 1000
 # A negated delay id fits into the entry of an idempotency id, and differs from DELAYED_ID.
 _DELAY_IDS: Final = range(2, 1 << 63)

@@ -90,7 +90,7 @@ _OF_MAILBOX: Final = (
 )
 
 # rows that are examined between two checks of the time
-_TURN: Final = internal_bound("mailbox.reclaimer.turn", 100)
+_TURN: Final = internal_bound("mailbox.reclaimer.turn", 32)
 _ROWS_PER_EXPIRED: Final = 2  # a scan reads this many rows in the time in which one is deleted
 _KEYS_PER_ROW: Final = 4  # a key is deleted this much faster than an expired message
 # removed mailboxes that one run works on

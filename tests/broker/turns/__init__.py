@@ -1,0 +1,1 @@
+"""No turn of the event loop takes long, whatever the broker does."""

@@ -1,0 +1,126 @@
+"""Work that takes several turns has the same results as if it took one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+
+import pytest
+from prometheus_client import CollectorRegistry, Gauge
+from prometheus_client.exposition import choose_encoder
+
+from mq9.monitor.http import metrics_page
+from mq9.nats import replies
+from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
+from mq9.testing.clock import BusyClock
+from tests.support.nats_in_process import Listener
+
+LEASES = 20
+ONE_LEASE = {"group_name": "g", "config": {"num_msgs": 2, "hold": True, "max_wait_ms": 0}}
+
+
+@pytest.fixture
+def broker() -> Iterator[InProcessBroker]:
+    """A broker that is so slow that each step ends its turn."""
+    broker = InProcessBroker(clock=BusyClock(), embedding="none")
+    broker.client().command("MAILBOX.CREATE", {"name": "box"})
+    yield broker
+    broker.close()
+
+
+def _begin_disconnect(broker: InProcessBroker, **config: object) -> list[str]:
+    """Close a connection with many leases, without running the loop. Returns their tokens."""
+    worker = broker.client()
+    worker.send_run("box", [(b"", b"x")] * (2 * LEASES + 1))
+    body = ONE_LEASE | {"config": ONE_LEASE["config"] | config}
+    fetched = [worker.command("MSG.FETCH.box", body)["messages"] for _ in range(LEASES)]
+    broker.broker.client_closed(worker)
+    assert broker.broker.partition.fetcher.leases.closing
+    return [messages[0].get("fence") for messages in fetched]
+
+
+def _fetch_all(client: InProcessClient) -> list[int]:
+    body = {"group_name": "g", "config": {"max_wait_ms": 0}}
+    return [each["msg_id"] for each in client.command("MSG.FETCH.box", body)["messages"]]
+
+
+def test_no_message_overtakes_those_of_a_closed_connection(broker: InProcessBroker) -> None:
+    _begin_disconnect(broker)
+    assert _fetch_all(broker.client()) == list(range(1, 2 * LEASES + 2))
+
+
+def test_window_gets_the_messages_of_a_closed_connection_first(broker: InProcessBroker) -> None:
+    _begin_disconnect(broker)
+    other = broker.client()
+    other.publish("MSG.FETCH.box", {"group_name": "g", "config": {"window": 100}})
+    broker.client().send("box", b"new")
+    ids = [int(each.rpartition(b"-")[2]) for each in other.outcomes]
+    assert ids == list(range(1, 2 * LEASES + 3))
+
+
+def test_other_group_does_not_wait_for_a_closed_connection(broker: InProcessBroker) -> None:
+    other = broker.client()
+    body = {"group_name": "other", "config": {"max_wait_ms": 0}}
+    other.command("MSG.FETCH.box", body)
+    _begin_disconnect(broker)
+    assert len(other.decode(other.publish("MSG.FETCH.box", body))["messages"]) == 2 * LEASES + 1
+    broker.loop.run()
+    assert not broker.broker.partition.fetcher.leases.closing
+
+
+def test_worker_that_returns_during_its_disconnect_keeps_its_lease(broker: InProcessBroker) -> None:
+    fence = _begin_disconnect(broker, fence=True)[-1]
+    report = {"group_name": "g", "msg_id": 2 * LEASES, "fence": fence, "outcome": "working"}
+    assert broker.client().command("MSG.ACK.box", report)["error"] == ""
+    broker.advance(15)
+    assert _fetch_all(broker.client()) == [*range(1, 2 * LEASES - 1), 2 * LEASES + 1]
+
+
+def test_mailbox_is_removed_during_a_disconnect(broker: InProcessBroker) -> None:
+    _begin_disconnect(broker)
+    assert broker.client().command("MAILBOX.REMOVE.box")["error"] == ""
+    assert not broker.broker.partition.fetcher.leases.closing
+
+
+@pytest.mark.parametrize("addresses", [("box",), ("box", "other")])
+@pytest.mark.parametrize("is_closed_at_once", [False, True])
+def test_burst_continues_in_later_turns(
+    broker: InProcessBroker, addresses: tuple[str, ...], is_closed_at_once: bool
+) -> None:
+    broker.client().command("MAILBOX.CREATE", {"name": "other"})
+    listener = Listener(broker)
+    client = listener.connect()
+    client.subscribe("_INBOX.sender.*")
+    sends = [
+        replies.publish(
+            f"$mq9.AI.MSG.SEND.{addresses[number % len(addresses)]}".encode(),
+            b"_INBOX.sender.%d" % number,
+            header_block(task="new"),
+            b"%d" % number,
+        )
+        for number in range(20)
+    ]
+    last = replies.publish(b"$mq9.AI.MSG.SEND.box", b"_INBOX.sender.20", b"", b"20")
+    client.connection.data_received(b"".join(sends) + b"PING\r\n" + last)
+    assert broker.broker.counters.sends < len(sends)
+    if is_closed_at_once:
+        client.connection.connection_lost(None)
+    broker.loop.run()
+
+    stored = broker.client().command("MSG.QUERY.box", {"encoding": "text"})["messages"]
+    assert [int(each["payload"]) for each in stored] == list(range(0, 21, len(addresses)))
+    assert listener.manager.traffic.in_msgs == 21
+    if not is_closed_at_once:
+        assert [each.subject for each in client.take()] == [
+            b"_INBOX.sender.%d" % number for number in range(21)
+        ]
+        listener.close()
+
+
+@pytest.mark.parametrize("accept", ["", "application/openmetrics-text; version=1.0.0"])
+def test_metrics_in_parts_equal_those_of_the_library(accept: str) -> None:
+    registry = CollectorRegistry()
+    for number in range(70):
+        Gauge(f"gauge_{number}", "A number.", registry=registry).set(number)
+    encode, _ = choose_encoder(accept)
+    assert asyncio.run(metrics_page(accept, registry)).body == encode(registry)
