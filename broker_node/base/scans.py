@@ -58,6 +58,7 @@ class ScanQueue:
         self._places = Shares(SCANS_MAX)
         self._rows_left = SCAN_ROWS  # in this iteration of the event loop
         self._end_s = 0.0  # of the scans in this iteration
+        self._has_stepped = False  # in this iteration
         self._is_running = False
 
     def run(self, owner: int, scan: Scan, fail: Fail, account: str = "") -> None:
@@ -105,12 +106,13 @@ class ScanQueue:
         if self._is_running:
             return  # a scan has replied, and its client has started the next one
         self._is_running = True
-        is_first_in_iteration = self._rows_left == SCAN_ROWS
+        is_first_in_iteration = not self._has_stepped
         if is_first_in_iteration:
             self._end_s = self._now_s() + SCANS_S
-        while self._scans and self._rows_left > 0 and self._now_s() < self._end_s:
+        while self._scans and self._has_budget():
             user, connections = next(iter(self._scans.items()))
             owner, scans = next(iter(connections.items()))
+            self._has_stepped = True
             self._rows_left -= self._step(user, owner, scans)
 
             # Move the connection and its user to the ends of their queues. The step may have closed
@@ -124,8 +126,15 @@ class ScanQueue:
         if is_first_in_iteration:
             self._call_soon(self._on_next_iteration)
 
+    def _has_budget(self) -> bool:
+        """Whether another step may begin. The first one always may, however slow the machine is."""
+        if not self._has_stepped:
+            return True
+        return self._rows_left > 0 and self._now_s() < self._end_s
+
     def _on_next_iteration(self) -> None:
         self._rows_left = SCAN_ROWS
+        self._has_stepped = False
         if self._scans:
             self._run()
 

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from broker_node.base.loop_hooks import LoopHooks
 from mq9.common.base.clock import Clock
-from mq9.common.config.limits import TURN_S
+from mq9.common.config.limits import SCANS_S
 from mq9.errors import StorageError
 
 log = logging.getLogger("mq9.timers")
@@ -131,7 +131,7 @@ class TimerHeap:
 
 
 class TimerTurns:
-    """Gives the timers of all partitions TURN_S together in each iteration of the event loop."""
+    """Gives the timers of all partitions SCANS_S together in each iteration of the event loop."""
 
     def __init__(self, clock: Clock, hooks: LoopHooks) -> None:
         self._now_s, self._call_soon = clock.monotonic_s, hooks.call_soon
@@ -149,7 +149,7 @@ class TimerTurns:
     def _run_waiting(self) -> None:
         while self._waiting and self.has_time():
             if self._end_s is None:
-                self._end_s = self._now_s() + TURN_S
+                self._end_s = self._now_s() + SCANS_S
                 self._call_soon(self._on_next_iteration)
             run_timers = next(iter(self._waiting))
             del self._waiting[run_timers]

@@ -352,6 +352,10 @@ def _collect(
         return
     if node.plain:
         plain += node.plain
-    if node.queues:
-        for queue, members in node.queues.items():
-            queues.setdefault(queue, []).extend(members)
+    if not node.queues:
+        return
+    if not queues:  # Shortcut: there is nothing to merge, so the loop can run in C.
+        queues.update(zip(node.queues, map(list, node.queues.values()), strict=True))
+        return
+    for queue, members in node.queues.items():
+        queues.setdefault(queue, []).extend(members)

@@ -72,10 +72,10 @@ class MailboxWithUsers(BrokersWithUsers):
         return found
 
     @contextmanager
-    def short_turns(self) -> Iterator[None]:
+    def short_turns(self, calls_max: int = TURN_CALLS_MAX) -> Iterator[None]:
         with WorkCounter(self.host.loop) as work:
             yield
-        assert work.most <= TURN_CALLS_MAX, work.most
+        assert work.most <= calls_max, work.most
 
     def __enter__(self) -> Self:
         return self

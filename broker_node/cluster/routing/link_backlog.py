@@ -17,13 +17,15 @@ from broker_node.base.loop_hooks import LoopHooks
 from broker_node.cluster.view import PeerLink
 from mq9.common.base.clock import Clock
 from mq9.common.config.bounds import internal_bound
+from mq9.common.config.limits import INTAKE_ITERATION_S
 
-TURN_S: Final = 0.05  # the time for rows in one iteration of the event loop
-# between two readings of the clock
-ROWS_AT_ONCE: Final = internal_bound("cluster.link_backlog.rows_at_once", 256)
+# The time for rows in one iteration of the event loop: as much as the clients of this broker get.
+TURN_S: Final = INTAKE_ITERATION_S
+# Between two readings of the clock. The row of a task takes about 0.1 ms.
+ROWS_AT_ONCE: Final = internal_bound("cluster.link_backlog.rows_at_once", 32)
 # The used time is reset only when it exceeds this. A smaller amount is carried over to the next
 # iteration, which saves a callback in each iteration.
-_CARRIED_OVER_S_MAX: Final = 0.005
+_CARRIED_OVER_S_MAX: Final = 0.001
 
 Handler = Callable[[Any, Sequence[Any]], None]
 

@@ -50,10 +50,10 @@ SUBSCRIPTION_TOKENS_MAX: Final = 32_000
 # the broker stops reading from a client that has this many bytes of unsent replies
 READ_PAUSE_PENDING_BYTES: Final = 1024 * 1024
 # the input of a connection is processed this long, then the others have their turn; a switch takes
-# 0.05 ms
-TURN_S: Final = 0.005
+# 0.05 ms, and a commit
+TURN_S: Final = 0.004
 # the same for all connections of a user together, while other users are connected
-ACCOUNT_TURN_S: Final = 0.01
+ACCOUNT_TURN_S: Final = 0.004
 # of messages whose many subscribers get them in turns; more get no pause
 FANOUT_WAITING_BYTES_MAX: Final = 64 * 1024 * 1024
 #: same as nats-server; with more unsent bytes, a client is a slow consumer
@@ -282,10 +282,10 @@ MQTT_WINDOW: Final = 16
 MQTT_QUEUE_WINDOW: Final = 1024
 # a message with QoS 0 waits this long for an earlier one that does not reach the queue
 MQTT_ORDER_WAIT_S: Final = 2.0
-# rows that all scans together read before the other clients have their turn: 3 to 5 ms
+# rows that all scans together read at most, before the other clients have their turn
 SCAN_ROWS: Final = internal_bound("scan_rows", 1000, least=2)
-# and how long they may take, because rows with many headers take longer
-SCANS_S: Final = 0.003
+# and how long they may take; timers and other background work get the same time
+SCANS_S: Final = 0.001
 # a longer row counts as several, because its checksum takes longer
 SCAN_ROW_BYTES: Final = 4096
 #: unfinished QUERY, LS and filtered FETCH requests of one connection, about 1 kB each
@@ -920,7 +920,7 @@ INTAKE_HEAVY_BYTES: Final = 256 * 1024
 # what a message counts there besides its size, because it needs processor time
 INTAKE_MESSAGE_BYTES: Final = 1024
 # for the input of busy connections, until commits and other brokers have their turn
-INTAKE_ITERATION_S: Final = 0.02
+INTAKE_ITERATION_S: Final = 0.004
 # if an fsync takes longer, commits move to the writer thread
 INLINE_COMMIT_S_MAX: Final = 0.002
 # expired rows deleted in one step

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from mq9.common.config.features import EVICTED_TASKS
+from mq9.testing.work import ATOMIC_CALLS_MAX
 from tests.mailbox.mailbox_with_users import good
 from tests.mailbox.tasks.commands import send
 from tests.mailbox.tasks.task_groups import create, fill, status
@@ -274,7 +275,7 @@ def test_nothing_is_evicted_beside_an_older_broker() -> None:
 def test_tombstones_are_bounded_and_turns_stay_short() -> None:
     with TightMailboxes() as desk:
         tasks = desk.flood(400)
-        with desk.short_turns():
+        with desk.short_turns(ATOMIC_CALLS_MAX):  # An eviction is one atomic change.
             desk.flood(2, result=50_000)
             desk.wait(1)
         desk.flood(600, is_read=False)

@@ -56,8 +56,8 @@ def state(js: JsClient, name: str = "S") -> tuple[int, int, dict[str, int]]:
 
 
 @contextmanager
-def short_turns(js: JsClient) -> Iterator[None]:
+def short_turns(js: JsClient, calls_max: int = TURN_CALLS_MAX) -> Iterator[None]:
     """Assert that no turn of the event loop does too much work during the block."""
     with WorkCounter(js.broker.loop) as work:
         yield
-    assert work.most <= TURN_CALLS_MAX
+    assert work.most <= calls_max

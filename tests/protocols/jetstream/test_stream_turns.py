@@ -14,7 +14,7 @@ from mq9.common.config.limits import (
     STREAM_SOURCES_MAX,
     STREAM_SUBJECTS_MAX,
 )
-from mq9.testing.work import WorkCounter
+from mq9.testing.work import ATOMIC_CALLS_MAX, WorkCounter
 from tests.protocols.jetstream.clients import JsClient
 from tests.protocols.jetstream.later_situations import user
 from tests.protocols.jetstream.streams import create, put, short_turns
@@ -39,9 +39,9 @@ def test_many_subjects_and_filters(boss: JsClient) -> None:
     filters = [{"src": f"o.*.{number}", "dest": "x"} for number in range(STREAM_SOURCES_MAX)]
     create(boss, "O", subjects=["o.>"])
     put(boss, *["o.x.127"] * 250)
-    with short_turns(boss):
+    with short_turns(boss, ATOMIC_CALLS_MAX):
         create(boss, "S", subjects=subjects)
-    with short_turns(boss):
+    with short_turns(boss, ATOMIC_CALLS_MAX):
         create(boss, "C", sources=[{"name": name, "subject_transforms": filters} for name in "OPQ"])
     assert messages(boss, "C") == 250
 
@@ -107,7 +107,7 @@ def test_the_largest_batch_in_a_chain_of_streams(boss: JsClient) -> None:
         boss.post(f"a.{number}", b"", {"Nats-Batch-Id": "b", "Nats-Batch-Sequence": number})
     boss.broker.loop.run()
     # an atomic batch is staged in one turn, with the messages that it replaces
-    with short_turns(boss):
+    with short_turns(boss, ATOMIC_CALLS_MAX):
         boss.put(
             "a.0",
             b"",

@@ -28,7 +28,7 @@ from broker_node.protocols.jetstream.streams.stream_headers import (
 )
 from broker_node.protocols.jetstream.streams.stream_writer import Entry, Step
 from broker_node.protocols.jetstream.streams.subjects import ALL, Filter
-from mq9.common.config.limits import STREAM_REMOVED_ROWS, STREAM_STEP_BYTES
+from mq9.common.config.limits import STREAM_REMOVED_ROWS, STREAM_STEP_BYTES, STREAM_STEP_ROWS
 from mq9.errors import Mq9Error
 
 if TYPE_CHECKING:
@@ -382,7 +382,7 @@ class Trimmer:
                     self._aged = entry.seq
             size += len(entry.message.payload)
             count += 1
-            if count >= STREAM_REMOVED_ROWS or size >= STREAM_STEP_BYTES:
+            if count >= STREAM_STEP_ROWS or size >= STREAM_STEP_BYTES:
                 size = count = 0
                 yield 0
                 yield from self._cut_old()

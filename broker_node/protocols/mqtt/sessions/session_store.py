@@ -30,7 +30,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from operator import attrgetter
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -217,8 +217,8 @@ class SlotSessions:
         if has_rows:
             yield from self._read(found)
         for address, session in found.items():
-            entries = entries_of(address, session.filters.items())
-            for portion in portions(entries, attrgetter("pattern")):
+            for filters in portions(session.filters.items(), itemgetter(0)):
+                portion = entries_of(address, filters)
                 outdated.difference_update([(entry.address, entry.pattern) for entry in portion])
                 host.directory.apply(self._slot, portion)
                 yield _size_of(entry.pattern for entry in portion) // _LEVEL_BYTES
