@@ -49,7 +49,7 @@ def test_no_message_overtakes_those_of_a_closed_connection(broker: InProcessBrok
     assert _fetch_all(broker.client()) == list(range(1, 2 * LEASES + 2))
 
 
-def test_window_gets_the_messages_of_a_closed_connection_first(broker: InProcessBroker) -> None:
+def test_window_gets_released_messages_first(broker: InProcessBroker) -> None:
     _begin_disconnect(broker)
     other = broker.client()
     other.publish("MSG.FETCH.box", {"group_name": "g", "config": {"window": 100}})
@@ -68,7 +68,7 @@ def test_other_group_does_not_wait_for_a_closed_connection(broker: InProcessBrok
     assert not broker.broker.partition.fetcher.leases.closing
 
 
-def test_worker_that_returns_during_its_disconnect_keeps_its_lease(broker: InProcessBroker) -> None:
+def test_worker_returns_during_its_disconnect(broker: InProcessBroker) -> None:
     fence = _begin_disconnect(broker, fence=True)[-1]
     report = {"group_name": "g", "msg_id": 2 * LEASES, "fence": fence, "outcome": "working"}
     assert broker.client().command("MSG.ACK.box", report)["error"] == ""
