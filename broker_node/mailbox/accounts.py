@@ -104,8 +104,15 @@ class Accounts:
 
         The bytes of agents are in no row, because they are counted when the agents are loaded.
         """
-        if account and difference:
-            self.add(AccountRow(account), 0, difference)
+        if not (account and difference):
+            return
+        total = self._sums.get(account)
+        if total is None:
+            total = self._sums[account] = AccountRow(account)
+        self.quotas.add_bytes(account, difference)
+        total.size_bytes += difference
+        self._size_bytes += difference
+        self._changed.add(account)
 
     def update(self, stat: StoreStat) -> None:
         """Find the accounts without a quota that use more than their share of the disk `stat`."""

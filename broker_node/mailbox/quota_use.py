@@ -172,6 +172,16 @@ class QuotaUse:
                 self._unreported.add(account)
             self._count(account, more)
 
+    def add_bytes(self, name: str, size_bytes: int) -> None:
+        """Like `add`, for the bytes of a commit. Without a quota, only two sums change."""
+        account = self._accounts.get(name)
+        if account is None or account.tenant is not None or account.quota != NO_QUOTA:
+            self.add(Principal(name, frozenset()), ResourceUse(bytes=size_bytes))
+            return
+        account.here.bytes += size_bytes
+        account.use.bytes += size_bytes
+        self._changed.add(account)
+
     def _account(self, user: Principal) -> _Account:
         """Return the account of a user, with the terms for the groups that it now has."""
         account = self._accounts.get(user.name)
