@@ -42,6 +42,22 @@ async def test_client_reconnects_after_any_error(error: str) -> None:
             await client.mailbox_list()
 
 
+async def test_only_lone_requests_are_written_at_once() -> None:
+    async with ScriptedServer() as server, mq9.connect(server.address, **FAST) as client:
+        exchange = client._connection.exchange
+
+        async def queued_after_start(count: int) -> int:
+            sends = [asyncio.create_task(client.send("box", "x")) for _ in range(count)]
+            # This runs after the first step of each task, and before the write that they schedule.
+            sizes: list[int] = []
+            asyncio.get_running_loop().call_soon(lambda: sizes.append(len(exchange._outbox)))
+            await asyncio.gather(*sends)
+            return sizes[0]
+
+        queued = [await queued_after_start(count) for count in (1, 1, 3, 3, 1, 1)]
+    assert queued == [1, 0, 2, 3, 1, 0]
+
+
 async def test_client_finds_the_other_servers_of_a_cluster() -> None:
     """It uses them with the same credentials when its first server ends, or wants to end."""
     async with ScriptedServer(cluster="a") as second, ScriptedServer(cluster="a") as first:

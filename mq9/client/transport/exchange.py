@@ -9,7 +9,8 @@ earliest deadline, instead of each setting and cancelling its own.
 
 The outbox. Frames wait there, in order, until the next iteration of the event loop, or for as long
 as the socket is full. A request that ends while it is in the outbox is never sent, so the retries
-of a program do not add to the backlog of a slow link.
+of a program do not add to the backlog of a slow link. A program that makes one request at a time
+has nothing to gain from that iteration, so its requests are written at once.
 
 Suspects. A server closes the connection after some errors, for example if a request exceeds a limit
 that the client does not know. All waiting requests are then retried, and the faulty one would break
@@ -111,6 +112,7 @@ class Exchange:
         # `end` can withdraw it. Every other frame has a unique object as its key.
         self._outbox: dict[object, bytes] = {}
         self._is_write_due = False
+        self._was_alone = False  # The latest frame was a request, and no other one was waiting.
         self._writes = 0
         self._congestion = congestion
         self._tick: asyncio.TimerHandle | None = None  # runs while requests wait
@@ -126,7 +128,13 @@ class Exchange:
         Without a link, the frame is lost. Pass `token` if it is a request that waits for a reply.
         """
         self._outbox[token or object()] = frame
-        if not self._is_write_due:
+        # The first of several requests is alone too, but should share its write with the others.
+        is_alone = bool(token) and len(self._requests) == 1
+        is_one_at_a_time = is_alone and self._was_alone
+        self._was_alone = is_alone
+        if is_one_at_a_time and not self._is_write_due:
+            self.write_while_room()
+        elif not self._is_write_due:
             self._is_write_due = True
             self._loop.call_soon(self.write_while_room)
         if token and self._tick is None:
