@@ -2,7 +2,7 @@
 
 `handle` takes one message with any options. `SendBurst` and `MixedSendBurst` are shortcuts for
 consecutive messages without options, which they store without a `Request` for each. `SendBurst`
-also takes the options with `Trait.BURST`.
+also takes the options with `Trait.BURST`. `_store_as_burst` gives a single one the same shortcut.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from msgspec.structs import replace
 
 from broker_node.base.loop_hooks import Cancellable
 from broker_node.base.loops import SEND_REPLY
-from broker_node.base.subjects import FROM_PEER, ROUTED_PREFIX
+from broker_node.base.subjects import FROM_PEER, ROUTED_PREFIX, SEND_PREFIX
 from broker_node.commands.content import prepare_session_copy
 from broker_node.commands.quarantine import admit_or_hold, create_quarantines
 from broker_node.commands.references import attach_upload, find_input_files
-from broker_node.commands.request import Request, RequestBurst, Route
+from broker_node.commands.request import Request, RequestBurst, Route, id_owner
 from broker_node.commands.routing.need import CHOICE
 from broker_node.commands.signal_with_start import on_sent, send_with_signal, take_signal
 from broker_node.mailbox.model import Mailbox, RoutingChoice
@@ -29,13 +29,14 @@ from broker_node.mailbox.tasks.labels import is_chosen
 from broker_node.mailbox.tasks.notes import Signal
 from broker_node.mailbox.writing.admission import CLIENT, RELAYED, NewMessage, Offer, admit, prepare
 from broker_node.mailbox.writing.delay_queue import delay_fields
-from broker_node.mailbox.writing.mixed_sends import BurstSender
+from broker_node.mailbox.writing.mixed_sends import BurstSender, may_take
 from broker_node.mailbox.writing.writer import DELAYED_ID, SendDone
 from broker_node.partitions.partition import Partition
+from mq9.access.principal import NO_ACTOR
 from mq9.common.config.limits import HEADERS_BYTES_MAX
 from mq9.errors import Mq9Error, error
 from mq9.nats.frames import Publish
-from mq9.protocol.headers import value, without
+from mq9.protocol.headers import USUAL_SEND, value, without
 from mq9.protocol.options import IN_MEMORY, NEW_TASK, Trait, has_only_trait
 from mq9.protocol.reason import short_reason
 from mq9.protocol.replies import success
@@ -54,7 +55,14 @@ def handle(request: Request) -> None:
     Reply: `{error, msg_id, duplicate?}`, and for a task also `{task, generation}`. A delayed
     message has the msg_id -1 and `delay_id`. A quarantined message has -1 and `quarantined`.
     """
-    partition, mailbox, header = request.partition, request.mailbox(), request.header
+    mailbox = request.mailbox()
+    if not _store_as_burst(request, mailbox):
+        _prepare_and_send(request, mailbox)
+
+
+def _prepare_and_send(request: Request, mailbox: Mailbox) -> None:
+    """Read the options of a message, find what they refer to, and continue with `_send`."""
+    partition, header = request.partition, request.header
     mailboxes = partition.mailboxes
     origin = RELAYED if request.subject.startswith(FROM_PEER) else CLIENT
     offer = Offer(
@@ -103,6 +111,41 @@ def handle(request: Request) -> None:
             find_input_files(request, offer, partial(_send, request, offer, signal))
             return
     _send(request, offer, signal)
+
+
+def _store_as_burst(request: Request, mailbox: Mailbox) -> bool:
+    """Stage a message without options as a burst of one, which is quicker than the full path.
+
+    Returns False, and changes nothing, if the message needs that path.
+    """
+    only_id = USUAL_SEND.fullmatch(request.header)
+    if request.header and only_id is None:
+        return False
+    broker, subject = request.broker, request.subject
+    is_examined = broker.audit is not None or broker.access.checks is not None
+    # A forwarded SEND has become a request only because `MixedSends` did not take it.
+    if is_examined or request.is_remote or not subject.startswith(SEND_PREFIX):
+        return False
+    if not may_take(mailbox):
+        return False
+    owner = id_owner(request.author)
+    # A burst would write the row of a repeated id again, and a duplicate must need no commit.
+    if only_id is not None and request.partition.writer.ids.find(mailbox, owner + only_id[1]):
+        return False
+    # The request is its own target, because it has passed the gate.
+    sender = BurstSender({subject: request}.get, request.command, owner, NO_ACTOR)
+    burst = [Publish(subject, request.reply_to, request.header, request.payload)]
+    done = partial(_on_stored_as_burst, request)
+    return broker.cluster.mixed_sends.send_part(burst, sender, done) == 1
+
+
+def _on_stored_as_burst(
+    request: Request, failure: Mq9Error | None, msg_ids: list[int], _: list[Publish]
+) -> None:
+    if failure is None:
+        request.respond(SEND_REPLY % msg_ids[0])
+    else:
+        request.fail(failure)
 
 
 def _send(request: Request, offer: Offer, signal: Signal | None) -> None:

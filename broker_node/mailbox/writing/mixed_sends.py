@@ -67,6 +67,12 @@ class BurstSender(msgspec.Struct, gc=False):
     actor: Actor
 
 
+def may_take(mailbox: Mailbox) -> bool:
+    """Whether a mailbox is durable and not crowded. `MessageWriter` relieves a crowded one."""
+    backend = mailbox.backend
+    return not backend.is_memory and mailbox.size_bytes <= backend.crowded_bytes
+
+
 class MixedSends:
     """Stores messages in the durable mailboxes of all partitions of a broker."""
 
@@ -160,7 +166,7 @@ class MixedSends:
         if target is None or target.command is not sender.command:
             return None
         mailbox = self._active.get(target.argument)
-        if mailbox is None or mailbox.backend.is_memory:
+        if mailbox is None or not may_take(mailbox):
             return None
         if mailbox.expires_ms <= now_ms:
             return None
@@ -172,9 +178,7 @@ class MixedSends:
         """Stage a message. Returns False if it has no room, has options, or is a duplicate."""
         header = message.header
         size = PLAIN_RECORD_BYTES + len(message.reply) + len(header) + len(message.payload)
-        # A crowded mailbox is left to `MessageWriter`, which removes old messages in time.
-        is_crowded = mailbox.size_bytes > mailbox.backend.crowded_bytes
-        if is_crowded or not self._room.fits(mailbox, size):
+        if not self._room.fits(mailbox, size):
             return False
         if header:
             idempotency_id = plain_idempotency_id(header)

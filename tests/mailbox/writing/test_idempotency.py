@@ -40,6 +40,15 @@ def _rows(broker: InProcessBroker) -> int:
     return len(broker.broker.store.scan(Table.IDS, *ALL_ROWS))
 
 
+def test_duplicate_of_a_stored_message_writes_nothing(broker: InProcessBroker) -> None:
+    (box,) = _create(broker, 1)
+    client, stats = broker.client(), broker.broker.commit.stats
+    assert _is_new(client, "order-1", box)
+    commits = stats.commits
+    assert not _is_new(client, "order-1", box)
+    assert stats.commits == commits
+
+
 def test_ascending_ids_share_rows() -> None:
     store = MemoryStore()
     broker = InProcessBroker(store=store, dedup_window_s=WINDOW_S)

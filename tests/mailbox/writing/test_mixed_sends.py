@@ -21,6 +21,8 @@ TOKEN = "~secret-token-of-the-owner"
 GRANTS = (
     "anyone may manage, send >\nanyone never send closed\nanyone never send small max-bytes=1KiB"
 )
+# With a content policy, even for other mailboxes, a single SEND passes `admit` and the writer.
+POLICY = "\ncheck elsewhere secret=reject"
 BOXES: dict[str, dict[str, Any]] = {
     **{f"box{number}": {} for number in range(12)},
     "closed": {},
@@ -80,7 +82,7 @@ def results(seed: int, store: Store, brokers: str, *, is_together: bool = True) 
     )
     if seed % 2:
         for each in cluster.brokers.values() if cluster is not None else (broker,):
-            each.broker.access.load(GRANTS)
+            each.broker.access.load(GRANTS if is_together else GRANTS + POLICY)
         client.access = broker.broker.access.access_of(
             Identity(Principal("anna"), "key", ""), "192.0.2.1"
         )
