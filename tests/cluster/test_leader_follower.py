@@ -8,7 +8,12 @@ from collections.abc import Callable
 import pytest
 
 from broker_node.cluster.replication.follower import Follower
-from broker_node.cluster.replication.leader import ISR_RETRY_S, Leader
+from broker_node.cluster.replication.leader import (
+    BUSY_ROWS_MIN,
+    ISR_RETRY_S,
+    NEAR_COMMIT_S_MAX,
+    Leader,
+)
 from broker_node.cluster.replication.shard_log import ShardLog, decode_rows, encode
 from broker_node.cluster.replication.snapshot import SnapshotTransfer
 from broker_node.storage.interface import TABLE_COUNT, Batch, Table
@@ -95,6 +100,67 @@ def test_entry_is_committed_when_the_in_sync_set_has_it() -> None:
     assert [slot.hosts[name].store.get(Table.MESSAGE, KEYS[0]) for name in "abc"] == [
         seal(KEYS[0], b"x")
     ] * 3
+
+
+def _write_many_rows(slot: ReplicatedSlot) -> None:
+    for key in KEYS[1:BUSY_ROWS_MIN]:
+        slot.leader.commit.batch.put(Table.MESSAGE, key, seal(key, b"x"))
+    slot.write(KEYS[0])
+
+
+@pytest.mark.parametrize(
+    ("situation", "entries"), [("busy", 2), ("small entry", 4), ("distant replica", 4)]
+)
+def test_changes_behind_a_large_entry_share_the_next_one(situation: str, entries: int) -> None:
+    slot = ReplicatedSlot()
+    if situation == "distant replica":
+        slot.hosts["a"].clock.advance(2 * NEAR_COMMIT_S_MAX)
+    slot.deliver("b", "c")
+    before = slot.leader.log.last
+    if situation == "small entry":
+        slot.write(KEYS[0])
+    else:
+        _write_many_rows(slot)
+    for key in KEYS[-3:]:
+        slot.write(key)
+    seen: list[int] = []
+    slot.leader.commit.when_settled(lambda _: seen.append(len(slot.committed)))
+    slot.deliver("b", "c")
+    assert slot.leader.log.last - before == entries
+    assert slot.committed == [KEYS[0], *KEYS[-3:]]
+    assert seen == [4], "a reader waits for the held changes too"
+    assert set(KEYS[-3:]) <= set(message_keys(slot.hosts["c"]))
+
+
+@pytest.mark.parametrize("cause", ["size", "seal"])
+def test_held_changes_can_leave_before_the_commit(cause: str) -> None:
+    slot = ReplicatedSlot()
+    slot.deliver("b", "c")
+    _write_many_rows(slot)
+    slot.write(KEYS[-1])
+    assert len(slot.leader.pending) == 1
+    if cause == "size":
+        slot.leader.commit.batch.put(Table.MESSAGE, KEYS[-2], seal(KEYS[-2], bytes(200_000)))
+        slot.write(KEYS[-3])
+    else:
+        slot.leader.commit.seal()
+        slot.run()
+    assert len(slot.leader.pending) == 2
+    assert KEYS[-1] in message_keys(slot.hosts["a"])
+
+
+def test_held_changes_fail_when_the_leader_ends() -> None:
+    slot = ReplicatedSlot()
+    slot.deliver("b", "c")
+    slot.leader.commit.batch.update({Table.MESSAGE: dict.fromkeys(KEYS, b"x")})
+    failures: list[Mq9Error | None] = []
+    for _ in range(2):
+        slot.leader.commit.then(failures.append)
+        slot.run()
+    assert len(slot.leader.pending) == 1
+    slot.leader.end()
+    assert [failure and failure.code for failure in failures] == ["UNAVAILABLE"] * 2
+    assert slot.hosts["a"].uncommitted_bytes == 0
 
 
 def test_too_small_in_sync_set_commits_nothing() -> None:

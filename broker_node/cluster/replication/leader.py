@@ -66,6 +66,7 @@ from broker_node.cluster.replication.snapshot_sender import SnapshotSender
 from broker_node.cluster.view import ReplicaState
 from broker_node.storage.commit import Completion, complete
 from broker_node.storage.interface import Batch, Table
+from mq9.common.config.bounds import internal_bound
 from mq9.common.config.features import WITHHELD_POSITIONS
 from mq9.common.config.limits import (
     COPY_BYTES,
@@ -87,6 +88,9 @@ UNREACHABLE_LAG_S_MAX: Final = 0.3  # A member without a link delays commits no 
 FULL_RETRY_S: Final = 3.0  # between two probes of a replica without room
 _FULL_RETRY_FACTOR_MAX: Final = 10  # Repeated rejections multiply that time by up to this factor.
 ISR_RETRY_S: Final = 0.5  # between two requests to change the in-sync set
+# No single SEND or change of a plain task has so many rows: see `Leader.is_busy`.
+BUSY_ROWS_MIN: Final = internal_bound("cluster.leader.busy_rows", 16)
+NEAR_COMMIT_S_MAX: Final = 0.005  # If no entry commits faster, a replica is distant or slow.
 
 # Each entry needs these members, and reading a member of an enum is slow.
 _GROUP, _TRASH = Table.GROUP, Table.TRASH
@@ -141,6 +145,7 @@ class Leader:
         self.snapshots = SnapshotSender(self)
         self._timed: tuple[int, float] | None = None  # as `Replica.timed`, for the local disk
         self._members: list[Replica] = []  # the replicas that must store an entry to commit it
+        self._quickest_commit_s = math.inf  # of an entry, with the present members
         self._last_awaited = ""  # the last member that an entry has waited for, for latency reports
         # Copies of facts in `view`: see `_update_members`.
         self._isr_size = self._ver = 0
@@ -182,7 +187,7 @@ class Leader:
         self.commit = ShardCommit(self)
 
     def _fail_pending(self) -> None:
-        self._measure_replica_wait()
+        self._measure_replica_wait(self.host.now_s())
         failure = outcome_unknown()
         for entry in list(self.pending):
             complete(entry.waiting, failure)
@@ -193,6 +198,16 @@ class Leader:
         return not self.is_ended and not self.pending and self.committed >= self.epoch_start_offset
 
     # --- Entries ----------------------------------------------------------------------------------
+
+    def is_busy(self) -> bool:
+        """Whether new changes should wait until all entries are committed.
+
+        Each entry costs every replica a message and a sync. If one entry already serves several
+        requests, fewer entries save more time than the wait takes, unless a replica is distant.
+        """
+        if not (self.pending and self._members) or self._quickest_commit_s > NEAR_COMMIT_S_MAX:
+            return False
+        return sum(map(len, self.pending[-1].rows.values())) >= BUSY_ROWS_MIN
 
     def seal(self, batch: Batch, now_s: float) -> int:
         """Make one entry of everything that is staged, send it, and return its offset.
@@ -277,8 +292,10 @@ class Leader:
             self._release_eligible()  # The reply of the meta service leads back to this method.
             return
         self.committed = stored
-        self._measure_replica_wait()
-        pending = self.pending
+        pending, now_s = self.pending, self.host.now_s()
+        self._measure_replica_wait(now_s)
+        if pending:
+            self._quickest_commit_s = min(self._quickest_commit_s, now_s - pending[0].sealed_s)
         while pending and pending[0].offset <= stored:
             entry = pending.popleft()
             self._add_pending_bytes(-entry.size_bytes)
@@ -286,11 +303,12 @@ class Leader:
             if _GROUP in rows or _TRASH in rows:
                 self.host.session.on_floors_changed((rows.get(_GROUP, {}), rows.get(_TRASH, {})))
             complete(entry.waiting, None)
+        if not pending:
+            self.commit.release()
 
-    def _measure_replica_wait(self) -> None:
+    def _measure_replica_wait(self, now_s: float) -> None:
         """Record how long the oldest entry has waited for replicas, now that it ends."""
         if self.replicas and self.pending:
-            now_s = self.host.now_s()
             stored_s = min(self.pending[0].stored_s, now_s)
             self.host.commit.latency.add(_REPLICA_WAIT, stored_s, now_s, self._last_awaited)
 
@@ -318,6 +336,7 @@ class Leader:
         requested = self.pending_isr_change.isr if self.pending_isr_change is not None else ()
         members = isr.union(requested)
         self._members = [self.replicas[node] for node in members - {self.node}]
+        self._quickest_commit_s = math.inf
         self._isr_size = len(isr)
         self._ver = self.view.ver
         self._has_eligible = bool(self.view.eligible)

@@ -25,6 +25,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import cached_property
+from itertools import chain
 from typing import Final, NamedTuple, Protocol
 
 from google.protobuf.message import Message
@@ -356,7 +357,7 @@ class Replicator:
         # Staged changes can belong to changes in the memory that stays, so they become an entry
         # instead of being dropped.
         if not leader.commit.is_idle:
-            self.commit.seal()
+            leader.commit.seal()
         leader.on_partition_closed()
 
     def _let_others_lead(self, slot: meta.Slot, reason: str) -> None:
@@ -809,9 +810,13 @@ class Replicator:
 
         That broker limits them, so they do not count in `load_bytes` until they are committed.
         """
-        if size_bytes >= _FORWARDED_BYTES_MIN and self._to_seal:
-            self._forwarded_bytes += size_bytes
-            self._to_seal[-1].commit.then(self._on_forwarded_committed, size_bytes)
+        if size_bytes < _FORWARDED_BYTES_MIN:
+            return
+        for leader in chain(reversed(self._to_seal), self.leaders.values()):
+            if not leader.commit.is_idle:  # Held changes are not in `_to_seal`.
+                self._forwarded_bytes += size_bytes
+                leader.commit.then(self._on_forwarded_committed, size_bytes)
+                return
 
     def _on_forwarded_committed(self, _: Mq9Error | None, size_bytes: int) -> None:
         self._forwarded_bytes -= size_bytes

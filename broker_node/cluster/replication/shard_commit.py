@@ -3,6 +3,9 @@
 When the commit of the broker is sealed, everything that is staged here becomes one entry of the
 shard. The completions run when all in-sync replicas have stored the entry. They fail when the
 broker stops serving the shard.
+
+While the leader is busy (`Leader.is_busy`), the changes are *held*: they skip the commits of the
+broker until the earlier entries are committed, and then form one entry instead of several.
 """
 
 from __future__ import annotations
@@ -21,6 +24,8 @@ if TYPE_CHECKING:
     from broker_node.cluster.replication.leader import Leader
 
 _WAITING_MAX: Final = limits.COMMIT_OPS_MAX // 4  # as in storage/commit.py
+# A larger entry saves nothing more, and its completions would make a long turn of the event loop.
+_HELD_BYTES_MAX: Final = 128 * 1024
 
 
 class ShardCommit:
@@ -33,8 +38,9 @@ class ShardCommit:
         self._leader = leader
         self._waiting: list[Completion] = []
         self._counted_bytes = 0  # the part of the batch that `Host.uncommitted_bytes` includes
-        # The leader will seal the batch with the next commit of the broker.
+        # The leader will seal the batch: with the next commit of the broker, unless it is held.
         self._is_scheduled = False
+        self._is_held = False
 
     def set_hooks(self, before_seal: BeforeSeal, on_failure: OnFailure) -> None:
         """See `Commit.set_hooks`.
@@ -61,12 +67,23 @@ class ShardCommit:
         self._counted_bytes = size_bytes
         if self._is_scheduled:
             if size_bytes > limits.COMMIT_BYTES_MAX or len(waiting) > _WAITING_MAX:
-                leader.host.commit.seal()
+                self.seal()
+            elif self._is_held and size_bytes > _HELD_BYTES_MAX:
+                self.release()
         elif self.is_ended:
             self.end()  # This fails the new completion at once.
         else:
             self._is_scheduled = True
-            leader.host.schedule_seal(leader)
+            if leader.pending and size_bytes <= _HELD_BYTES_MAX and leader.is_busy():
+                self._is_held = True
+            else:
+                leader.host.schedule_seal(leader)
+
+    def release(self) -> None:
+        """Let held changes go into the next commit of the broker."""
+        if self._is_held:
+            self._is_held = False
+            self._leader.host.schedule_seal(self._leader)
 
     @property
     def is_settled(self) -> bool:
@@ -94,6 +111,7 @@ class ShardCommit:
 
     def seal(self) -> None:
         """See `Commit.seal`."""
+        self.release()
         self._leader.host.commit.seal()
 
     def have_replicas_room(self) -> bool:
@@ -124,7 +142,7 @@ class ShardCommit:
         self.batch = Batch()
         self._waiting = []
         self._counted_bytes = 0
-        self._is_scheduled = False
+        self._is_scheduled = self._is_held = False
         return staged
 
     def end(self) -> None:
