@@ -191,6 +191,7 @@ FOLDERS: Final[dict[str, Folder]] = {
         "tests/editions/test_durable_rules.py",
         "tests/examples/test_examples.py",
         "tests/features/federation/test_agents.py",
+        "tests/fuzz/test_expressions.py::test_every_expression_takes_linear_time",
         "tests/interop/test_langchain_tools.py",
         "tests/mixed/test_evicted_tasks.py",
     ),
