@@ -194,7 +194,9 @@ dist: $(DEV) ## build the packages of a release, in dist/
 UPGRADE := --upgrade
 COMPILE := $(BIN)/uv pip compile --universal --python-version 3.11 $(UPGRADE) --no-header --no-annotate --no-emit-index-url --quiet
 
-lock: $(DEV) ## update the pinned packages of the image and of development; UPGRADE= changes only what pyproject.toml requires
+# It does not need the pinned environment, whose installation fails while the pins contradict pyproject.toml.
+lock: $(VENV)/.installed ## update the pinned packages of the image and of development; UPGRADE= changes only what pyproject.toml requires
+	@test -x $(BIN)/uv || $(BIN)/python -m pip install --quiet uv
 	$(COMPILE) pyproject.toml --extra dev --extra hnsw --extra site --output-file $(CONSTRAINTS)
 	@# The upper bounds for Macs would also hold the image back.
 	mkdir -p build/lock && sed "/sys_platform == 'darwin'/d" pyproject.toml >build/lock/pyproject.toml
