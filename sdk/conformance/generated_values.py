@@ -47,7 +47,7 @@ LARGE: Final = (
     *("98765432109876543.21", str(2**64), str(-(2**63) - 1), str(2**70), str(10**40 + 1)),
     *(f"{_random.randrange(10**digits, 10 ** (digits + 1))}.01" for digits in range(15, 24)),
 )
-# Python, JavaScript, Go and Rust take the nearest float.
+# JavaScript, Go and Rust take the nearest float.
 LONG_FRACTIONS: Final = ("0.123456789012345678", "-123456789.123456789012")
 
 

@@ -1,6 +1,7 @@
 """A value arrives as it was sent, or an error names its field: docs/reference/clients.md#values.
 
-One *peer* for each language serves all tests. Its mailboxes exist for values without a type (`any`), and for a record (`order`):
+One *peer* for each language serves all tests, with MQ9_EXACT_NUMBERS=1; the tests in each client's folder check its default.
+Its mailboxes exist for values without a type (`any`), and for a record (`order`):
 
     LANGUAGE.KIND.echo   stores its input in a step, and waits for a signal and an answer. It reports all four as progress,
                          and returns the answer
@@ -55,7 +56,7 @@ PEERS = {
     "rust": "peer.rs",
     "csharp": "Peer.cs",
 }
-ROUNDING = ("python", "js", "go", "rust")  # they take the nearest float of a small fraction
+ROUNDING = ("js", "go", "rust")  # they take the nearest float of a small fraction
 PLACES = ("input", "step", "signal", "answer", "result")
 DEADLINE_S = 120  # only a peer that hangs reaches it
 ORDER = {
@@ -73,7 +74,8 @@ def start_peer(language: str, url: str, scratch: Path) -> subprocess.Popen[bytes
         folder = source(language)
         text = (Path(__file__).parent / "peers" / PEERS[language]).read_text()
         command = command_for(Example(language, text, 0), folder, scratch)
-    return subprocess.Popen(command, cwd=folder, env=os.environ | {"MQ9_URL": url})
+    variables = {"MQ9_URL": url, "MQ9_EXACT_NUMBERS": "1"}
+    return subprocess.Popen(command, cwd=folder, env=os.environ | variables)
 
 
 @pytest.fixture(scope="module")
@@ -98,8 +100,8 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
 async def client(
     broker: ServerProcess, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[mq9.Client]:
-    """It sees all digits. The peers have started before, with the default."""
-    monkeypatch.setenv("MQ9_EXACT_FRACTIONS", "1")
+    """It sees all digits."""
+    monkeypatch.setenv("MQ9_EXACT_NUMBERS", "1")
     async with mq9.connect(broker.url, timeout_s=DEADLINE_S) as connected:
         yield connected
 

@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"math/big"
+	"os"
 	"reflect"
 	"strconv"
 	"strings"
@@ -14,7 +15,8 @@ import (
 const largeDigits = 16 // a float64 has every integer with fewer digits
 
 // changesAsFloat reports whether a float64 prints other digits for a number from 10^15 on. A
-// smaller fraction, or a number with an exponent, is meant as a float.
+// smaller fraction, or a number with an exponent, is meant as a float. So is every fraction, unless
+// the program has MQ9_EXACT_NUMBERS=1.
 func changesAsFloat(number json.Number) bool {
 	text := number.String()
 	whole, fraction, hasFraction := strings.Cut(text, ".")
@@ -22,6 +24,9 @@ func changesAsFloat(number json.Number) bool {
 		return false
 	}
 	if hasFraction {
+		if os.Getenv("MQ9_EXACT_NUMBERS") != "1" {
+			return false
+		}
 		if strings.Trim(fraction, "0") == "" && fitsFloat(json.Number(whole)) {
 			return false
 		}

@@ -36,7 +36,15 @@ func constantStep[T any](value T) StepFunc[T] {
 	return func(context.Context, *RunningTask) (T, error) { return value, nil }
 }
 
+func TestLargeFractionIsAFloatByDefault(t *testing.T) {
+	var report map[string]any
+	data := []byte(`{"sum":1234567890123456.789,"id":` + largeID + `}`)
+	expectEqual(t, decodeInto(data, &report), nil)
+	expectEqual(t, report, map[string]any{"sum": 1234567890123456.8, "id": json.Number(largeID)})
+}
+
 func TestNumbersKeepTheirDigits(t *testing.T) {
+	t.Setenv("MQ9_EXACT_NUMBERS", "1")
 	type Embedded struct{ Inner any }
 	for digits, expected := range map[string]any{
 		largeID:                json.Number(largeID),

@@ -86,11 +86,17 @@ async def test_float_that_is_printed_in_full_fits(kind: Any, number: str) -> Non
 
 @pytest.mark.parametrize("kind", [list[Line], list[LineModel]])
 @pytest.mark.parametrize("number", ["1323460789004140545", "9007199254740993", AMOUNT, "1e-400"])
-async def test_float_refuses_a_number_that_it_would_change(kind: Any, number: str) -> None:
-    async def count(lines: kind) -> int:
-        return len(lines)
+async def test_float_refuses_a_number_that_it_would_change_only_on_request(
+    kind: Any, number: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def price(lines: kind) -> Any:
+        return lines[0].prices["tea"]
 
-    outcome = await simulate(count, f'[{{"prices": {{"tea": {number}}}}}]'.encode())
+    payload = f'[{{"prices": {{"tea": {number}}}}}]'.encode()
+    assert (await simulate(price, payload)).result == float(number)
+
+    monkeypatch.setenv("MQ9_EXACT_NUMBERS", "1")
+    outcome = await simulate(price, payload)
 
     assert outcome.state == "failed"
     assert "$[0].prices.tea" in outcome.reason
@@ -141,7 +147,11 @@ def test_long_fraction_works_as_a_float() -> None:
 
 
 @pytest.mark.slow
-async def test_long_fraction_passes_through_all_calls(client: mq9.Client, box: str) -> None:
+async def test_long_fraction_passes_through_all_calls(
+    client: mq9.Client, box: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MQ9_EXACT_NUMBERS", "1")
+
     def wrap(amount: Any) -> Parcel:
         return Parcel(amount, 0.5)
 
@@ -170,7 +180,11 @@ async def test_long_fraction_passes_through_all_calls(client: mq9.Client, box: s
 
 
 @pytest.mark.slow
-async def test_first_signal_keeps_a_long_fraction(client: mq9.Client, box: str) -> None:
+async def test_first_signal_keeps_a_long_fraction(
+    client: mq9.Client, box: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MQ9_EXACT_NUMBERS", "1")
+
     async def receive(_: str, task: mq9.RunningTask) -> str:
         return str(await task.wait_for("paid"))
 

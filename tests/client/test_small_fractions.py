@@ -1,4 +1,4 @@
-"""A long fraction below 10^15 is a plain float, unless a type or the program asks for its digits."""
+"""A long fraction is a plain float, unless a type or the program asks for its digits."""
 
 import asyncio
 from dataclasses import dataclass
@@ -18,6 +18,7 @@ from tests.support.server import ServerProcess
 pytestmark = [pytest.mark.anyio, pytest.mark.timeout(60, func_only=True)]
 
 THIRD = "0.33333333333333333333"  # as Postgres prints an average
+SUM = "1234567890123456.7890"
 
 
 @dataclass
@@ -56,16 +57,17 @@ async def received_as(kind: Any, json: str) -> list[Any]:
 
 @pytest.mark.parametrize("kind", [None, Any, dict, dict[str, list[Any]]])
 async def test_untyped_fraction_is_a_plain_float(kind: Any) -> None:
-    received = await received_as(kind, f'{{"x": [{THIRD}, -999999999999999.0001]}}')
+    received = await received_as(kind, f'{{"x": [{THIRD}, -999999999999999.0001, {SUM}]}}')
 
-    assert msgspec.to_builtins(received) == [{"x": [1 / 3, -999999999999999.0]}] * 4
+    assert msgspec.to_builtins(received) == [{"x": [1 / 3, -999999999999999.0, float(SUM)]}] * 4
 
 
-@pytest.mark.parametrize(("option", "number"), [("1", THIRD), ("", "-1000000000000000.01")])
-async def test_digits_stay_on_request_and_in_a_large_number(
+@pytest.mark.parametrize("option", ["MQ9_EXACT_NUMBERS", "MQ9_EXACT_FRACTIONS"])
+@pytest.mark.parametrize("number", [THIRD, "-1000000000000000.01"])
+async def test_digits_stay_on_request(
     option: str, number: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("MQ9_EXACT_FRACTIONS", option)
+    monkeypatch.setenv(option, "1")
 
     assert list(map(str, await received_as(None, number))) == [number] * 4
 

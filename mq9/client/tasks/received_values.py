@@ -7,7 +7,9 @@
     list, dict   null, which Go sends for an empty one       an empty one
     datetime     a time of Java, with `[Europe/Berlin]`      the time with its offset
 
-The last three rules apply only after the type has refused the value, so its validators come first.
+The first rule needs MQ9_EXACT_NUMBERS=1, because a program can declare a float for a time in
+nanoseconds. The last three rules apply only after the type has refused the value, so its validators
+come first.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from typing import Any, Final
 
 from msgspec import inspect
 
-from mq9.common.files.exact_json import LongFloat, significant_digits
+from mq9.common.files.exact_json import LongFloat, must_be_exact, significant_digits
 
 _INTEGERS_END: Final = 2**53  # Below it, each integer is a float.
 _ZONED_TIME: Final = re.compile(r"\A([-+\d]+T[-+\d:.Z]+)\[[^\[\]]+\]")
@@ -137,6 +139,8 @@ def _would_change(value: Any, node: inspect.Type) -> bool:
     """Whether a number loses whole digits, or becomes zero. A fraction takes the nearest float."""
     if isinstance(node, inspect.IntType):
         return isinstance(value, LongFloat)  # pydantic would take it if its float is whole
+    if not must_be_exact():
+        return False
     if isinstance(value, LongFloat):
         is_amount = abs(value) >= _INTEGERS_END and "e" not in repr(value).lower()
         return not value or (is_amount and Decimal(repr(value)) != int(value))

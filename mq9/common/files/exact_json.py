@@ -25,7 +25,6 @@ import msgspec
 
 _EXACT_CHARS_MAX: Final = 15  # A float keeps every number of this length.
 _FLOAT_DIGITS: Final = 17  # They identify every float.
-_LARGE: Final = re.compile(r"\A-?\d{16,}\.\d+")  # From 10^15 on, and without an exponent.
 _NOT_ASCII: Final = re.compile(r"[^ -~]+")
 _keeps_all_digits: Final = ContextVar("keeps_all_digits", default=False)
 
@@ -76,11 +75,14 @@ def keeping_all_digits() -> Iterator[None]:
         _keeps_all_digits.reset(token)
 
 
+def must_be_exact() -> bool:
+    """Whether the program prefers a `LongFloat`, or an error, to a float that changes a number."""
+    return os.environ.get("MQ9_EXACT_NUMBERS") == "1"
+
+
 def _number_for_program(number: LongFloat) -> float:
     is_requested = os.environ.get("MQ9_EXACT_FRACTIONS", "").lower() in ("1", "true", "yes", "on")
-    if is_requested or _keeps_all_digits.get() or _LARGE.fullmatch(repr(number)):
-        return number
-    return float(number)
+    return number if is_requested or must_be_exact() or _keeps_all_digits.get() else float(number)
 
 
 def parse_for_program(text: str) -> float:
@@ -90,7 +92,7 @@ def parse_for_program(text: str) -> float:
 
 
 def for_program(value: Any) -> Any:
-    """Return a decoded value with plain floats below 10^15, unless the program wants all digits."""
+    """Return a decoded value with plain floats, unless the program wants all digits."""
     return _replaced(value, _number_for_program)
 
 

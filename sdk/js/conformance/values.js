@@ -6,6 +6,11 @@ import { connect, simulate } from "mq9";
 const ID = 1323460789004140544n; // a float has it exactly, but prints ...500
 const replay = (task) => task.sleep("replay", 3_600_000);
 
+// Without MQ9_EXACT_NUMBERS, a large fraction is a plain number.
+const sum = new TextEncoder().encode('{"sum":1234567890123456.789}');
+assert.equal((await simulate((report) => typeof report.sum, sum)).result, "number");
+
+process.env.MQ9_EXACT_NUMBERS = "1";
 for (const [digits, type] of [
   [`${ID}`, "bigint"],
   [`-${ID}`, "bigint"],
@@ -52,6 +57,8 @@ for (const source of [
   assert.deepEqual([result, warnings], [`${ID}`, []], String(source));
 }
 
+delete process.env.MQ9_EXACT_NUMBERS;
+
 // A float of the task itself, such as a time in nanoseconds, stays a float.
 const ownFloats = async (_, task) => {
   if (!task.snapshot) await task.save({ ns: Number(ID) });
@@ -70,25 +77,35 @@ client.work(parent, async (input, task) => [
   input,
   await task.call(child, input),
   await task.waitFor("reading"),
-  await task.ask(input, { type: "object" }),
+  await task.ask(input, { type: typeof input }),
 ]);
-const task = await client.submit(parent, reading);
-await task.signal("reading", reading);
-for await (const event of task.events())
-  if (event.state === "input-required") await task.answer(reading);
-assert.deepEqual(await task.result(), Array(4).fill(reading));
+for (const value of [reading, reading.ns]) {
+  const task = await client.submit(parent, value);
+  await task.signal("reading", value);
+  for await (const event of task.events())
+    if (event.state === "input-required") await task.answer(event.value);
+  assert.deepEqual(await task.result(), Array(4).fill(value));
+}
+
+// As a whole input, an id stays a BigInt. As a whole result, it does if no float holds it.
+const typed = await client.mailboxCreate();
+client.work(typed, (input) => typeof input);
+assert.equal(await (await client.submit(typed, ID)).result(), "bigint");
+assert.equal(await (await client.submit(child, ID + 1n)).result(), ID + 1n);
 await client.close();
 
 // Release 0.9 has sent a float with the bytes of a BigInt. A replay finds these calls.
 let sentAs = BigInt;
 const upgraded = async (_, task) => {
   task.send("log", { ns: sentAs(ID) });
+  task.send("log", sentAs(ID));
   await task.call("echo", { ns: sentAs(ID) });
+  await task.call("echo", sentAs(ID));
   sentAs = Number;
   await replay(task);
 };
 const { state, sent, subtasks } = await simulate(upgraded, "", { subtasks: { echo: 1 } });
-assert.deepEqual([state, sent.length, subtasks.length], ["completed", 1, 1]);
+assert.deepEqual([state, sent.length, subtasks.length], ["completed", 2, 2]);
 
 // White space from another sender rounds nothing.
 const spaced = new TextEncoder().encode(`[${ID + 1n}\t, ${ID} , ${ID}\t\n]`);

@@ -25,6 +25,7 @@ import {
 import { checkName, resultIn, storedName } from "./history.js";
 import { type Label, labelIn } from "./labels.js";
 import { type Payload, publicAddress } from "./message.js";
+import { wholeValue } from "./numbers.js";
 import { clusterOf, fileIn, nameCluster, type Reference, referenceIn } from "./objects.js";
 import { type Question, questionFrom } from "./questions.js";
 import { describe, shortReason } from "./reason.js";
@@ -421,6 +422,7 @@ export class Task {
       );
       status.result = null;
     }
+    status.result = wholeValue(status.result);
     if (hasFiles || status.resultObject) nameCluster(status.result, clusterOf(this.#address));
     const isFile = hasFiles && !status.resultObject && fileIn(status.result);
     return isFile ? { status: { ...status, resultObject: true } } : { status, hasFiles };
@@ -441,7 +443,7 @@ export class Task {
       generation: fields.generation,
       state: fields.state,
       timeMs: fields.time_ms,
-      value,
+      value: message ? value : wholeValue(value),
       reason: fields.reason ?? "",
     };
   }
@@ -619,7 +621,8 @@ export class Task {
       rest.label && (await sealer.openValue(rest.label, "part", this.#seal)).value,
     );
     const opened = await sealer.openValue(value, "part", this.#seal);
-    return newPart("part", label.type ? label.value : opened.value, { ...label, ...position });
+    const shown = wholeValue(label.type ? label.value : opened.value);
+    return newPart("part", shown, { ...label, ...position });
   }
 
   /** Set `question` to the value of this event. False: the task does not wait for its answer any more. @internal */

@@ -43,13 +43,13 @@ export function encodePayload(value: unknown): [payload: Uint8Array, kind: strin
     throw invalidRequest("a Blob can only be read with `await`: use `await blob.arrayBuffer()`");
   const plain = value instanceof Mailbox || value instanceof String ? String(value) : value;
   if (typeof plain === "string") return [encoder.encode(plain), looksLikeJson(plain) ? "text" : ""];
-  const text = encodeJson(plain, "payload");
+  const text = encodeJson(plain, "payload", { keepsSpace: true });
   return [encoder.encode(text), isContainer(text) ? "" : "json"];
 }
 
 /** The payload of a value as journals know it. Their digests are older than FLOAT_MARK. */
 export function digestedPayload(value: unknown, payload: Uint8Array): Uint8Array {
-  const isJson = typeof value === "object" && !bytesOf(value) && !(value instanceof String);
+  const isJson = typeof value !== "string" && !bytesOf(value) && !(value instanceof String);
   const mark = FLOAT_MARK.charCodeAt(0);
   return isJson && payload.includes(mark) ? payload.filter((byte) => byte !== mark) : payload;
 }
@@ -118,7 +118,7 @@ export function kindOf(value: unknown): string {
 const LONG_NUMBER = /\d{16}/;
 // The token of an integer includes its FLOAT_MARK.
 const STRING_OR_NUMBER =
-  /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d+(?:\t(?=[,\]}])|(?:\.\d+)?(?:[eE][+-]?\d+)?)/g;
+  /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d+(?:\t(?=[,\]}]|$)|(?:\.\d+)?(?:[eE][+-]?\d+)?)/g;
 const MARK = `mq9-integer-${Math.random()}:`;
 
 /** Parse JSON as `JSON.parse` does, but large numbers keep their digits. */
@@ -155,6 +155,8 @@ export interface JsonOptions {
   writeFile?: (file: object) => string;
   /** The task itself reads the JSON again, so a large float must not become a BigInt. */
   keepsFloats?: boolean;
+  /** The JSON is a payload. The broker drops the white space around any other whole value. */
+  keepsSpace?: boolean;
   /** Gets what JSON omits of an instance, with its place. By default, the console gets a warning. */
   onHiddenData?: (what: string) => void;
 }
@@ -228,8 +230,8 @@ class JsonWriter {
     const digits = String(BigInt(value)); // `String(value)` rounds the last ones
     if (digits === String(value)) return digits;
     if (this.options.keepsFloats) return `${digits}.0`;
-    const isNested = this.#path.length > 0; // the broker drops white space around a whole value
-    return isNested ? digits + FLOAT_MARK : digits;
+    const isNested = this.#path.length > 0;
+    return isNested || this.options.keepsSpace ? digits + FLOAT_MARK : digits;
   }
 
   #object(value: object): string | undefined {

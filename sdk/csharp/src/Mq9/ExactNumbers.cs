@@ -2,10 +2,14 @@ using System.Globalization;
 using System.Numerics;
 using System.Text.Json;
 using System.Text.Json.Serialization.Metadata;
+using Mq9.Nats;
 
 namespace Mq9;
 
-/// <summary>Refuses a number that its declared type would change. The serializer rounds it.</summary>
+/// <summary>
+/// Refuses a number that is too large for its declared type, and with MQ9_EXACT_NUMBERS=1 also one
+/// that the serializer would round.
+/// </summary>
 /// <remarks>
 /// This walks through the JSON beside its contract, because a converter for numbers would turn off
 /// the <c>JsonNumberHandling</c> of the program.
@@ -106,7 +110,8 @@ internal static class ExactNumbers
             return false;
         }
         var mayRound = T.Abs(nearest) < exactFrom || text.AsSpan().ContainsAny('e', 'E');
-        return (mayRound && !T.IsZero(nearest)) || PrintsDigits(null) || PrintsDigits("F1");
+        var isKept = (mayRound && !T.IsZero(nearest)) || PrintsDigits(null) || PrintsDigits("F1");
+        return isKept || Variables.Get("MQ9_EXACT_NUMBERS") != "1";
 
         bool PrintsDigits(string? format) =>
             SignificantDigits(nearest.ToString(format, culture)) == SignificantDigits(text);

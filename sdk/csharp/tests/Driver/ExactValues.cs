@@ -26,13 +26,8 @@ internal static class ExactValues
         (string Field, string Json)[] misfits =
         [
             ("count", "4294967297"),
-            ("ratio", "16777217"),
             ("ratio", "1e39"),
-            ("size", "1323460789004140545"),
-            ("size", "98765432109876543.21"),
-            ("size", "1e-400"),
             ("paid", "\"yes\""),
-            ("total_due", "1.0000000000000000000000000000001"),
             ("id", "1.5"),
             ("time", "\"today[UTC]\""),
             ("time", "5"),
@@ -41,6 +36,8 @@ internal static class ExactValues
         {
             await FailsAsync<JsonException>(() => ThroughStepAsync(field, json), $"$[0].{field}");
         }
+
+        await RoundsUnlessNumbersMustBeExactAsync();
 
         (string Field, string Json, string Expected)[] fitting =
         [
@@ -59,6 +56,29 @@ internal static class ExactValues
         // Suspended tasks of release 0.9 know a step by this input.
         var input = Encoding.UTF8.GetString(CallInput.Of(Values.Default, BigInteger.One));
         Equal(input, """{"isEven":false,"isOne":true,"isPowerOfTwo":true,"isZero":false,"sign":1}""");
+    }
+
+    private static async Task RoundsUnlessNumbersMustBeExactAsync()
+    {
+        (string Field, string Json, string Nearest)[] rounded =
+        [
+            ("ratio", "16777217", "16777216"),
+            ("ratio", "1e-60", "0"),
+            ("size", "1323460789004140545", "1.3234607890041405E+18"),
+            ("size", "98765432109876543.21", "9.876543210987654E+16"),
+            ("size", "1e-400", "0"),
+            ("total_due", "1.0000000000000000000000000000001", "1"),
+        ];
+        foreach (var (field, json, nearest) in rounded)
+        {
+            var got = await ThroughStepAsync(field, json);
+            Equal(Parse(got), Parse(nearest));
+            Environment.SetEnvironmentVariable("MQ9_EXACT_NUMBERS", "1");
+            await FailsAsync<JsonException>(() => ThroughStepAsync(field, json), $"$[0].{field}");
+            Environment.SetEnvironmentVariable("MQ9_EXACT_NUMBERS", null);
+        }
+
+        static double Parse(string number) => JsonSerializer.Deserialize<double>(number);
     }
 
     private static async Task<string> ThroughStepAsync(string field, string json)

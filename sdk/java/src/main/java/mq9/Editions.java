@@ -1,8 +1,9 @@
 package mq9;
 
 /**
- * MQ9_EDITION switches off the rules of later releases. The table of all rules is mq9/common/config/editions.py.
- * Here, each rule is the minor version of the first edition that has it.
+ * MQ9_EDITION switches off the rules of later releases. The table of all rules is
+ * mq9/common/config/editions.py. Here, each rule is the minor version of the first edition that has
+ * it.
  */
 final class Editions {
     static final int NAMED_RETRIES = 9;

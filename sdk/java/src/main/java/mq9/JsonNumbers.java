@@ -8,6 +8,9 @@ import java.math.RoundingMode;
 
 /** Chooses the class for a number of JSON whose type the program has not declared. No IO. */
 final class JsonNumbers {
+    /** A system property with the effect of MQ9_EXACT_NUMBERS=1. */
+    static final String EXACT_NUMBERS = "mq9.exactNumbers";
+
     static final int DIGITS_MAX = 1000; // parsing a longer number takes much time
     private static final int LONG_DIGITS = 18; // a long can hold every integer of this length
     private static final int DOUBLE_DIGITS = 17; // they identify every double
@@ -37,9 +40,15 @@ final class JsonNumbers {
         return isChanged ? new BigDecimal(text) : number;
     }
 
-    /** What a program gets for an exact number: a BigDecimal only if a Double would lose digits. */
+    /** Whether the program prefers a BigDecimal, or an error, to a float that changes a number. */
+    static boolean mustBeExact() {
+        return Boolean.getBoolean(EXACT_NUMBERS)
+                || Environment.variable("MQ9_EXACT_NUMBERS", "").equals("1");
+    }
+
+    /** What a program gets for an exact number. Only on request can it be a BigDecimal. */
     static Number plain(Number exact) {
-        if (exact instanceof BigDecimal decimal && fitsDouble(decimal)) {
+        if (exact instanceof BigDecimal decimal && (!mustBeExact() || fitsDouble(decimal))) {
             return decimal.doubleValue();
         }
         return exact;

@@ -106,7 +106,7 @@ final class JsonScalars implements TypeAdapterFactory {
             return null;
         }
         boolean isAtRisk = Math.abs(number) >= DOUBLE_INTEGERS_END && !hasExponent(text);
-        if (!isAtRisk) {
+        if (!isAtRisk || !JsonNumbers.mustBeExact()) {
             return number;
         }
         BigDecimal sent = decimal(text);
@@ -120,11 +120,17 @@ final class JsonScalars implements TypeAdapterFactory {
             return null;
         }
         boolean isAtRisk = Math.abs(number) >= FLOAT_INTEGERS_END && !hasExponent(text);
-        return isAtRisk && !JsonNumbers.roundsTo(number, decimal(text)) ? null : number;
+        if (!isAtRisk || !JsonNumbers.mustBeExact()) {
+            return number;
+        }
+        return JsonNumbers.roundsTo(number, decimal(text)) ? number : null;
     }
 
     private static boolean isInRange(double number, String text) {
-        return Double.isFinite(number) && (number != 0 || decimal(text).signum() == 0);
+        if (number == 0 && JsonNumbers.mustBeExact()) {
+            return decimal(text).signum() == 0;
+        }
+        return Double.isFinite(number);
     }
 
     /** Such a number is a measurement, and no id or amount. It takes the nearest float. */

@@ -205,9 +205,9 @@ public final class Message {
     }
 
     /**
-     * What the sender has sent: a String, Long, BigInteger, Double, BigDecimal, Boolean, Map or
-     * List, {@code byte[]} or null. If the sender has encoded it as bytes, JSON objects and lists
-     * are decoded too.
+     * What the sender has sent: a String, Long, BigInteger, Double, Boolean, Map or List, {@code
+     * byte[]} or null. If the sender has encoded it as bytes, JSON objects and lists are decoded
+     * too. With MQ9_EXACT_NUMBERS=1, a long fraction is a BigDecimal.
      */
     public Object value() {
         return withFiles(() -> Values.decode(content(), headers));

@@ -13,6 +13,7 @@ import java.time.Instant;
 import java.time.LocalDateTime;
 import java.time.ZoneId;
 import java.time.ZonedDateTime;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
@@ -69,8 +70,12 @@ final class ExactValues {
 
     static void run(Client client) {
         amountsKeepDigitsAndScale(client);
-        fractionsWithoutAType();
-        with(JsonScalars.STRICT_ENUMS, ExactValues::misfitsNameTheirField);
+        decimalsOfAReplay();
+        floatsTakeTheNearestValue();
+        with(JsonNumbers.EXACT_NUMBERS, ExactValues::fractionsWithoutAType);
+        with(
+                JsonNumbers.EXACT_NUMBERS,
+                () -> with(JsonScalars.STRICT_ENUMS, ExactValues::misfitsNameTheirField));
         timesHaveSecondsAndZones();
         namesAndConstantsByDefault();
         with(JsonNames.SENDS_ANNOTATED, ExactValues::namesOfJackson);
@@ -127,6 +132,32 @@ final class ExactValues {
                     task.result(new JsonType<List<BigDecimal>>() {}));
             checkEqual(task.result(Object.class), task.status().result());
         }
+    }
+
+    /** A new task sets the marker. test_older_numbers.py has a task of release 0.9. */
+    private static void decimalsOfAReplay() {
+        List<String> paid = new ArrayList<>();
+        WorkFunction pay =
+                task -> {
+                    String text = task.waitFor("net", BigDecimal.class).toString();
+                    task.step("pay " + text, Boolean.class, () -> paid.add(text));
+                    return task.call("tax", "", BigDecimal.class).toString();
+                };
+        Simulation simulation =
+                new Simulation(pay)
+                        .signal("net", new BigDecimal("19.90"))
+                        .subtask("tax", new BigDecimal("3.80"));
+        checkEqual("3.80", simulation.runWithCrashes("").result(String.class));
+        checkEqual(List.of("19.90"), paid);
+    }
+
+    private static void floatsTakeTheNearestValue() {
+        String json = "[1e-60, 123456789, 1234567890123456789.5]";
+        checkEqual(
+                List.of(0f, 1.2345679e8f, 1.2345679e18f), List.of(Json.parse(json, Float[].class)));
+        checkEqual(List.of(1e-60, 123456789L, 1.2345678901234568e18), Json.parse(json, List.class));
+        checkEqual(0x1p53, Json.parse("9007199254740993", Double.class));
+        checkEqual(1.0 / 3, Json.as(Json.parse("0.33333333333333333333"), Object.class));
     }
 
     private static void fractionsWithoutAType() {
