@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import os
 import subprocess
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 import mq9
+from mq9.common.files.exact_json import LongFloat
 from sdk.conformance.document_programs import source
+from tests.interop.programs import JVM
 from tests.support.releases import BY_NAME, extract, skip_without
 from tests.support.server import ServerProcess
 
@@ -51,17 +54,63 @@ func main() {
     }, mq9.ConsumeOptions{UntilEmpty: true}).Wait()
 }
 """
+JAVA = """
+import java.math.BigDecimal;
+import mq9.*;
+public class Main {
+    public static void main(String[] args) throws Exception {
+        try (Client client = Mq9.connect()) {
+            client.work("orders", task -> {
+                BigDecimal amount = task.waitFor("amount", BigDecimal.class);
+                task.step("pay " + amount, Integer.class, () -> {
+                    System.out.println(amount);
+                    return 1;
+                });
+                return task.approve("Done?");
+            }, new ConsumeOptions().untilEmpty(true)).join();
+        }
+    }
+}
+"""
+
+
+async def output_of(server: ServerProcess, folder: Path, *command: str) -> list[str]:
+    env = os.environ | {"MQ9_URL": server.url}
+    output = await asyncio.to_thread(subprocess.check_output, command, cwd=folder, env=env)
+    return output.decode().splitlines()
+
+
+async def test_amount_without_its_zero_is_not_paid_again(
+    server: ServerProcess, tmp_path: Path
+) -> None:
+    skip_without(BY_NAME["0.9"])
+    extract(BY_NAME["0.9"], tmp_path, "sdk/java/src/main/java")
+    (tmp_path / "Main.java").write_text(JAVA)
+    build = source("java").parent
+    jars, sources = f"{build}/lib/*", "sdk/java/src/main/java"
+    compile_old = ["javac", "-cp", jars, "-sourcepath", sources, "-d", "old", "Main.java"]
+    await output_of(server, tmp_path, *compile_old)
+    old = ["java", *JVM, "-cp", f"{jars}:old", "Main"]
+    new = ["java", *JVM, "-cp", f"{jars}:{build}/classes", "Main.java"]
+
+    async with mq9.connect(server.url) as client:
+        await client.mailbox_create("orders")
+        tasks = []
+        for worker, paid in ((old, "19.9"), (new, "19.90")):
+            tasks.append(await client.submit("orders", ""))
+            await tasks[-1].signal("amount", LongFloat("19.90"))
+            assert await output_of(server, tmp_path, *worker) == [paid]
+        for task in tasks:
+            await task.answer(True)
+        assert await output_of(server, tmp_path, *new) == []
+        assert [(await task.status()).state for task in tasks] == ["completed"] * 2
 
 
 @pytest.mark.parametrize("language", ["js", "go"])
 async def test_rounded_ids_are_not_paid_again(
     language: str, server: ServerProcess, tmp_path: Path
 ) -> None:
-    async def lines_of(folder: Path, *command: str) -> list[str]:
-        env = os.environ | {"MQ9_URL": server.url}
-        output = await asyncio.to_thread(subprocess.check_output, command, cwd=folder, env=env)
-        return output.decode().splitlines()
-
+    lines_of = partial(output_of, server)
     skip_without(BY_NAME["0.9"])
     extract(BY_NAME["0.9"], tmp_path, f"sdk/{language}")
     old, new = tmp_path / "sdk" / language, source(language)

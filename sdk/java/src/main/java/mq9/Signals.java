@@ -101,7 +101,7 @@ final class Signals {
             throw signal.missingKey;
         }
         try {
-            return converted(signal, type);
+            return converted(OlderDecimals.asFirstSeen(signal.value, run), type);
         } catch (Mq9Exception.RequestError invalid) {
             return opened.pauseForType(invalid.text());
         }
@@ -165,7 +165,7 @@ final class Signals {
                 continue;
             }
             try {
-                converted(signal, type);
+                converted(signal.value, type);
                 taken.add(signal.number);
                 return signals.remove(signal.number).number;
             } catch (Mq9Exception.RequestError invalid) {
@@ -180,8 +180,8 @@ final class Signals {
         return NO_SIGNAL;
     }
 
-    private <T> T converted(Signal signal, Type type) {
-        return Json.as(signal.value, type, run.link.isSealed());
+    private <T> T converted(Object value, Type type) {
+        return Json.as(value, type, run.link.isSealed());
     }
 
     /**

@@ -165,6 +165,11 @@ final class Subtask extends Task {
     }
 
     @Override
+    Object asFirstSeen(Object exact) {
+        return OlderDecimals.asFirstSeen(exact, run);
+    }
+
+    @Override
     boolean hasOutput() {
         return !run.isCollecting;
     }

@@ -599,8 +599,13 @@ public sealed class Task permits Subtask {
         if (status.resultObject() && status.resultFiles()) {
             ObjectReference.nameCluster(value, ObjectReference.clusterOf(id));
         }
-        Supplier<T> convert = () -> Json.as(value, type, seal != null);
+        Supplier<T> convert = () -> Json.as(asFirstSeen(value), type, seal != null);
         return status.resultFiles() ? FileFields.read(client, convert) : convert.get();
+    }
+
+    /** A result as the program gets it. A parent must get the same one in each run. */
+    Object asFirstSeen(Object exact) {
+        return exact;
     }
 
     private Object load(ObjectReference reference, Type type) {
