@@ -12,6 +12,8 @@ use std::sync::LazyLock;
 use serde::Serialize;
 use serde_json::{Number, Value};
 
+use crate::environment::variable;
+
 const EXACT_CHARS_MAX: usize = 15; // a double keeps every number of this length
 const DOUBLE_DIGITS: usize = 17; // they identify every double
 
@@ -99,12 +101,17 @@ pub(crate) fn digits_of(value: &Value) -> Option<&str> {
     value.as_str()?.strip_prefix(&*MARK)
 }
 
-/// The nearest float of a long number with at most 15 digits before its point, such as an average
-/// from a database. A program that declares no type gets this float.
-pub(crate) fn small_fraction(number: &str) -> Option<f64> {
+/// Whether the program prefers an error to a float that changes a number.
+pub(crate) fn must_be_exact() -> bool {
+    variable("MQ9_EXACT_NUMBERS").is_some_and(|given| given == "1")
+}
+
+/// The nearest float of a long number, for a program that declares no type. Up to 15 digits before
+/// the point, it is usually an average from a database, which nobody needs exactly.
+pub(crate) fn untyped_float(number: &str) -> Option<f64> {
     let unsigned = number.trim_start_matches('-');
     let whole_digits = unsigned.bytes().take_while(u8::is_ascii_digit).count();
-    if whole_digits > EXACT_CHARS_MAX {
+    if whole_digits > EXACT_CHARS_MAX && must_be_exact() {
         return None;
     }
     number.parse().ok()

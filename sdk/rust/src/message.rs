@@ -203,7 +203,7 @@ impl fmt::Display for Json {
 
 impl Serialize for Json {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let is_large = |number: &str| long_numbers::small_fraction(number).is_none();
+        let is_large = |number: &str| long_numbers::untyped_float(number).is_none();
         if let Some(place) = long_numbers::first_in(&self.0, is_large) {
             let place = if self.1 { "" } else { &place };
             return Err(serde::ser::Error::custom(format_args!(

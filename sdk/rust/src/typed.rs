@@ -1,5 +1,5 @@
-//! Converts JSON to a type of the program: a value arrives as it was sent, or the error names its
-//! field. serde_json alone would round an id to a float, and its errors have no place.
+//! Converts JSON to a type of the program, or names the field that does not fit. serde_json alone
+//! would round a wide integer to a float, and its errors have no place.
 //!
 //! It also reads two habits of other languages: Go's null for an empty list or map, and the name of
 //! a zone behind a time of Java.
@@ -17,7 +17,7 @@ use serde::de::{
 use serde::{Deserializer, forward_to_deserialize_any};
 use serde_json::{Map, Value, map};
 
-use crate::long_numbers::{self, digits_of, significant_digits};
+use crate::long_numbers::{self, digits_of, must_be_exact, significant_digits};
 
 const FLOAT_CHARS_MAX: usize = 7; // an `f32` keeps every integer of this length
 
@@ -153,12 +153,13 @@ fn without_zone(text: &str) -> Option<&str> {
     is_time.then_some(time)
 }
 
-/// The nearest float, unless it changes the whole digits of an id or an amount.
+/// The nearest float. On request, it must keep the whole digits of an id or an amount.
 fn nearest<F: FromStr + Display + Copy + Into<f64>>(number: &str, exact_bits: u32) -> Option<F> {
     let float: F = number.parse().ok()?;
     let size = float.into().abs();
     if size == 0.0 {
-        return significant_digits(number).is_empty().then_some(float);
+        let is_zero = significant_digits(number).is_empty();
+        return (is_zero || !must_be_exact()).then_some(float);
     }
     let is_at_risk = size >= f64::from(exact_bits).exp2() && !number.contains(['e', 'E']);
     let prints_again = || {
@@ -167,7 +168,8 @@ fn nearest<F: FromStr + Display + Copy + Into<f64>>(number: &str, exact_bits: u3
             || Value::from(float.into()).to_string().as_str() == number
             || format!("{float:.0}") == number
     };
-    (size.is_finite() && (!is_at_risk || prints_again())).then_some(float)
+    let fits = !is_at_risk || prints_again() || !must_be_exact();
+    (size.is_finite() && fits).then_some(float)
 }
 
 macro_rules! floats {
@@ -201,7 +203,7 @@ impl<'a> Deserializer<'a> for Reader<'a> {
 
     fn deserialize_any<V: Visitor<'a>>(self, visitor: V) -> Result<V::Value, Misfit> {
         if let Some(number) = digits_of(self.value) {
-            return match long_numbers::small_fraction(number) {
+            return match long_numbers::untyped_float(number) {
                 Some(float) => visitor.visit_f64(float),
                 None => Err(Misfit::changed(number, type_name::<V::Value>())),
             };

@@ -1,9 +1,10 @@
 //! A value arrives as it was sent, or an error names its field. Also the script of a simulation.
 
 use std::collections::HashMap;
-use std::fmt;
+use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
+use std::{env, fmt};
 
 use mq9::testing::Simulation;
 use mq9::{Error, RunningTask};
@@ -70,18 +71,44 @@ async fn read(field: &str, json: &str) -> Result<Value, Error> {
 async fn misfit_names_its_field() {
     for (field, json) in [
         ("count", "4294967297"),
-        ("ratio", "16777217"),
         ("ratio", "1e39"),
-        ("size", "1323460789004140545"),
-        ("size", "98765432109876543.21"),
-        ("size", "1e-400"),
         ("paid", "\"yes\""),
         ("note", "123456789012345678901234567890"),
-        ("extra", "123456789012345678901234567890"),
-        ("extra", "1000000000000000.01"),
     ] {
         let failure = read(field, json).await.expect_err(json).to_string();
         assert!(failure.contains(&format!("$[0].{field}")), "{failure}");
+    }
+}
+
+#[tokio::test]
+async fn float_takes_the_nearest_value_unless_numbers_must_be_exact() {
+    let must_be_exact = env::var_os("MQ9_EXACT_NUMBERS").is_some();
+    for (field, json, nearest) in [
+        ("ratio", "16777217", 16_777_216.0),
+        ("ratio", "1e-60", 0.0),
+        ("size", "1323460789004140545", 1.323_460_789_004_140_5e18),
+        ("size", "98765432109876543.21", 9.876_543_210_987_654e16),
+        ("size", "1e-400", 0.0),
+        ("extra", "18446744073709551617", 2_f64.powi(64)),
+        ("extra", "1000000000000000.01", 1e15),
+    ] {
+        let got = read(field, json).await;
+        if must_be_exact {
+            let failure = got.expect_err(json).to_string();
+            assert!(failure.contains(&format!("$[0].{field}")), "{failure}");
+        } else {
+            assert_eq!(got.unwrap(), Value::from(nearest));
+        }
+    }
+    if !must_be_exact {
+        // The other tests of this process must not see the variable.
+        let again = Command::new(env::current_exe().unwrap())
+            .arg("float_takes_the_nearest_value")
+            .env("MQ9_EXACT_NUMBERS", "1")
+            .output()
+            .unwrap();
+        let report = String::from_utf8_lossy(&again.stdout);
+        assert!(report.contains("ok. 1 passed"), "{report}");
     }
 }
 
