@@ -91,6 +91,10 @@ class AllBrokers(Protocol):
     """The part of the `Cluster` that handlers use."""
 
     @property
+    def only_partition(self) -> object | None:
+        """The one partition of a single server; None in a cluster."""
+
+    @property
     def mixed_sends(self) -> MixedSends:
         """Stores bursts in the mailboxes of all partitions."""
 
