@@ -91,7 +91,7 @@ async def test_amount_without_its_zero_is_not_paid_again(
     compile_old = ["javac", "-cp", jars, "-sourcepath", sources, "-d", "old", "Main.java"]
     await output_of(server, tmp_path, *compile_old)
     old = ["java", *JVM, "-cp", f"{jars}:old", "Main"]
-    new = ["java", *JVM, "-cp", f"{jars}:{build}/classes", "Main.java"]
+    new = ["java", *JVM, "-cp", f"{jars}:{build}/classes:old", "Main"]
 
     async with mq9.connect(server.url) as client:
         await client.mailbox_create("orders")
