@@ -53,7 +53,11 @@ class AgentView:
 
 def discover_reply(items: Iterable[bytes], **fields: Any) -> bytes:
     """Return the JSON reply to a DISCOVER from the JSON of its agents. `fields` follow `agents`."""
-    return _encoder.encode({"error": "", "agents": list(map(msgspec.Raw, items)), **fields})
+    # One `join` copies megabytes once. The encoder would grow its buffer many times.
+    parts = list(items) or [b""]
+    parts[0] = b'{"error":"","agents":[' + parts[0]
+    parts[-1] += b"]," + _encoder.encode(fields).removeprefix(b"{")
+    return b",".join(parts)
 
 
 def encode_item(view: AgentView, now_ms: int, *, brief: bool = False) -> bytes:

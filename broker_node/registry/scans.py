@@ -1,13 +1,14 @@
 """Runs the registry's work in steps, so that no search or background job delays a message.
 
 The work is a scan (broker_node/base/scans.py) that yields its cost after each step. The unit of
-the cost is about a microsecond, so that the registry takes about a millisecond of each turn. See
+the cost is about a microsecond, so the rows of one turn are about a millisecond. See
 docs/design/registry.md#steps.
 """
 
 from __future__ import annotations
 
 import heapq
+import math
 from collections.abc import Callable, Generator, Iterator, Sequence
 from itertools import islice
 from typing import Any, Final, TypeVar
@@ -25,9 +26,11 @@ Steps = Generator[int, None, Result]
 CHUNK: Final = internal_bound("registry.scans.chunk", 128)  # agents or hits that one step examines
 # What a request may spend before it queues: enough for a page of the default size.
 AT_ONCE: Final = internal_bound("registry.scans.at_once", 1500)
-# With so many unfinished scans, the registry takes longer turns, or searches would time out.
-_BACKLOG: Final = 8
-_BACKLOG_SPEEDUP: Final = 3
+# A message needs several turns, so a scan takes only half of each turn's budget. An old one takes
+# three times the budget: on a busy broker, or behind many others, it would miss its deadline.
+_OLD_S: Final = 0.1
+_YOUNG_WEIGHT: Final = 2.0
+_OLD_WEIGHT: Final = 1 / 3
 _OWNER: Final = 0  # of all scans: they outlast a connection, because each must call its callback
 
 
@@ -79,6 +82,7 @@ class RegistryScans:
     """
 
     def __init__(self, clock: Clock, call_soon: Callable[[Callable[[], None]], object]) -> None:
+        self._now_s = clock.monotonic_s
         self._queue = ScanQueue(clock, call_soon)
         self._unfinished: dict[Steps[None], Fail] = {}
         self._depth = 0  # of the calls of `_ends_at_once`
@@ -114,14 +118,15 @@ class RegistryScans:
     def run_in_turns(self, user: str, scan: Steps[None], fail: Fail) -> None:
         """Run a scan within the budget of each turn. `fail` gets the error that it raises."""
         has_begun = False
+        old_from_s = self._now_s() + _OLD_S
 
         def tracked() -> Steps[None]:
             nonlocal has_begun
             has_begun = True
             try:
                 for cost in scan:
-                    has_backlog = len(self._unfinished) >= _BACKLOG
-                    yield 1 + cost // _BACKLOG_SPEEDUP if has_backlog else cost
+                    weight = _YOUNG_WEIGHT if self._now_s() < old_from_s else _OLD_WEIGHT
+                    yield math.ceil(weight * cost)
             finally:
                 self._unfinished.pop(scan, None)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-AGENTS_PER_TURN: Final = 200  # on average: about 5 ms
+AGENTS_PER_TURN: Final = 100  # on average: about 4 ms
 # A command may load its slot early up to this debt. All slots at once would cost a large broker
 # its lease.
 AGENTS_AHEAD_MAX: Final = 2000

@@ -248,6 +248,23 @@ def test_sort_in_steps_is_stable() -> None:
     assert finish(sorted_in_steps(numbers, lambda number: number % 10, 150)) == expected[:150]
 
 
+def test_scan_on_a_busy_broker_needs_fewer_turns() -> None:
+    """Otherwise the long turns of other work would make searches time out."""
+
+    def turns(turn_s: float) -> int:
+        clock = ManualClock()
+        loop = ManualLoop(clock)
+        steps = (100 for _ in range(1000))
+        RegistryScans(clock, loop.call_soon).run("alice", steps, pytest.fail)
+        count = 0
+        while loop.turn():
+            clock.advance(turn_s)
+            count += 1
+        return count
+
+    assert turns(0.02) < turns(0) / 4
+
+
 def test_no_scan_is_rejected_or_forgotten() -> None:
     """Clients may send any number of searches at once, and each gets one reply."""
     clock = ManualClock()
