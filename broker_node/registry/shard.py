@@ -186,18 +186,18 @@ def merge(rankings: Collection[ShardRanking], mode: str, now_ms: int) -> Steps[R
     ]
     end = min(ends, default=None)
     seen: set[str] = set()
-    hits: list[tuple[float, int, str, tuple[AgentRef, float]]] = []
+    hits: list[tuple[AgentRef, float]] = []
     for chunk in (chunk for ranking in rankings for chunk in chunks(ranking.hits)):
         for hit in chunk:
             name, position = hit[0].name, _position(*hit, mode)
             # If a slot moves during the search, two rankings can contain the same agent.
             if name not in seen and (end is None or position <= end):
-                hits.append((*position, name, hit))
+                hits.append(hit)
             seen.add(name)
         yield _MERGING_COST * len(chunk)
-    merged = yield from sorted_in_steps(hits, tuple)
+    merged = yield from sorted_in_steps(hits, lambda hit: (_position(*hit, mode), hit[0].name))
     return Ranking(
-        hits=[hit for _, _, _, hit in merged],
+        hits=merged,
         complete=all(ranking.complete for ranking in rankings),
         total=sum(ranking.total for ranking in rankings),
         mode=mode,
