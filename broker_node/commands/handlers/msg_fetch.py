@@ -74,8 +74,15 @@ def handle(request: Request) -> None:
     config = body.config
     if config is not None and config.window is not None:
         _open_or_end_window(request, mailbox, params, config)
-        return
+    else:
+        _fetch_once(request, mailbox, params, body)
 
+
+def _fetch_once(
+    request: Request, mailbox: Mailbox, params: FetchParams, body: FetchRequest
+) -> None:
+    """Process a FETCH without a window."""
+    partition, config = request.partition, body.config
     encoding = fetch_encoding(body, partition.settings.encoding)
     is_stream = config is not None and bool(config.stream)
     fence = format_fence(params.fence)

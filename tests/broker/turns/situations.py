@@ -124,9 +124,9 @@ def reading_a_long_mailbox(scene: Scene) -> None:
 
 @situation()
 def holding_many_leases(scene: Scene) -> None:
-    held = min(scene.sizes.messages, 20_000)
+    held = 20_000
     scene.get("MAILBOX.CREATE", {"name": "box"})
-    fill(scene, "box", scene.sizes.messages)
+    fill(scene, "box", max(held, scene.sizes.messages))
     worker = scene.connect()
     assert len(lease(scene, "box", held, worker)) == held
     disconnect(scene, worker)

@@ -113,7 +113,6 @@ EXPIRY_JOBS: Final = {
     ExpiryKind.FORMER_SETTINGS: None,
     ExpiryKind.REPLY: None,
 }
-PENDING: Final = {"silent agents"}
 
 
 def test_each_background_job_has_a_decision() -> None:
@@ -148,5 +147,4 @@ def test_no_command_page_or_job_has_a_long_turn(tmp_path: Path) -> None:
     added_pages = {path for each in EXTENSIONS for path in getattr(each, "pages", ())}
     jobs = {*JOBS.values(), *filter(None, EXPIRY_JOBS.values())}
     assert {*commands, *PAGES, *added_pages, "/metrics", *jobs} - longest.keys() == set()
-    too_long = {name: calls for name, calls in longest.items() if calls > TURN_CALLS_MAX}
-    assert {name: calls for name, calls in too_long.items() if name not in PENDING} == {}
+    assert {name: calls for name, calls in longest.items() if calls > TURN_CALLS_MAX} == {}
