@@ -243,3 +243,11 @@ async def test_a_full_window_grows_until_it_closes_for_batches() -> None:
     for soon in (2, 4, 8, 16, 100, 100):
         window.fit(sizes[-1], soon, 0)
     assert sizes == [1, 2, 4, 8, 16, 1 + BEYOND_WORKERS, 0]
+
+
+async def test_window_is_forgotten_before_any_connection() -> None:
+    """A consumer can stop before its background connection has made its first request."""
+    client = mq9.connect("nats://127.0.0.1:1")
+    window = Window(client, "box", "group", 30, 1, lambda _: None)
+    window.forget()
+    assert client.channel.connection.loop is None

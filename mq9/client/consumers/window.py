@@ -199,4 +199,5 @@ class Window:
 
     def forget(self) -> None:
         """Let the connection forget a closed window that will not open again."""
-        self._client.channel.connection.exchange.end_request(self._token)
+        if self._token:  # Otherwise it never opened, and the connection may have no exchange yet.
+            self._client.channel.connection.exchange.end_request(self._token)
