@@ -86,7 +86,7 @@ async def test_float_that_is_printed_in_full_fits(kind: Any, number: str) -> Non
 
 @pytest.mark.parametrize("kind", [list[Line], list[LineModel]])
 @pytest.mark.parametrize("number", ["1323460789004140545", "9007199254740993", AMOUNT, "1e-400"])
-async def test_float_refuses_a_number_that_it_would_change_only_on_request(
+async def test_float_refuses_to_round_only_on_request(
     kind: Any, number: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def price(lines: kind) -> Any:
