@@ -23,7 +23,7 @@ from typing import Any
 
 import numpy as np
 import onnx
-from huggingface_hub import hf_hub_download
+from huggingface_hub import constants, hf_hub_download
 from onnx import TensorProto, helper, numpy_helper
 
 FOLDER = Path(__file__).parent
@@ -40,6 +40,8 @@ TOKENS_MAX = 128
 # Mapped vectors are less similar to others than those of MiniLM. This compensates it where both occur in one ranking.
 LENGTH = np.float32(1.12)
 START, END, UNKNOWN, MASK = 0, 2, 3, 250_001  # rows of the published table
+
+constants.HF_HUB_DISABLE_TELEMETRY = True  # mq9 sends no telemetry, also not while it is installed
 
 
 def download(name: str) -> Path:
