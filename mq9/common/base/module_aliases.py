@@ -153,6 +153,7 @@ ALIASES: Final = {
     "mq9.client.agent_mailbox": "mq9.client.agents.agent_mailbox",
     "mq9.client.functions": "mq9.client.agents.functions",
     "mq9.client.workers": "mq9.client.agents.workers",
+    "broker_node.base.event_loop": "mq9.common.process.event_loop",
     "broker_node.client": "broker_node.pubsub.client",
     "broker_node.group_queue": "broker_node.partitions.group_queue",
     "broker_node.partition": "broker_node.partitions.partition",
