@@ -26,6 +26,7 @@ public final class Agent implements AutoCloseable {
     private final Client client;
     private final String name;
     private final AgentMailbox mailbox;
+    private final String userKey; // empty if the agent has its own key
     private final Declarations declarations;
     private final MailboxSettings settings;
     private volatile String address; // with its owner token
@@ -37,6 +38,7 @@ public final class Agent implements AutoCloseable {
             new ReentrantLock(); // no REGISTER may follow the UNREGISTER
     private volatile boolean isTracked; // older brokers know no instances
     private volatile boolean hasWarned;
+    private volatile Runnable release = () -> {}; // ends this instance in OwnAgents
 
     Agent(Client client, String name, String description, AgentOptions options) {
         if (AgentNames.clean(name).isEmpty()) {
@@ -47,12 +49,10 @@ public final class Agent implements AutoCloseable {
         this.name = name;
         this.declarations = new Declarations(options);
         this.settings = options.get("settings", new MailboxSettings());
+        this.userKey = key.isEmpty() ? AgentKey.own() : "";
         this.mailbox =
                 new AgentMailbox(
-                        client,
-                        name,
-                        options.get("mailbox", ""),
-                        key.isEmpty() ? AgentKey.own() : key);
+                        client, name, options.get("mailbox", ""), key.isEmpty() ? userKey : key);
         this.card = new LinkedHashMap<>(options.get("card", Map.<String, Object>of()));
         this.card.putAll(
                 Map.of("name", name, "heartbeat", Heartbeats.INTERVAL.toSeconds(), "ttl", TTL_S));
@@ -62,7 +62,12 @@ public final class Agent implements AutoCloseable {
         card.put("instance", instance);
         card.putIfAbsent("program", programName());
         lastReport.put("program", programName());
-        register();
+        try {
+            register();
+        } catch (RuntimeException failure) {
+            release.run();
+            throw failure;
+        }
     }
 
     /** The name. */
@@ -91,10 +96,19 @@ public final class Agent implements AutoCloseable {
         return client.work(address, function, options);
     }
 
+    /** Ends the previous registration in OwnAgents. */
+    private void replaceRelease(Runnable next) {
+        release.run();
+        release = next;
+    }
+
     /** Creates the mailbox, if it does not exist, and registers the agent. */
     private void register() {
         address = mailbox.open();
-        client.ownAgents.add(name, address);
+        // With access control, a request without the token is forbidden, and the client tries no
+        // key.
+        String key = client.connection.needsCredentials() ? "" : userKey;
+        replaceRelease(client.ownAgents.add(name, address, key));
         if (!settings.fields.isEmpty()) {
             client.mailboxUpdate(address, settings);
         }
@@ -229,6 +243,7 @@ public final class Agent implements AutoCloseable {
             client.heartbeats.replaceLease();
             throw interrupt;
         } finally {
+            replaceRelease(() -> {});
             registration.unlock();
         }
     }

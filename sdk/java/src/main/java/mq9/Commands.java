@@ -146,10 +146,15 @@ public class Commands {
      * agent key: it may belong to an agent that another program of this user runs.
      */
     private <T> T withAgentKey(String address, Supplier<T> command) {
+        String used = ownAgents.complete(address);
         try {
             return command.get();
         } catch (Mq9Exception.NotFound missing) {
-            if (!missing.code().equals("MAILBOX_NOT_FOUND") || !opensWithKey(address)) {
+            if (!missing.code().equals("MAILBOX_NOT_FOUND")) {
+                throw missing;
+            }
+            // A concurrent call may have found the token.
+            if (!opensWithKey(address) && ownAgents.complete(address).equals(used)) {
                 throw missing;
             }
             return command.get();
@@ -165,14 +170,16 @@ public class Commands {
                 || !ownAgents.complete(address).equals(address)) {
             return false;
         }
-        String complete = address + "~" + AgentNames.ownerToken(key, address);
-        try {
-            exactMailboxInfo(complete);
-        } catch (Mq9Exception.NotFound | Mq9Exception.Forbidden missing) {
-            return false;
+        for (String complete : OwnAgents.derivedAddresses(key, address)) {
+            try {
+                exactMailboxInfo(complete);
+            } catch (Mq9Exception.NotFound | Mq9Exception.Forbidden missing) {
+                continue;
+            }
+            ownAgents.open(complete);
+            return true;
         }
-        ownAgents.open(complete);
-        return true;
+        return false;
     }
 
     private Fields callOnce(
@@ -309,6 +316,7 @@ public class Commands {
     /** Removes a mailbox and all its messages. */
     public void mailboxRemove(String mailAddress) {
         call("MAILBOX.REMOVE", Map.of(), mailAddress);
+        ownAgents.onMailboxRemoved(names.known(mailAddress));
     }
 
     /**

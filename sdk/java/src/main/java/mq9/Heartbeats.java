@@ -75,6 +75,7 @@ final class Heartbeats {
         workers.remove(address);
         if (hasFailed && client.ownAgents.has(address)) {
             unserved.add(address);
+            unserved.retainAll(agents.stream().map(Agent::address).toList());
         }
     }
 

@@ -90,6 +90,7 @@ final class Habits {
             lockOfTheClientIsNoStall();
             numbers();
             headerBlock();
+            EndedAgents.run();
             Simulations.run();
             Concurrency.run(client);
             Forms.run(client);
