@@ -56,6 +56,7 @@ type Agent struct {
 
 	registering sync.Mutex // no REGISTER may follow the UNREGISTER
 	isTracked   bool       // an older broker knows no instances
+	release     func()     // ends this instance in ownAgents
 	hasWarned   bool
 	replaces    string
 	isTemporary bool
@@ -101,8 +102,10 @@ func startAgent(
 		closing:     newEvent(),
 		replaces:    options.Replaces,
 		isTemporary: options.Temporary,
+		release:     func() {},
 	}
 	if err := agent.register(ctx); err != nil {
+		agent.release()
 		return nil, err
 	}
 	client.heartbeats.add(agent)
@@ -120,7 +123,14 @@ func (a *Agent) register(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	a.client.own.add(a.Name, address)
+	// With access control, a request without the token is forbidden, and the client tries no key.
+	key := ""
+	if !a.client.connection.link().AuthRequired() {
+		key = knownKey()
+	}
+	releasePrevious := a.release
+	a.release = a.client.own.add(a.Name, address, key)
+	releasePrevious()
 	if !reflect.ValueOf(a.settings).IsZero() {
 		if _, err := a.client.MailboxUpdate(ctx, address, a.settings); err != nil {
 			return err
@@ -255,6 +265,7 @@ func (a *Agent) Close() {
 func (a *Agent) unregister(ctx context.Context) error {
 	a.registering.Lock()
 	defer a.registering.Unlock()
+	defer a.release()
 	if !a.isTracked {
 		if isOnly, err := a.isOnlyInstance(ctx); !isOnly {
 			return err

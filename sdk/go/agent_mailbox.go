@@ -4,10 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 )
 
@@ -23,74 +21,6 @@ var agentRetryDelay = []time.Duration{
 	time.Minute,
 	2 * time.Minute,
 	5 * time.Minute,
-}
-
-// ownAgents contains the complete addresses of the agents that this program runs on one broker or cluster. So the program can use
-// the public ones, which it also finds in the registry, with each of its clients.
-type ownAgents struct {
-	mu        sync.Mutex
-	mailboxes map[string]string // by public address
-	names     map[string]string // by name of the agent
-}
-
-var allOwnAgents sync.Map // by the servers
-
-func ownAgentsOf(servers string) *ownAgents {
-	agents, _ := allOwnAgents.LoadOrStore(
-		servers,
-		&ownAgents{mailboxes: map[string]string{}, names: map[string]string{}},
-	)
-	return agents.(*ownAgents)
-}
-
-func (o *ownAgents) add(name, address string) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	deadLetter := deadLetterAddress(address)
-	o.names[name], o.mailboxes[publicAddress(address)], o.mailboxes[publicAddress(deadLetter)] = address, address, deadLetter
-}
-
-// open says that this program can read the mailbox at this complete address.
-func (o *ownAgents) open(address string) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	o.mailboxes[publicAddress(address)] = address
-}
-
-func (o *ownAgents) complete(address string) string {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return orDefault(o.mailboxes[address], address)
-}
-
-func (o *ownAgents) has(address string) bool {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return o.mailboxes[address] != ""
-}
-
-// addressFor returns the public address for an address, or for the name of one of these agents.
-func (o *ownAgents) addressFor(text string) string {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return publicAddress(orDefault(o.names[text], text))
-}
-
-// withOwner returns the body of a command about an agent, with the complete address if this program runs the agent.
-func (o *ownAgents) withOwner(body map[string]any) map[string]any {
-	name, _ := body["name"].(string)
-	mailbox, _ := body["mailbox"].(string)
-	if mailbox == "" {
-		o.mu.Lock()
-		mailbox = o.names[name]
-		o.mu.Unlock()
-	}
-	if mailbox == "" {
-		return body
-	}
-	body = maps.Clone(body)
-	body["mailbox"] = o.complete(mailbox)
-	return body
 }
 
 // deadLetterAddress returns the mailbox for the messages that an agent could not process. A private one has the same owner token.

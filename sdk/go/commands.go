@@ -92,12 +92,13 @@ func (c *commands) openWithKey(ctx context.Context, address string) bool {
 	if key == "" || strings.Contains(address, "~") || c.own.complete(address) != address {
 		return false
 	}
-	complete := address + "~" + ownerToken(key, address)
-	if _, err := c.exactMailboxInfo(ctx, complete); err != nil {
-		return false
+	for _, complete := range derivedAddresses(key, address) {
+		if _, err := c.exactMailboxInfo(ctx, complete); err == nil {
+			c.own.open(complete)
+			return true
+		}
 	}
-	c.own.open(complete)
-	return true
+	return false
 }
 
 // call sends a command. wait is added to the default deadline.
@@ -455,7 +456,11 @@ func (c *commands) exactMailboxInfo(ctx context.Context, mailAddress string) (*M
 
 // MailboxRemove removes a mailbox and all its messages.
 func (c *commands) MailboxRemove(ctx context.Context, mailAddress string) error {
-	return c.call(ctx, 0, "", nil, &struct{}{}, "MAILBOX.REMOVE", mailAddress)
+	err := c.call(ctx, 0, "", nil, &struct{}{}, "MAILBOX.REMOVE", mailAddress)
+	if err == nil {
+		c.own.onMailboxRemoved(c.names.known(mailAddress))
+	}
+	return err
 }
 
 // GroupRemove removes an unused consumer group. The mailbox then stores no messages for it any more.

@@ -91,6 +91,11 @@ func (h *heartbeats) onWorkerEnded(address string, failure error) {
 	delete(h.workers, address)
 	if failure != nil && h.client.own.has(address) {
 		h.unserved[address] = true
+		running := map[string]bool{}
+		for agent := range h.agents {
+			running[agent.address()] = true
+		}
+		maps.DeleteFunc(h.unserved, func(each string, _ bool) bool { return !running[each] })
 	}
 }
 

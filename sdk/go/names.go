@@ -100,8 +100,13 @@ func (c *commands) atMailbox(
 	request func(address string) error,
 ) error {
 	return c.atAddress(ctx, text, func(address string) error {
+		used := c.own.complete(address)
 		err := request(address)
-		if err != nil && withCode(err, "MAILBOX_NOT_FOUND") != nil && c.openWithKey(ctx, address) {
+		if err == nil || withCode(err, "MAILBOX_NOT_FOUND") == nil {
+			return err
+		}
+		// A concurrent call may have found the token.
+		if c.openWithKey(ctx, address) || c.own.complete(address) != used {
 			return request(address)
 		}
 		return err
