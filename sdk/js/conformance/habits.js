@@ -298,6 +298,7 @@ const { status, stderr } = spawnSync(process.execPath, ["--input-type=module", "
 });
 assert.equal(status, 1);
 assert.match(stderr, /MAILBOX_NOT_FOUND/);
+await import("./ended-agents.js");
 await import("./frames.js");
 await import("./step-results.js");
 await import("./simulation.js");

@@ -1,75 +1,14 @@
-/** Finds or creates the mailbox of an agent, and knows the owner tokens of the agents that this program runs. */
+/** Finds or creates the mailbox of an agent. */
 
 import { KEY_VARIABLE, ownKey } from "./agent-key.js";
-import {
-  ADDRESS_BYTES_MAX,
-  addressOf,
-  cleanName,
-  earlierAddress,
-  hashedAddress,
-  ownerToken,
-} from "./agent-names.js";
+import { addressOf, cleanName, earlierAddress, hashedAddress, ownerToken } from "./agent-names.js";
 import type { Client } from "./client.js";
 import { AlreadyExists, Forbidden, NotFound } from "./errors.js";
-import { type MailboxInfo, publicAddress } from "./message.js";
+import type { MailboxInfo } from "./message.js";
+import { deadLetterAddress } from "./own-agents.js";
 
 export const MAX_DELIVER = 20; // a message fails for good after 64 minutes: another service can be unavailable for an hour
 export const RETRY_DELAY_MS = [1, 2, 5, 10, 30, 60, 120, 300].map((seconds) => seconds * 1000); // the last one repeats
-
-/** The mailbox for the messages that an agent could not process. A private one has the same owner token. */
-function deadLetterAddress(address: string): string {
-  const target = publicAddress(address);
-  const dead = `${target}.dead`;
-  return (
-    (dead.length > ADDRESS_BYTES_MAX ? `${hashedAddress(target)}.dead` : dead) +
-    address.slice(target.length)
-  );
-}
-
-/**
- * The complete addresses of the agents that this program runs on one broker or cluster. So the program can use the public ones,
- * which it also finds in the registry, with each of its clients.
- */
-export class OwnAgents {
-  static readonly #all = new Map<string, OwnAgents>(); // by the servers
-  readonly #mailboxes = new Map<string, string>(); // by public address
-  readonly #names = new Map<string, string>(); // by name of the agent
-
-  static of(servers: string): OwnAgents {
-    const agents = OwnAgents.#all.get(servers) ?? new OwnAgents();
-    OwnAgents.#all.set(servers, agents);
-    return agents;
-  }
-
-  add(name: string, address: string): void {
-    this.#names.set(name, address);
-    for (const each of [address, deadLetterAddress(address)]) this.open(each);
-  }
-
-  /** This program can read the mailbox at this complete address. */
-  open(address: string): void {
-    this.#mailboxes.set(publicAddress(address), address);
-  }
-
-  complete(address: string): string {
-    return this.#mailboxes.get(address) ?? address;
-  }
-
-  has(address: string): boolean {
-    return this.#mailboxes.has(address);
-  }
-
-  /** The public address for an address, or for the name of one of these agents. */
-  addressFor(text: string): string {
-    return publicAddress(this.#names.get(text) ?? text);
-  }
-
-  /** The body of a command about an agent, with the complete address if this program runs the agent. */
-  withOwner(fields: { name?: string; mailbox?: unknown }): object {
-    const mailbox = fields.mailbox ? String(fields.mailbox) : this.#names.get(fields.name ?? "");
-    return mailbox ? { ...fields, mailbox: this.complete(mailbox) } : fields;
-  }
-}
 
 /** The mailbox of one agent. */
 export class AgentMailbox {

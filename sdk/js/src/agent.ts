@@ -1,5 +1,6 @@
 /** Runs an agent: its mailbox, its registration, and its reports. */
 
+import { knownKey } from "./agent-key.js";
 import { AgentMailbox } from "./agent-mailbox.js";
 import { addressOf, cleanName } from "./agent-names.js";
 import type { Client } from "./client.js";
@@ -66,6 +67,7 @@ export class Agent {
   #isTracked = false; // an older broker knows no instances
   #registering?: Promise<void>; // again, after the start
   #isClosed = false;
+  #release?: () => void; // ends this instance in `ownAgents`
 
   /** @internal */
   constructor(
@@ -93,7 +95,12 @@ export class Agent {
 
   /** @internal */
   async start(): Promise<this> {
-    await this.#register();
+    try {
+      await this.#register();
+    } catch (failure) {
+      this.#release?.();
+      throw failure;
+    }
     this.heartbeats.add(this);
     return this;
   }
@@ -113,6 +120,8 @@ export class Agent {
       this.client.logger.warn(
         `agent ${this.name} is not unregistered, and expires later: ${failure}`,
       );
+    } finally {
+      this.#release?.();
     }
   }
 
@@ -124,7 +133,11 @@ export class Agent {
   async #register(): Promise<void> {
     this.#complete = await this.#mailbox.open();
     this.address = publicAddress(this.#complete);
-    this.client.ownAgents.add(this.name, this.#complete);
+    // With access control, a request without the token is forbidden, and the client tries no key.
+    const key = this.client.needsCredentials ? "" : await knownKey();
+    const release = this.client.ownAgents.add(this.name, this.#complete, key);
+    this.#release?.(); // of the previous registration
+    this.#release = release;
     if (Object.values(this.#settings).some((value) => value !== undefined)) {
       await this.client.command("MAILBOX.UPDATE", [this.#complete], this.#settings);
     }

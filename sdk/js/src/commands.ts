@@ -7,8 +7,6 @@
 
 import { AckIds } from "./ack-ids.js";
 import { knownKey } from "./agent-key.js";
-import { OwnAgents } from "./agent-mailbox.js";
-import { ownerToken } from "./agent-names.js";
 import { Parcel, type Stored } from "./attachments.js";
 import { Connection, type ConnectOptions, type Logger, type OpenRequest } from "./connection.js";
 import { Attachment, type FileSource, isLocalFile } from "./content.js";
@@ -49,6 +47,7 @@ import {
 } from "./message.js";
 import { Names } from "./names.js";
 import { Objects, referenceFields, type Uploader } from "./objects.js";
+import { derivedAddresses, OwnAgents } from "./own-agents.js";
 import { allMessages, firstMessages, type MessagePage, messagePage } from "./queries.js";
 import { shortReason } from "./reason.js";
 import { withRequestId } from "./request-ids.js";
@@ -310,13 +309,19 @@ export class CommandClient {
     options: CallOptions,
     run: (address: string) => Promise<T>,
   ): Promise<T> {
-    return this.names.use(String(mailAddress), options, (address) =>
-      run(address).catch(async (failure) => {
-        if (!isError(failure, "MAILBOX_NOT_FOUND") || !(await this.openWithKey(address)))
+    return this.names.use(String(mailAddress), options, (address) => {
+      const used = this.ownAgents.complete(address);
+      return run(address).catch(async (failure) => {
+        if (!isError(failure, "MAILBOX_NOT_FOUND") || !(await this.#learnsToken(address, used)))
           throw failure;
         return run(address);
-      }),
-    );
+      });
+    });
+  }
+
+  /** Whether there is a better address than `used`, which has failed. A concurrent call may have found it. */
+  async #learnsToken(address: string, used: string): Promise<boolean> {
+    return (await this.openWithKey(address)) || this.ownAgents.complete(address) !== used;
   }
 
   /** Whether the agent key opens this mailbox, and the client did not know it. @internal */
@@ -324,15 +329,17 @@ export class CommandClient {
     const key = await knownKey();
     if (!key || !address || address.includes("~") || this.ownAgents.complete(address) !== address)
       return false;
-    const complete = `${address}~${ownerToken(key, address)}`;
-    try {
-      await this.exactMailboxInfo(complete);
-    } catch (failure) {
-      if (failure instanceof NotFound || failure instanceof Forbidden) return false;
-      throw failure;
+    for (const complete of derivedAddresses(key, address)) {
+      try {
+        await this.exactMailboxInfo(complete);
+      } catch (failure) {
+        if (failure instanceof NotFound || failure instanceof Forbidden) continue;
+        throw failure;
+      }
+      this.ownAgents.open(complete);
+      return true;
     }
-    this.ownAgents.open(complete);
-    return true;
+    return false;
   }
 
   /** The subject of a command for the owner of a mailbox. For the agents of this program, the public address is enough. */
@@ -458,13 +465,15 @@ export class CommandClient {
 
   /** Remove a mailbox and all its messages. Throws NotFound. */
   async mailboxRemove(mailAddress: Address, options: CallOptions = {}): Promise<void> {
-    await this.names.use(String(mailAddress), options, (address) =>
-      this.#removeMailbox(address, options),
-    );
+    await this.names.use(String(mailAddress), options, async (address) => {
+      await this.#removeMailbox(address, options);
+      this.ownAgents.onMailboxRemoved(address);
+    });
   }
 
   async #removeMailbox(mailAddress: string, options: CallOptions): Promise<void> {
     const attempts = this.#attempts(options);
+    const used = this.ownAgents.complete(mailAddress);
     try {
       await this.#request(
         attempts,
@@ -474,7 +483,8 @@ export class CommandClient {
       );
     } catch (failure) {
       if (!(failure instanceof NotFound)) throw failure;
-      if (await this.openWithKey(mailAddress)) await this.#removeMailbox(mailAddress, options);
+      if (await this.#learnsToken(mailAddress, used))
+        await this.#removeMailbox(mailAddress, options);
       else if (!attempts.responsesLost) throw failure; // otherwise that attempt has removed it
     }
   }

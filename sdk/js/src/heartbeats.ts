@@ -52,7 +52,10 @@ export class Heartbeats {
       return;
     }
     this.#workers.delete(address);
-    if (failure && this.client.ownAgents.has(address)) this.#unserved.add(address);
+    if (!failure || !this.client.ownAgents.has(address)) return;
+    this.#unserved.add(address);
+    const running = new Set([...this.agents].map((agent) => agent.address));
+    for (const each of this.#unserved) if (!running.has(each)) this.#unserved.delete(each);
   }
 
   /** Whether the agent must report that it is unavailable. */
