@@ -113,6 +113,10 @@ NOT_RUN: Final = {
         "security: Rules by examples",
         "security: Guards",
     ),
+    "The procedures for adding and removing brokers and for the rolling upgrade take its steps.": (
+        "cluster: Rolling restart",
+        "cluster: Replacing a failed disk",
+    ),
     "Its steps run in the sending cluster, which is new; see tests/features/federation.": (
         "federation: When a message does not arrive",
     ),
