@@ -631,9 +631,10 @@ class AgentTable:
             prefixes = rule.may.beginnings()
             if "" in prefixes:  # Every name begins with it.
                 continue
-            names = [name for name in rule.may.exact if name in self.by_name]
             if prefixes:
                 yield from self.sort_names()
+            # No step may follow, or the names would lack an agent that registers meanwhile.
+            names = [name for name in rule.may.exact if name in self.by_name]
             for prefix in prefixes:
                 names += self.names_with_prefix(prefix)
             return names

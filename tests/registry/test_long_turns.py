@@ -15,6 +15,7 @@ from broker_node.registry.discovery import SEARCHED_ON_LOOP_MAX
 from broker_node.registry.records import Registration, pack
 from broker_node.registry.requests import parse_discover
 from broker_node.registry.scans import RegistryScans, Steps, finish, sorted_in_steps
+from broker_node.registry.visibility import Patterns, Rule, Visibility
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import agent_key, slot_of
 from broker_node.storage.memory_store import MemoryStore
@@ -280,3 +281,14 @@ def test_no_scan_is_rejected_or_forgotten() -> None:
     assert results == [None] * 10
     scans.close()
     assert [each.code for each in results[10:]] == ["UNAVAILABLE"] * SCANS_PER_CONNECTION_MAX
+
+
+@pytest.mark.slow
+def test_agent_that_registers_while_the_names_are_sorted_becomes_visible(fleet: Fleet) -> None:
+    table = fleet.registry.table
+    visibility = Visibility((Rule(Patterns.of(["ag>", "boss"]), Patterns.of([])),))
+    steps = table.visible(visibility)
+    next(steps)
+    assert fleet.ask("REGISTER", name="boss", mailbox="boss")["error"] == ""
+    assert "boss" in finish(steps)
+    assert "boss" in finish(table.visible(visibility))
