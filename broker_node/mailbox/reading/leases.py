@@ -374,6 +374,9 @@ class Leases:
         A report that has outlived its connection has NO_CONNECTION. The lease then stays where it
         is, because nothing would announce the end of that connection again.
         """
+        if lease.fence:
+            # A remote connection can return under its id. A later step would desert its lease.
+            self.finish_closing(owner)
         lease.is_deserted = lease.is_inherited = False
         lease.is_sent = True
         if owner not in (lease.owner, NO_CONNECTION):

@@ -9,6 +9,7 @@ import pytest
 from prometheus_client import CollectorRegistry, Gauge
 from prometheus_client.exposition import choose_encoder
 
+from broker_node.clients.graceful_close import GracefulClose
 from mq9.monitor.http import metrics_page
 from mq9.nats import replies
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
@@ -28,9 +29,11 @@ def broker() -> Iterator[InProcessBroker]:
     broker.close()
 
 
-def _begin_disconnect(broker: InProcessBroker, **config: object) -> list[str]:
+def _begin_disconnect(
+    broker: InProcessBroker, worker: InProcessClient | None = None, **config: object
+) -> list[str]:
     """Close a connection with many leases, without running the loop. Returns their tokens."""
-    worker = broker.client()
+    worker = worker or broker.client()
     worker.send_run("box", [(b"", b"x")] * (2 * LEASES + 1))
     body = ONE_LEASE | {"config": ONE_LEASE["config"] | config}
     fetched = [worker.command("MSG.FETCH.box", body)["messages"] for _ in range(LEASES)]
@@ -76,6 +79,17 @@ def test_worker_returns_during_its_disconnect(broker: InProcessBroker) -> None:
     assert _fetch_all(broker.client()) == [*range(1, 2 * LEASES - 1), 2 * LEASES + 1]
 
 
+def test_worker_reports_on_the_connection_that_is_closing(broker: InProcessBroker) -> None:
+    """Another broker forwards requests under the same id after its link has returned."""
+    former, worker = broker.client(), broker.client()
+    worker.id = former.id
+    fence = _begin_disconnect(broker, former, fence=True)[-1]
+    report = {"group_name": "g", "msg_id": 2 * LEASES, "fence": fence, "outcome": "working"}
+    assert worker.command("MSG.ACK.box", report)["error"] == ""
+    broker.advance(15)
+    assert 2 * LEASES not in _fetch_all(broker.client())
+
+
 def test_mailbox_is_removed_during_a_disconnect(broker: InProcessBroker) -> None:
     _begin_disconnect(broker)
     assert broker.client().command("MAILBOX.REMOVE.box")["error"] == ""
@@ -115,6 +129,33 @@ def test_burst_continues_in_later_turns(
             b"_INBOX.sender.%d" % number for number in range(21)
         ]
         listener.close()
+
+
+@pytest.mark.parametrize("is_observed_first", [False, True])
+@pytest.mark.parametrize("stops_reading", [False, True])
+def test_graceful_close_waits_only_for_the_commands_that_run(
+    broker: InProcessBroker, is_observed_first: bool, stops_reading: bool
+) -> None:
+    listener = Listener(broker)
+    client = listener.connect()
+    client.subscribe("_INBOX.sender.*")
+    session, close = client.connection._session, GracefulClose(broker.clock.monotonic_s)
+    subject, header = b"$mq9.AI.MSG.SEND.box", header_block(task="new")
+    sends = [
+        replies.publish(subject, b"_INBOX.sender.%d" % each, header, b"x") for each in range(20)
+    ]
+    if is_observed_first:
+        session.observe(close)
+    client.connection.data_received(b"".join(sends))
+    if not is_observed_first:
+        session.observe(close)
+    assert close.has_open_requests
+    if stops_reading:
+        session.stop_reading()
+    broker.loop.run()
+    assert (broker.broker.counters.sends < len(sends)) == stops_reading
+    assert not close.has_open_requests
+    listener.close()
 
 
 @pytest.mark.parametrize("accept", ["", "application/openmetrics-text; version=1.0.0"])
