@@ -14,6 +14,7 @@ public sealed class Agent : IAsyncDisposable
 
     private readonly Mq9Client _client;
     private readonly AgentMailbox _mailbox;
+    private readonly string? _userKey; // null if the agent has its own key
     private readonly Declarations _declarations;
     private readonly MailboxSettings _settings;
     private readonly JsonObject _card;
@@ -26,6 +27,7 @@ public sealed class Agent : IAsyncDisposable
     private string _completeAddress = "";
     private bool _isTracked; // older brokers know no instances
     private bool _hasWarned;
+    private Action? _release; // ends this instance in OwnAgents
 
     internal Agent(Mq9Client client, string name, string description, AgentOptions options)
     {
@@ -33,11 +35,12 @@ public sealed class Agent : IAsyncDisposable
             Wire.Optional(AgentNames.Clean(name))
             ?? throw Errors.InvalidRequest("an agent needs a name");
         (_client, Name, _settings, _closing) = (client, name, options, new(UnregisterAsync));
+        _userKey = Wire.Optional(options.Key) is null ? AgentKey.Own(client.Log) : null;
         _mailbox = new(
             client,
             clean,
             Wire.Optional(options.Mailbox),
-            Wire.Optional(options.Key) ?? AgentKey.Own(client.Log)
+            Wire.Optional(options.Key) ?? _userKey
         );
         _declarations = new(client, _mailbox, options);
         _card = client.Values.ToObject(options.Card, "the card");
@@ -103,7 +106,15 @@ public sealed class Agent : IAsyncDisposable
 
     internal async Task StartAsync(CancellationToken cancellation)
     {
-        await RegisterAsync(cancellation).ConfigureAwait(false);
+        try
+        {
+            await RegisterAsync(cancellation).ConfigureAwait(false);
+        }
+        catch
+        {
+            _release?.Invoke();
+            throw;
+        }
         _client.Heartbeats.Add(this);
     }
 
@@ -164,7 +175,11 @@ public sealed class Agent : IAsyncDisposable
     private async Task RegisterAsync(CancellationToken cancellation)
     {
         _completeAddress = await _mailbox.OpenAsync(cancellation).ConfigureAwait(false);
-        _client.OwnAgents.Add(Name, _completeAddress);
+        // With access control, a request without the token is forbidden, and the client tries no key.
+        var key = _client.Connection.NeedsCredentials ? null : _userKey;
+        var releasePrevious = _release;
+        _release = _client.OwnAgents.Add(Name, _completeAddress, key);
+        releasePrevious?.Invoke();
         if (Wire.Settings(_settings).WithoutNulls().Count > 0)
         {
             await _client
@@ -263,6 +278,7 @@ public sealed class Agent : IAsyncDisposable
         finally
         {
             _client.Heartbeats.Remove(this);
+            _release?.Invoke();
             _registration.Release();
         }
     }

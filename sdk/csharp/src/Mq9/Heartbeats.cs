@@ -72,6 +72,7 @@ internal sealed class Heartbeats(Mq9Client client)
             if (hasFailed && client.OwnAgents.Has(address))
             {
                 _unserved.Add(address);
+                _unserved.IntersectWith(Agents.Select(agent => agent.Address));
             }
         }
     }

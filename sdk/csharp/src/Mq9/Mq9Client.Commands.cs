@@ -169,10 +169,15 @@ public sealed partial class Mq9Client
     }
 
     /// <summary>Removes a mailbox and all its messages.</summary>
-    public Task MailboxRemoveAsync(
+    public async Task MailboxRemoveAsync(
         string mailAddress,
         CancellationToken cancellationToken = default
-    ) => CallAsync(new("MAILBOX.REMOVE", [], mailAddress), cancellationToken);
+    )
+    {
+        await CallAsync(new("MAILBOX.REMOVE", [], mailAddress), cancellationToken)
+            .ConfigureAwait(false);
+        OwnAgents.OnMailboxRemoved(KnownAddress(mailAddress));
+    }
 
     /// <summary>Removes an unused consumer group. The mailbox then stores no messages for it any more.</summary>
     public Task GroupRemoveAsync(
@@ -682,6 +687,7 @@ public sealed partial class Mq9Client
         {
             await ResolveAsync(command.Body, cancellation).ConfigureAwait(false);
         }
+        var used = command.Tokens is [{ } first, ..] ? OwnAgents.Complete(first) : null;
         try
         {
             return await CallExactlyAsync(command, type, cancellation).ConfigureAwait(false);
@@ -690,7 +696,9 @@ public sealed partial class Mq9Client
             when (missing.Code == "MAILBOX_NOT_FOUND" && command.Tokens is [var address, ..])
         {
             ForgetRecipients(command.Body);
-            if (!await OpenWithKeyAsync(address, cancellation).ConfigureAwait(false))
+            var isOpened = await OpenWithKeyAsync(address, cancellation).ConfigureAwait(false);
+            // A concurrent call may have found the token.
+            if (!isOpened && OwnAgents.Complete(address) == used)
             {
                 throw;
             }
@@ -747,13 +755,15 @@ public sealed partial class Mq9Client
         {
             return false;
         }
-        var complete = $"{address}~{AgentNames.OwnerToken(key, address)}";
-        if (await FindMailboxAsync(complete, cancellation).ConfigureAwait(false) is null)
+        foreach (var complete in OwnAgents.DerivedAddresses(key, address))
         {
-            return false;
+            if (await FindMailboxAsync(complete, cancellation).ConfigureAwait(false) is not null)
+            {
+                OwnAgents.Open(complete);
+                return true;
+            }
         }
-        OwnAgents.Open(complete);
-        return true;
+        return false;
     }
 
     private async Task<T> CallExactlyAsync<T>(

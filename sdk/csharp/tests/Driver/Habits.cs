@@ -39,6 +39,7 @@ internal static class Habits
         CultureInfo.DefaultThreadCurrentCulture = CultureInfo.CurrentCulture = new("tr-TR");
         SignaturesOfTheStandard();
         ReplyTokensDiffer();
+        EndedAgents.Run();
         await Simulations.RunAllAsync();
         await StoredValues.RunAllAsync();
         await ExactValues.RunAllAsync();
