@@ -70,6 +70,25 @@ def test_java_habits(start_server: MakeServer, program: str) -> None:
 
 
 @pytest.fixture
+def rust() -> list[str]:
+    """The command of the driver. A fixture may build it for longer than a test may run."""
+    *shell, script = driver_command("rust")
+    return [*shell, f'{script} "$@"', "driver"]
+
+
+def test_rust_forgets_ended_agents(rust: list[str]) -> None:
+    """The program in sdk/rust/src/driver/ended_agents.rs."""
+    done = subprocess.run(
+        [*rust, "ended-agents"],
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert (done.returncode, done.stdout) == (0, "done\n"), done.stdout + done.stderr
+
+
+@pytest.fixture
 def csharp() -> list[str]:
     """The command of the driver. A fixture may build it for longer than a test may run."""
     return driver_command("csharp")

@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::{Map, Value, json};
 use tracing::warn;
 
-use crate::agent_key::own_key;
+use crate::agent_key::{known_key, own_key};
 use crate::agent_mailbox::AgentMailbox;
 use crate::agent_names::clean_name;
 use crate::client::Client;
@@ -19,6 +19,7 @@ use crate::heartbeats::{HEARTBEAT, Unconfirmed};
 use crate::logs::report;
 use crate::message::{Json, public_address};
 use crate::options::{AgentOptions, Headers, MailboxSettings};
+use crate::own_agents::RunningInstance;
 use crate::retry::{Event, either};
 use crate::wire::{list, random_hex, subject};
 
@@ -49,6 +50,7 @@ pub(crate) struct AgentState {
     settings: MailboxSettings,
     address: Mutex<String>, // with its owner token
     instance: String,
+    running: Mutex<Option<RunningInstance>>,
     report: Mutex<Map<String, Value>>,
     reports_sent: AtomicU64,
     is_tracked: AtomicBool, // the broker knows instances
@@ -109,6 +111,7 @@ impl Agent {
             },
             address: Mutex::default(),
             instance,
+            running: Mutex::default(),
             report: Mutex::new(report),
             reports_sent: AtomicU64::new(0),
             is_tracked: AtomicBool::new(false),
@@ -194,7 +197,14 @@ impl AgentState {
     /// Create the mailbox, if it does not exist, and register the agent.
     async fn register(&self) -> Result<(), Error> {
         let address = self.mailbox.open(&self.client).await?;
-        self.client.core.own_agents.add(self.name(), &address);
+        // With access control, a request without the token is forbidden, and the client tries no key.
+        let key = if self.client.core.connection.needs_credentials() {
+            String::new()
+        } else {
+            known_key()
+        };
+        let running = self.client.core.own_agents.add(self.name(), &address, &key);
+        *self.running.lock().unwrap() = Some(running);
         self.address.lock().unwrap().clone_from(&address);
         if self.settings != MailboxSettings::default() {
             self.client
@@ -331,6 +341,7 @@ impl AgentState {
                 );
             }
         }
+        *self.running.lock().unwrap() = None;
         self.ended.set();
     }
 

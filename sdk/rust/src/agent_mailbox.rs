@@ -1,116 +1,18 @@
-//! Finds or creates the mailbox of an agent, and knows the owner tokens of the agents that this program runs.
+//! Finds or creates the mailbox of an agent.
 
-use std::collections::HashMap;
-use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
-use serde_json::Value;
 use tracing::warn;
 
 use crate::agent_key::VARIABLE;
-use crate::agent_names::{
-    ADDRESS_BYTES_MAX, address_of, clean_name, earlier_address, hashed_address, owner_token,
-};
+use crate::agent_names::{address_of, clean_name, earlier_address, hashed_address, owner_token};
 use crate::client::Client;
 use crate::errors::Error;
-use crate::message::{MailboxInfo, public_address};
+use crate::message::MailboxInfo;
+use crate::own_agents::dead_letter_address;
 
 pub(crate) const MAX_DELIVER: usize = 20; // a message fails for good after 64 minutes: another service can be unavailable for an hour
 pub(crate) const RETRY_DELAY_S: [u64; 8] = [1, 2, 5, 10, 30, 60, 120, 300]; // the last one repeats
-
-/// The mailbox for the messages that an agent could not process. A private one has the same owner token.
-fn dead_letter_address(address: &str) -> String {
-    let target = public_address(address);
-    let is_long = target.len() + ".dead".len() > ADDRESS_BYTES_MAX;
-    let start = if is_long {
-        hashed_address(target)
-    } else {
-        target.into()
-    };
-    format!("{start}.dead{}", &address[target.len()..])
-}
-
-/// The complete addresses of the agents that this program runs on one broker or cluster. So the program can use the public ones,
-/// which it also finds in the registry, with each of its clients.
-#[derive(Default)]
-pub(crate) struct OwnAgents {
-    mailboxes: Mutex<HashMap<String, String>>, // by public address
-    names: Mutex<HashMap<String, String>>,     // by name of the agent
-}
-
-static ALL: LazyLock<Mutex<HashMap<String, Arc<OwnAgents>>>> = LazyLock::new(Mutex::default); // by the servers
-
-impl OwnAgents {
-    pub fn of(servers: &str) -> Arc<Self> {
-        ALL.lock()
-            .unwrap()
-            .entry(servers.into())
-            .or_default()
-            .clone()
-    }
-
-    pub fn add(&self, name: &str, address: &str) {
-        self.names
-            .lock()
-            .unwrap()
-            .insert(name.into(), address.into());
-        let addresses = [address.into(), dead_letter_address(address)]
-            .map(|each| (public_address(&each).into(), each));
-        self.mailboxes.lock().unwrap().extend(addresses);
-    }
-
-    /// This program can read the mailbox at this complete address.
-    pub fn open(&self, address: String) {
-        self.mailboxes
-            .lock()
-            .unwrap()
-            .insert(public_address(&address).into(), address);
-    }
-
-    pub fn complete(&self, address: &str) -> String {
-        self.mailboxes
-            .lock()
-            .unwrap()
-            .get(address)
-            .cloned()
-            .unwrap_or_else(|| address.into())
-    }
-
-    /// The name of the agent whose mailbox has this address.
-    pub fn name_at(&self, address: &str) -> Option<String> {
-        let names = self.names.lock().unwrap();
-        let mut agents = names.iter();
-        let (name, _) = agents.find(|(_, own)| public_address(own) == public_address(address))?;
-        Some(name.clone())
-    }
-
-    pub fn has(&self, address: &str) -> bool {
-        self.mailboxes.lock().unwrap().contains_key(address)
-    }
-
-    /// The public address for an address, or for the name of one of these agents.
-    pub fn address_for(&self, text: &str) -> String {
-        public_address(
-            self.names
-                .lock()
-                .unwrap()
-                .get(text)
-                .map_or(text, String::as_str),
-        )
-        .into()
-    }
-
-    /// The body of a command about an agent, with the complete address if this program runs the agent.
-    pub fn with_owner(&self, mut body: Value) -> Value {
-        let text = |name| body[name].as_str().filter(|text: &&str| !text.is_empty());
-        let known = || text("name").and_then(|name| self.names.lock().unwrap().get(name).cloned());
-        let mailbox: Option<String> = text("mailbox").map(Into::into).or_else(known);
-        if let Some(mailbox) = mailbox {
-            body["mailbox"] = self.complete(&mailbox).into();
-        }
-        body
-    }
-}
 
 /// The mailbox of one agent.
 pub(crate) struct AgentMailbox {

@@ -10,7 +10,6 @@ use tokio::time::timeout;
 
 use crate::ack_ids::AckIds;
 use crate::agent::{Agent, AgentState};
-use crate::agent_mailbox::OwnAgents;
 use crate::connection::Connection;
 use crate::consumer::{Consumer, GROUP_NAME};
 use crate::errors::Error;
@@ -20,6 +19,7 @@ use crate::leases::Leases;
 use crate::message::{Message, Payload, public_address};
 use crate::names::Names;
 use crate::options::{Connect, Receive, Reply, SendMessage, StartAgent};
+use crate::own_agents::OwnAgents;
 use crate::receive::Inboxes;
 use crate::retry::{Event, all};
 use crate::sealing::{MessageSeal, Sealer};

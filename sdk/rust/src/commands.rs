@@ -13,7 +13,6 @@ use tokio::sync::oneshot;
 use tokio::task::yield_now;
 
 use crate::agent_key::known_key;
-use crate::agent_names::owner_token;
 use crate::client::Client;
 use crate::consumer::LEASE;
 use crate::context::take_context;
@@ -28,6 +27,7 @@ use crate::options::{
     MailboxOptions, MailboxSettings, Nack, Reply, SendMessage, SendOptions, Unregister,
     UpdateMailbox,
 };
+use crate::own_agents::derived_addresses;
 use crate::queries::MessagePage;
 use crate::replay::journal::FORMAT;
 use crate::request_ids::with_request_id;
@@ -209,9 +209,12 @@ impl Client {
         tokens: &[&str],
         fields: &Value,
     ) -> Result<Value, Error> {
+        let used = tokens
+            .first()
+            .map(|address| self.core.own_agents.complete(address));
         let (mut result, mut is_lost) = self.call_once(command, tokens, fields).await?;
-        if let (Err(failure), [address, ..]) = (&result, tokens)
-            && self.opens_with_key(failure, address).await
+        if let (Err(failure), [address, ..], Some(used)) = (&result, tokens, &used)
+            && self.opens_with_key(failure, address, used).await
         {
             (result, is_lost) = self.call_once(command, tokens, fields).await?;
         }
@@ -231,21 +234,24 @@ impl Client {
 
     /// Try the agent key for a mailbox that does not seem to exist: it may belong to an agent that another program of this user
     /// runs. Returns whether the same command can succeed now.
-    async fn opens_with_key(&self, failure: &Error, address: &str) -> bool {
-        failure.code() == "MAILBOX_NOT_FOUND" && self.try_key(address).await
+    ///
+    /// `used` is the address that has failed. A concurrent call may have found a better one.
+    async fn opens_with_key(&self, failure: &Error, address: &str, used: &str) -> bool {
+        failure.code() == "MAILBOX_NOT_FOUND"
+            && (self.try_key(address).await || self.core.own_agents.complete(address) != used)
     }
 
     pub(crate) async fn try_key(&self, address: &str) -> bool {
         if address.contains('~') || self.core.own_agents.complete(address) != address {
             return false;
         }
-        let key = known_key();
-        let complete = format!("{address}~{}", owner_token(&key, address));
-        let is_own = !key.is_empty() && self.exact_mailbox_info(&complete).await.is_ok();
-        if is_own {
-            self.core.own_agents.open(complete);
+        for complete in derived_addresses(&known_key(), address) {
+            if self.exact_mailbox_info(&complete).await.is_ok() {
+                self.core.own_agents.open(complete);
+                return true;
+            }
         }
-        is_own
+        false
     }
 
     /// The outer error: nothing was sent. Otherwise the result of `exchange`.
@@ -445,8 +451,11 @@ impl Client {
     /// Remove a mailbox and all its messages.
     pub async fn mailbox_remove(&self, mail_address: &str) -> Result<(), Error> {
         self.call("MAILBOX.REMOVE", &[mail_address], json!({}))
-            .await
-            .map(drop)
+            .await?;
+        self.core
+            .own_agents
+            .on_mailbox_removed(&self.known_address(mail_address));
+        Ok(())
     }
 
     /// Remove an unused consumer group. The mailbox then stores no messages for it any more.
@@ -618,8 +627,9 @@ impl Client {
     ) -> Result<Batch, Error> {
         let options = &options;
         let fetch = |address: String| async move {
+            let used = self.core.own_agents.complete(&address);
             match self.fetch_once(&address, options).await {
-                Err(failure) if self.opens_with_key(&failure, &address).await => {
+                Err(failure) if self.opens_with_key(&failure, &address, &used).await => {
                     self.fetch_once(&address, options).await
                 }
                 // An older broker rejects the form of fixed tags.
@@ -821,8 +831,9 @@ impl Client {
                 .await
                 .0
         };
+        let used = self.core.own_agents.complete(&address);
         let mut page = match send().await {
-            Err(failure) if self.opens_with_key(&failure, &address).await => send().await,
+            Err(failure) if self.opens_with_key(&failure, &address, &used).await => send().await,
             result => result,
         }?;
         self.open(&mut page.messages, &address, false).await;

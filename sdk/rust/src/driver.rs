@@ -70,6 +70,9 @@ pub(crate) fn main() {
     if arguments.first().is_some_and(|first| first == "interpret") {
         return interpreter::interpret(&arguments[1..]);
     }
+    if arguments == ["ended-agents"] {
+        return ended_agents::run();
+    }
     if let [mode, name] = &arguments[..]
         && mode == "relay"
     {
@@ -205,6 +208,7 @@ macro_rules! with_options {
 
 mod callers;
 mod connections;
+mod ended_agents;
 mod forms;
 mod interpreter;
 mod relay;

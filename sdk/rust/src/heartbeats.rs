@@ -11,9 +11,9 @@ use tokio::sync::Semaphore;
 use tracing::warn;
 
 use crate::agent::AgentState;
-use crate::agent_mailbox::OwnAgents;
 use crate::client::{Client, Core};
 use crate::message::public_address;
+use crate::own_agents::OwnAgents;
 
 pub(crate) const HEARTBEAT: Duration = Duration::from_secs(10); // after three missing ones, DISCOVER does not return the agent
 const CHECK: Duration = Duration::from_secs(1); // a heartbeat follows this long after a reconnect
@@ -101,6 +101,7 @@ impl Heartbeats {
 
     /// The error of a worker does not end the program, so its agent continues.
     pub fn on_worker_ended(&self, address: String, has_failed: bool) {
+        let agents = self.agents();
         let mut mailboxes = self.mailboxes.lock().unwrap();
         let others = mailboxes
             .workers
@@ -110,6 +111,12 @@ impl Heartbeats {
             mailboxes.workers.insert(address, others);
         } else if has_failed && self.own_agents.has(&address) {
             mailboxes.unserved.insert(address);
+            let running = Vec::from_iter(agents.iter().map(|agent| agent.address()));
+            mailboxes.unserved.retain(|each| {
+                running
+                    .iter()
+                    .any(|complete| public_address(complete) == each)
+            });
         }
     }
 

@@ -70,6 +70,7 @@ mod names;
 mod objects;
 mod options;
 mod outbox;
+mod own_agents;
 mod panics;
 mod paths;
 mod pattern;
