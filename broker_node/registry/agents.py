@@ -13,7 +13,7 @@ end examines the agents again whose cards have changed meanwhile (table_changes.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice, takewhile
 from operator import attrgetter
@@ -861,10 +861,6 @@ class AgentTable:
         first = max(bisect_left(self._names, prefix), bisect_right(self._names, after))
         end = bisect_right(self._names, prefix, key=lambda name: name[: len(prefix)])
         return self._names[first : end if limit is None else min(end, first + limit)]
-
-    def with_prefix(self, prefix: str) -> Iterator[Agent]:
-        """Return all agents whose names begin with `prefix`, by name."""
-        return map(self.by_name.__getitem__, self.names_with_prefix(prefix))
 
     def load(self, agents: list[Agent], now_ms: int) -> None:
         """Add stored agents: all after a start, or those of a slot that has arrived."""

@@ -129,7 +129,12 @@ class _TenantScan:
     def _agents(self) -> TenantItems:
         """Yield the registered agents, the held names of stopped agents, and the exclusions."""
         registry, prefix = self._request.broker.registry, self._owner.prefix
-        for agent in list(registry.table.with_prefix(prefix)):
+        yield from (None for _ in registry.table.sort_names())
+        for name in registry.table.names_with_prefix(prefix):
+            agent = registry.table.by_name.get(name)
+            if agent is None:  # It has left since the scan listed the names.
+                yield None
+                continue
             # The card of a stopped agent is removed together with its held name, below.
             is_held = agent.is_stopped and registry.held.get(agent.key) is not None
             is_leaving = agent.gone or agent.is_unregistering or is_held
