@@ -64,7 +64,7 @@ from broker_node.storage.layout import (
 from broker_node.storage.purged import read_purged
 from broker_node.storage.records import MailboxState, unpack_state, unseal
 from mq9.common.config.bounds import internal_bound
-from mq9.common.config.limits import GROUP_LAG_COUNT_MAX, SLOTS
+from mq9.common.config.limits import GROUP_LAG_COUNT_MAX, SLOTS, TURN_S
 from mq9.errors import StorageError
 from mq9.protocol.task_states import ASKING, ENDED, TaskState
 
@@ -107,7 +107,7 @@ ROUND_S: Final = 2.0  # The minimum time from the beginning of one round to the 
 REREAD_S: Final = 60.0  # Without commits, rows are read again only at this interval.
 REREAD_MAILBOXES: Final = 250  # So many idle mailboxes are then read too, to find damage.
 REST: Final = 50  # After a round, the reporter rests this many times as long as it has worked.
-_ROWS_PER_TICK: Final = 1000  # This takes less than a millisecond, ten times a second.
+_ROWS_PER_TICK: Final = 1000  # In long mailboxes, they take less than a millisecond.
 _CHUNK: Final = internal_bound("mailbox.lag_reporter.chunk", 250)
 _RANGES_MAX: Final = 1000  # Messages in further ranges of a group count as unacknowledged.
 # The dead letters of further failed tasks of a mailbox count as ordinary dead letters.
@@ -309,18 +309,21 @@ class LagReporter:
             self._next_round_s, self._worked_s = now_s + ROUND_S, 0.0
             self._walk = self._round()
         if self._walk is not None:
-            self._read_rows()
+            self._read_rows(now_s + TURN_S)
             end_s = self._clock.monotonic_s()
             self._worked_s += end_s - now_s
             self._next_round_s = max(self._next_round_s, end_s + REST * self._worked_s)
         damage, self._new_damage = self._new_damage, []
         return damage
 
-    def _read_rows(self) -> None:
+    def _read_rows(self, end_s: float) -> None:
+        """Continue the round for the rows of one tick, or until the monotonic time `end_s`."""
         rows = 0
         try:
             while self._walk is not None and rows < _ROWS_PER_TICK:
                 rows += next(self._walk)
+                if self._clock.monotonic_s() >= end_s:  # The rows of small mailboxes are slow.
+                    break
         except StopIteration:
             self._walk = None
         except StorageError as failure:
