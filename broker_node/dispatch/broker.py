@@ -32,7 +32,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
-from itertools import filterfalse, groupby, takewhile
+from itertools import groupby, takewhile
 from operator import attrgetter
 from pathlib import Path
 from secrets import token_hex
@@ -474,9 +474,13 @@ class Broker:
 
         # Only SENDs can have different subjects in one burst.
         is_known = self.known_routes(client).__contains__
-        if not all(map(is_known, map(_subject_of, burst))):
-            self._learn_routes(client, burst)
+        if all(map(is_known, map(_subject_of, burst))):
+            return self._process_mixed(client, burst, end_s)
+        learned = self._learn_routes(client, burst, end_s)
+        return self._process_mixed(client, burst[:learned], end_s) + burst[learned:]
 
+    def _process_mixed(self, client: Client, burst: list[Publish], end_s: float) -> list[Publish]:
+        """Process SENDs to several mailboxes. Returns like `on_burst`."""
         # A message of a sampled trace needs a span, and so a `Request`. Mixed batches end there.
         unsampled = len(burst) if self.tracing is None else self.tracing.count_unsampled(burst)
         remaining, from_first_sampled = burst[:unsampled], burst[unsampled:]
@@ -493,10 +497,11 @@ class Broker:
                 return remaining + from_first_sampled
         return self._process_in_order(client, from_first_sampled, end_s)
 
-    def _learn_routes(self, client: Client, burst: list[Publish]) -> None:
+    def _learn_routes(self, client: Client, burst: list[Publish], end_s: float) -> int:
         """Add the subjects of a burst to `known_routes`, as far as the gate permits them.
 
         Otherwise, each subject that the client uses for the first time would end a batch.
+        Returns the number of messages, at least one, that it has examined until `end_s`.
         """
         is_known = self.known_routes(client).__contains__
         access = client.access
@@ -504,10 +509,15 @@ class Broker:
             # A full cache is cleared. That must happen first, and not in the middle of this burst.
             known_count = sum(map(is_known, map(_subject_of, burst)))
             access.make_room(len(burst) - known_count)
-        for subject in filterfalse(is_known, map(_subject_of, burst)):
+        for count, subject in enumerate(map(_subject_of, burst), 1):
+            if is_known(subject):
+                continue
             route = self.route(subject)
             if access is not None and route.command.burst is msg_send.SendBurst:
                 remember_sends(access, route)
+            if self.clock.monotonic_s() >= end_s:
+                return count
+        return len(burst)
 
     def _send_mixed(self, client: Client, burst: list[Publish]) -> int:
         """Store or forward a batch of SENDs to several mailboxes. Returns how many it took."""

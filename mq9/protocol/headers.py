@@ -409,6 +409,8 @@ def _sender_lines(stored: bytes) -> bytes:
         return b""
     if usual := _TASK_BLOCK.fullmatch(stored):
         return stored[usual.start(1) : usual.end(2)] + (usual[4] or b"")
+    if plain := _PLAIN_BLOCK.fullmatch(stored):
+        return _DELIVERY_LINE.sub(b"", plain[1])
     sent = (
         f"{name}: {text}\r\n"
         for name, text in header_dict(stored).items()
@@ -443,6 +445,12 @@ _OF_DELIVERY: Final = frozenset(
         "mq9-fence",
     }
 )
+# A block whose lines `header_dict` leaves as they are: in ASCII, with one space after the colon and
+# none at the end, and without a repeated name. The search for one is quadratic, so they are few.
+_PLAIN_BLOCK: Final = re.compile(
+    rb"NATS/1\.0\r\n((?:([\w-]++): [!-~][ -~]*+(?<! )\r\n(?!(?:.*+\n)*?\2:)){1,8})\r\n"
+)
+_DELIVERY_LINE: Final = re.compile(rb"(?im)^(?:%b): .*\n" % "|".join(sorted(_OF_DELIVERY)).encode())
 # Clients do not list these among the headers of a received message.
 HIDDEN_HEADERS: Final = _OF_DELIVERY | {"mq9-attempt", *headers_with(Trait.HIDDEN)}
 # The decoded block of most messages that a window delivers: task, attempt, msg_id, create time,

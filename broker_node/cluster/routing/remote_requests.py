@@ -242,6 +242,9 @@ class RemoteSends(SendBurst):
 
     __slots__ = ("_broker", "_dropped", "_link", "_row")
 
+    # A row is one step, so the rest of a shorter batch would only take the slower full path.
+    admitted_max = None
+
     def __init__(
         self, broker: Broker, link: PeerLink, client: RemoteClient, row: Forward, dropped: _Dropped
     ) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -235,11 +235,15 @@ class SendBurst(RequestBurst):
 
     __slots__ = ()
 
+    # A batch of messages with options ends after so many, which take about 2 ms. The rest of the
+    # burst can then wait for the client's next turn. None: no limit.
+    admitted_max: ClassVar[int | None] = 64
+
     def _stage(self, partition: Partition, burst: list[Publish]) -> int:
         mailbox = self.mailbox(partition)
         count = partition.writer.send_burst(mailbox, burst, self.id_owner, self._on_stored)
         if not count:
-            messages = self._admit_each(partition, mailbox, burst)
+            messages = self._admit_each(partition, mailbox, burst[: self.admitted_max])
             count = partition.writer.send_admitted(mailbox, burst, messages, self._on_stored)
         return self._on_staged(burst[:count])
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from itertools import product
 
 import pytest
 from prometheus_client import CollectorRegistry, Gauge
@@ -12,6 +13,7 @@ from prometheus_client.exposition import choose_encoder
 from broker_node.clients.graceful_close import GracefulClose
 from mq9.monitor.http import metrics_page
 from mq9.nats import replies
+from mq9.protocol.headers import delivery_header
 from mq9.testing.broker import InProcessBroker, InProcessClient, header_block
 from mq9.testing.clock import BusyClock
 from tests.support.nats_in_process import Listener
@@ -156,6 +158,40 @@ def test_graceful_close_waits_only_for_the_commands_that_run(
     assert (broker.broker.counters.sends < len(sends)) == stops_reading
     assert not close.has_open_requests
     listener.close()
+
+
+@pytest.mark.parametrize("mailboxes", [1, 20])
+def test_burst_in_several_batches_keeps_its_order(broker: InProcessBroker, mailboxes: int) -> None:
+    """A batch ends after many messages with options, or when new subjects have used up the turn."""
+    for number in range(mailboxes):
+        broker.client().command("MAILBOX.CREATE", {"name": f"box{number}"})
+    listener = Listener(broker)
+    client = listener.connect()
+    client.subscribe("_INBOX.sender.*")
+    header = header_block(tags="a") if mailboxes == 1 else b""
+    subjects = [b"_INBOX.sender.%d" % number for number in range(150)]
+    sends = [
+        replies.publish(b"$mq9.AI.MSG.SEND.box%d" % (number % mailboxes), subject, header, b"x")
+        for number, subject in enumerate(subjects)
+    ]
+    client.connection.data_received(b"".join(sends))
+    assert 0 < broker.broker.counters.commands - mailboxes - 1 < len(sends)
+    broker.loop.run()
+    assert [(each.subject, each.payload) for each in client.take()] == [
+        (subject, b'{"error":"","msg_id":%d}' % (1 + number // mailboxes))
+        for number, subject in enumerate(subjects)
+    ]
+    listener.close()
+
+
+def test_shortcut_for_plain_headers_delivers_the_same_lines() -> None:
+    lines = [b"a: 1", b"a: 2 3", b"A: a: 4", b"ab:5", b"b: 6 ", b"b:  7", b"c: ", b"d: \xff"]
+    lines += [b"MQ9-Fence: 8", b"mq9-msg-id: 9", b"x-mq9-count: 0", b"mq9-counts: mq9-count: 1"]
+    for chosen in product(lines, repeat=3):
+        block = b"\r\n".join([b"NATS/1.0", *chosen, b"\r\n"])
+        # No shortcut takes a block with a space after its version.
+        unusual = block.replace(b"NATS/1.0", b"NATS/1.0 ")
+        assert delivery_header(block, 1, 2, 3) == delivery_header(unusual, 1, 2, 3)
 
 
 @pytest.mark.parametrize("accept", ["", "application/openmetrics-text; version=1.0.0"])
