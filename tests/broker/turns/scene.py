@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
+from aiohttp import web
+
+from broker_node.monitor import agents, console
 from broker_node.monitor.cluster_pages import ClusterPages
 from broker_node.monitor.http import PAGES
 from broker_node.monitor.metrics import registry_of
@@ -40,6 +45,24 @@ def request(command: str, body: Body = b"", **headers: str | float) -> Request:
     return command, body, header_block(**headers)
 
 
+@dataclass
+class HttpRequest:
+    """What the handlers of the monitoring port read of a request."""
+
+    query: dict[str, str] = field(default_factory=dict)
+    headers: dict[str, str] = field(default_factory=dict)
+    match_info: dict[str, str] = field(default_factory=dict)
+    body: object = None
+    scheme: str = "http"
+    host: str = "127.0.0.1"
+
+    async def text(self) -> str:
+        return json.dumps(self.body)
+
+    def get_extra_info(self, _name: str) -> tuple[str, int]:
+        return self.host, 1
+
+
 class Scene:
     """One server on a disk, with a real NATS connection.
 
@@ -65,6 +88,8 @@ class Scene:
             each for each in server.broker.extensions if isinstance(each, ServerExtension)
         ]
         self._pages = ClusterPages(server)
+        routes = [*agents.routes(server), *console.routes(server, self._pages)]
+        self.handlers = {route.path: route.handler for route in routes}
 
     def close(self) -> None:
         self.listener.close()
@@ -147,6 +172,21 @@ class Scene:
             return page
 
         return self.run(path, build())
+
+    def http(self, path: str, **fields: Any) -> web.Response:
+        """Call the handler of a route with an `HttpRequest`, and count its turns."""
+        request = cast("web.Request", HttpRequest(**fields))
+
+        async def respond() -> web.Response:
+            task = asyncio.ensure_future(self.handlers[path](request))
+            with self.job(path):
+                while not task.done():
+                    # The handler may need the broker, whose registry may need another thread.
+                    await asyncio.wait([task], timeout=0.001)
+                    self.host.loop.turn()
+            return cast("web.Response", task.result())
+
+        return asyncio.run(respond())
 
     def metrics(self, accept: str) -> bytes:
         return self.run("/metrics", metrics_page(accept, registry_of(self._server))).body

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from importlib import import_module
 from typing import Any, Final
 
 from broker_node.base.dialect import SDK_NAME
+from broker_node.monitor.console import FILES
 from mq9.common.config.limits import (
     EMIT_PARTS_MAX,
     FETCH_MESSAGES_MAX,
@@ -17,6 +19,7 @@ from mq9.common.config.limits import (
     STEPS_MAX,
     TASK_GROUP_PAGE_MAX,
 )
+from mq9.nats import replies
 from mq9.protocol.priority import NORMAL
 from tests.broker.turns.scene import PEER_KEY, Reply, Scene, request, take_replies
 from tests.features.federation.linked_sites import End, FederatedSite
@@ -174,6 +177,26 @@ def windows(scene: Scene) -> None:
     scene.ask_all([request("MSG.SEND.box", PAYLOAD)] * FETCH_MESSAGES_MAX)
     subjects = [each.reply.decode().removeprefix("$mq9.AI.") for each in worker.take()]
     scene.ask_all([request(each, b"+ACK") for each in subjects if each], worker)
+
+    fill(scene, "box", FETCH_MESSAGES_MAX)
+    worker.write(b"".join(replies.publish(each.reply, b"", b"", b"+ACK") for each in worker.take()))
+    mailbox = scene.host.broker.partition.mailboxes.find(b"box", None)
+    assert mailbox.staged_acks
+    scene.wait("ACKs without a reply", 0, lambda: not mailbox.staged_acks)
+
+
+@situation()
+def readers_that_are_held_back(scene: Scene) -> None:
+    scene.get("MAILBOX.CREATE", {"name": "paused"})
+    scene.get("MAILBOX.CREATE", {"name": "limited", "rate_limit": 100})
+    scene.get("MAILBOX.PAUSE.paused", {"duration": 5})
+    body = {"group_name": "g", "config": {"num_msgs": 1, "hold": True, "max_wait_ms": 30_000}}
+    worker, counters = scene.connect(), scene.host.broker.counters
+    for name, address, total in (("end of a pause", "paused", 200), ("rate limit", "limited", 400)):
+        fill(scene, address, 200)
+        scene.prepare([request(f"MSG.FETCH.{address}", body)] * 200, worker)
+        assert counters.fetched_messages < total
+        scene.wait(name, 5, lambda total=total: counters.fetched_messages == total)
 
 
 @situation()
@@ -466,6 +489,11 @@ def many_agents(scene: Scene) -> None:
     scene.ask("AGENT.KEEPALIVE", {"lease": lease_id})
     scene.ask("AGENT.DISCOVER", {"limit": 1000})
     scene.ask("AGENT.DISCOVER", {"text": "translates", "explain": True, "limit": 50})
+    listed = scene.http("/agents", query={"pageSize": "100"})
+    assert len(json.loads(listed.body)["items"]) == 100
+    found = scene.http("/search", body={"query": {"text": "translates"}, "pageSize": 100})
+    assert len(json.loads(found.body)["results"]) == 100
+    assert scene.http("/.well-known/ard.json").status == 200
     scene.ask("AGENT.WATCH")
     scene.ask("AGENT.RESOLVE", {"name": "baker"})
     scene.ask("AGENT.ROUTE", capability="translate text")
@@ -492,6 +520,18 @@ def administration(scene: Scene) -> None:
     log = scene.host.broker.partition.audit
     assert log is not None
     scene.wait("old audit events", 2 * DAY_S, lambda: log.logs[0].first_offset >= len(names))
+
+
+@situation(**WITH_OPERATOR)
+def console(scene: Scene) -> None:
+    assert scene.http("/console/").status == 200
+    script = {"name": next(FILES.glob("*.js")).name}
+    assert scene.http("/console/{name:[a-z]+[.][a-z]+}", match_info=script).status == 200
+    assert scene.http("/console/connect").status == 200
+    assert b"has expired" in scene.http("/console/login", headers={"Mq9-Code": "old"}).body
+    # After the login, a tenant would get the rows of /offsetz.
+    operator = {"Authorization": f"Bearer {WITH_OPERATOR['token']}"}
+    assert b"others read /offsetz" in scene.http("/console/offsets", headers=operator).body
 
 
 @situation(**WITH_OPERATOR, cluster_name="eu", peers="us")

@@ -23,6 +23,7 @@ from tests.support.extensions import needs
 
 BROKER: Final = Path(__file__).parents[3] / "broker_node"
 _STARTS_JOB: Final = re.compile(r"\.call_later\(|timers\.at\(|scans\.run\(|create_task\(")
+_COUNTS_TURNS: Final = re.compile(r"with (WorkCounter|[\w.]*short_turns)\(")
 
 # The files that set a timer or start a scan, and the name under which a situation counts that.
 JOBS: Final = {
@@ -38,6 +39,9 @@ JOBS: Final = {
     "features/schedules/": "schedules",
     "mailbox/archive/archiver.py": "archive",
     "mailbox/context/": "context",
+    "mailbox/reading/ack_processor.py": "ACKs without a reply",
+    "mailbox/reading/delivery_pause.py": "end of a pause",
+    "mailbox/reading/fair_taker.py": "rate limit",
     "mailbox/reading/fetcher.py": "ended long polls",
     "mailbox/reading/fixed_tags.py": "fixed tags",
     "mailbox/reading/group_store.py": "unused groups",
@@ -73,9 +77,6 @@ UNCOUNTED_JOBS: Final = {
     "commands/routing/": "it ends the reservation of one request",
     "dispatch/port.py": "it repeats the release of the messages of one client",
     "features/agent_protocols/": "each task serves one agent or one call",
-    "mailbox/reading/ack_processor.py": "it only requests a commit",
-    "mailbox/reading/delivery_pause.py": "it only wakes a mailbox",
-    "mailbox/reading/fair_taker.py": "it only wakes a mailbox",
     "mailbox/reading/postponed_windows.py": "POSTPONED_WINDOWS_PER_ROUND",
     "mailbox/tasks/backfill.py": "_STEP_TASKS",
     "mailbox/tasks/live_outputs.py": "it drops one output",
@@ -124,9 +125,8 @@ def test_each_background_job_has_a_decision() -> None:
     ]
     assert [path for path in with_jobs if not path.startswith(listed)] == []
     assert EXPIRY_JOBS.keys() == set(ExpiryKind)
-    assert [
-        each for each in JOBS_OF_OTHER_TESTS.values() if not (BROKER.parent / each).exists()
-    ] == []
+    for test in JOBS_OF_OTHER_TESTS.values():
+        assert _COUNTS_TURNS.search((BROKER.parent / test).read_text()), test
 
 
 @pytest.mark.slow
@@ -146,5 +146,6 @@ def test_no_command_page_or_job_has_a_long_turn(tmp_path: Path) -> None:
     commands = {row.name for row in COMMANDS.values()}
     added_pages = {path for each in EXTENSIONS for path in getattr(each, "pages", ())}
     jobs = {*JOBS.values(), *filter(None, EXPIRY_JOBS.values())}
-    assert {*commands, *PAGES, *added_pages, "/metrics", *jobs} - longest.keys() == set()
+    pages = {*PAGES, *added_pages, *scene.handlers, "/metrics"}
+    assert {*commands, *pages, *jobs} - longest.keys() == set()
     assert {name: calls for name, calls in longest.items() if calls > TURN_CALLS_MAX} == {}
