@@ -65,6 +65,17 @@ async def test_token_of_another_key_stays_until_the_mailbox_is_removed(client: m
     assert not known_agents(client)
 
 
+@pytest.mark.slow
+async def test_token_stays_if_the_broker_needs_credentials(start_server) -> None:
+    token = "t" * 32
+    async with mq9.connect(start_server(embedding="none", token=token).url, token=token) as client:
+        client.agent_records.ended_max = 0
+        address = await run_agent(client)
+        assert known_agents(client) == {address}
+        await client.mailbox_remove(address)
+        assert not known_agents(client)
+
+
 async def test_agent_that_fails_to_start_is_forgotten(client: mq9.Client) -> None:
     client.agent_records.ended_max = 0
     with pytest.raises(mq9.Mq9Error):
@@ -78,12 +89,14 @@ def test_mailbox_stays_known_while_any_instance_runs() -> None:
     agents = OwnAgents(by_name, by_address)
     agents.ended_max = 0
     for name in ("twice", "twice", "once"):
-        agents.add(name, "box~token", has_default_key=True)
+        agents.add(name, "box~token", is_derivable=True)
         agents.count_instance(name, "box~token", 1)
     agents.count_instance("once", "box~token", -1)
     agents.count_instance("twice", "box~token", -1)
     agents.on_mailbox_removed("box")
+    agents.on_mailbox_removed("box.dead")
     assert (by_name, by_address["box"]) == ({"twice": "box~token"}, "box~token")
+    assert by_address["box.dead"] == "box.dead~token"
     agents.count_instance("twice", "box~token", -1)
     assert by_name == by_address == {}
 

@@ -284,7 +284,7 @@ def test_no_scan_is_rejected_or_forgotten() -> None:
 
 
 @pytest.mark.slow
-def test_agent_that_registers_while_the_names_are_sorted_becomes_visible(fleet: Fleet) -> None:
+def test_agent_that_registers_during_a_sort_becomes_visible(fleet: Fleet) -> None:
     table = fleet.registry.table
     visibility = Visibility((Rule(Patterns.of(["ag>", "boss"]), Patterns.of([])),))
     steps = table.visible(visibility)

@@ -143,7 +143,9 @@ class Agent:
             await self._client.mailbox_update(mailbox, **self._limits)
         self.address = AgentAddress(mailbox)
         self._instance.address = public_address(mailbox)
-        self._client.agent_records.add(self.name, mailbox, has_default_key=self._has_default_key)
+        # With access control, a request without the token is forbidden, and no key is tried.
+        is_derivable = self._has_default_key and not self._client.needs_credentials
+        self._client.agent_records.add(self.name, mailbox, is_derivable=is_derivable)
         headers = await self._declarations.headers(self._client)
         card, lease_id = {**self._identity, **self._card, "mailbox": mailbox}, heartbeats.lease_id
         headers[LEASE_HEADER] = lease_id

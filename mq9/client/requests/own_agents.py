@@ -41,11 +41,14 @@ class OwnAgents:
         self._uses: dict[str, dict[_Agent, _Use]] = {}
         self._ended: dict[_Agent, None] = {}  # those that may be forgotten, the oldest first
 
-    def add(self, name: str, mailbox: str, *, has_default_key: bool) -> None:
-        """Let the client use the mailbox of an agent and its dead letters by public address."""
+    def add(self, name: str, mailbox: str, *, is_derivable: bool) -> None:
+        """Let the client use the mailbox of an agent and its dead letters by public address.
+
+        `is_derivable` says that the client would find the token again with the agent key.
+        """
         agent, address = _Agent(name, mailbox), public_address(mailbox)
         use = self._uses.setdefault(address, {}).setdefault(agent, _Use())
-        use.needs_token = mailbox != address and not has_default_key
+        use.needs_token = mailbox != address and not is_derivable
         self._ended.pop(agent, None)
         self._by_name[name] = mailbox
         for each in (mailbox, dead_letter_address(mailbox)):
@@ -63,7 +66,10 @@ class OwnAgents:
         """The owner token of this mailbox is of no more use, unless an agent still runs there."""
         address = public_address(mail_address)
         if address not in self._uses:
-            self._by_address.pop(address, None)  # It belongs to an agent of another program.
+            # An agent's next start creates its dead letters again, with the same token.
+            is_of_own_agent = address.removesuffix(".dead") in self._uses
+            if not is_of_own_agent:
+                self._by_address.pop(address, None)
             return
         for agent, use in list(self._uses[address].items()):
             use.needs_token = False
