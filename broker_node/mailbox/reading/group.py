@@ -214,9 +214,13 @@ class TierCursor:
             heapq.heappush(self.range_starts, low)
         self.ranges[low] = high
         self.range_starts_by_end[high] = low
+        self.drop_obsolete_starts()
+        return low, high, replaced
+
+    def drop_obsolete_starts(self) -> None:
+        """Rebuild `range_starts` if most of its entries belong to ranges that have been merged."""
         if len(self.range_starts) > _OBSOLETE_SLACK + 2 * len(self.ranges):
             self.range_starts = sorted(self.ranges)
-        return low, high, replaced
 
     def raise_floor(self) -> None:
         """Move the floor to the id before the first unacknowledged delivery."""
@@ -776,8 +780,9 @@ class Group:
         else:
             # A message that was acknowledged ahead may have left a range with the same start.
             high = max(high, cursor.ranges.get(low, 0))
-            if self.tags and high < cursor.ranges.get(high, 0) <= cursor.last_delivered_id:
-                # Dismissed messages follow, which would otherwise keep a row for each match.
+            if high < cursor.ranges.get(high, 0) <= cursor.last_delivered_id:
+                # A range follows. Without merging, descending ACKs or a group with tags would keep
+                # a row for each message, and one rise of the floor would delete them all.
                 changes.delete.append((tier, high))
                 high = cursor.ranges.pop(high)
             low = self._merge_range(cursor, low, high)
@@ -842,6 +847,7 @@ class Group:
             heapq.heappush(cursor.range_starts, low)
         cursor.ranges[start] = high
         cursor.range_starts_by_end[high] = start
+        cursor.drop_obsolete_starts()
         return start
 
     def _advance(self, tier: int, changes: AckChanges) -> None:

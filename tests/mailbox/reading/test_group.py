@@ -43,9 +43,25 @@ def test_example_in_the_module_docstring() -> None:
     assert (cursor.floor, cursor.ranges, group.unacked_count) == (5, {}, 0)
 
 
+def test_descending_acks_leave_one_range_for_the_floor_to_delete() -> None:
+    """A bulk cancel goes from the newest task to the oldest one."""
+    group = Group("g", 1, (0, 0, 0, 0))
+    first, *later = fetch(group, 1, 3000)
+    rows = {}
+    for delivery in reversed(later):
+        changes = group.ack([delivery])
+        for _, low in changes.delete:
+            del rows[low]
+        rows.update({low: high for _, low, high in changes.put})
+    assert rows == group.tiers[NORMAL].ranges == {1: 3000}
+    assert len(group.tiers[NORMAL].range_starts) < len(later) / 2
+    assert group.ack([first]).delete == [(NORMAL, 1)]
+    assert group.tiers[NORMAL].floor == 3000
+
+
 @pytest.mark.parametrize("end", ["ack", "untrack", "removal"])
 def test_leases_are_freed_without_the_garbage_collector(end: str) -> None:
-    """In a broker, it examines old objects once an hour."""
+    """In a broker, it rarely examines old objects."""
     gc.disable()
     gc.collect(0)  # now the youngest generation gets only the objects of this test
     try:
