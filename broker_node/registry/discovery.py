@@ -107,13 +107,13 @@ class Discovery:
             else None
         )
         if earlier is not None and earlier.covers(params):
-            done(None, (yield from self._reply(params, earlier)))
+            done(None, (yield from self._reply(params, earlier, is_new=False)))
             return
 
         def on_ranked(ranking: Ranking[Agent]) -> Steps[None]:
             whole = ranking if earlier is None else (yield from earlier.extend(ranking))
             self._rankings.keep(connection_id, params, whole)
-            done(None, (yield from self._reply(params, whole)))
+            done(None, (yield from self._reply(params, whole, is_new=earlier is None)))
 
         # `extend` drops the agents that are newer than the earlier ranking, so the search must
         # return that many more.
@@ -278,11 +278,15 @@ class Discovery:
             partial=partial,
         )
 
-    def _reply(self, params: DiscoverParams, ranking: Ranking[Agent]) -> Steps[bytes]:
+    def _reply(
+        self, params: DiscoverParams, ranking: Ranking[Agent], *, is_new: bool
+    ) -> Steps[bytes]:
+        """Encode a page. `is_new` says that this request has made the ranking."""
         now_ms = self._clock.wall_ms()
         items: dict[Agent, bytes] = {}
         free_bytes = REPLY_BYTES_MAX
-        for agent, score in ranking.page(params):
+        page = ranking.page(params)
+        for agent, score in page:
             is_match = self._table.matches(agent, params, now_ms)
             view = self.view(agent, score, params) if is_match else None
             if view is None:
@@ -294,9 +298,12 @@ class Discovery:
             free_bytes -= view.body_bytes
             items[agent] = encode_item(view, now_ms, brief=free_bytes < 0)
             yield cost
+        shown = [item for agent, item in items.items() if not agent.gone]
+        # Agents can stop matching between the steps. Later pages keep the total of their ranking.
+        dropped = len(page) - len(shown) if is_new else 0
         return discover_reply(
-            (item for agent, item in items.items() if not agent.gone),
-            total=ranking.total,
+            shown,
+            total=ranking.total - dropped,
             page=params.page + 1,
             limit=params.limit,
             mode=ranking.mode,
@@ -318,7 +325,8 @@ class Discovery:
     def view(self, agent: Agent, score: float, params: DiscoverParams) -> AgentView | None:
         """Load the registration of an agent.
 
-        None if it is gone or damaged, or if the agent never had the requested version.
+        None if it is gone or damaged, if it lacks a requested tag, or if the agent never had the
+        requested version.
         """
         key, version = agent.key, params.version
         registration = (
@@ -328,6 +336,9 @@ class Discovery:
         )
         if registration is None:
             return None
+        needs_tags = bool(params.tags) and not version
+        if needs_tags and not params.tags.issubset(map(str.lower, registration.tags)):
+            return None  # The store has a new card, which the table gets once it is indexed.
         signer = (
             self._table.signer_of(registration.signing_keys) if registration.signing_keys else ""
         )

@@ -292,3 +292,30 @@ def test_agent_that_registers_during_a_sort_becomes_visible(fleet: Fleet) -> Non
     assert fleet.ask("REGISTER", name="boss", mailbox="boss")["error"] == ""
     assert "boss" in finish(steps)
     assert "boss" in finish(table.visible(visibility))
+
+
+@pytest.mark.slow
+def test_total_omits_the_agents_that_the_page_has_lost(fleet: Fleet) -> None:
+    wanted = NAMES[:600]
+    for name in NAMES[600:]:
+        fleet.registry.table.remove(fleet.registry.table.by_name[name])
+    subject = fleet.client.publish("AGENT.DISCOVER", {"limit": 1000, "tags": ["post"]})
+    while not fleet.client.received:
+        fleet.replace_card(wanted.pop(0), ())
+        fleet.loop.turn()
+    reply = fleet.client.decode(subject)
+    assert reply["total"] == len(reply["agents"]) < 600
+
+
+@pytest.mark.slow
+def test_filter_never_shows_a_new_card_without_the_tag(fleet: Fleet) -> None:
+    is_searched = threading.Event()
+    indexer = fleet.registry.background.indexer
+    index = indexer.index
+    indexer.index = lambda *job: is_searched.wait(TIMEOUT_S) and index(*job)
+    registration = fleet.client.publish("AGENT.REGISTER", {"name": NAMES[0], "tags": ["other"]})
+    fleet.loop.run()
+    found = fleet.ask("DISCOVER", name=NAMES[0], tags=["post"])
+    is_searched.set()
+    assert fleet.reply(registration)["error"] == ""
+    assert ["other"] not in [agent.get("tags") for agent in found["agents"]]
