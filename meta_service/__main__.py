@@ -19,7 +19,7 @@ from mq9.common.process.event_loop import new_event_loop
 def run(settings: MetaSettings) -> int:
     """Run a meta node with these settings; return the exit code."""
     logs.configure(settings.log_level, settings.log_format)
-    # LMDB ends the process with a signal if a page is damaged while the node runs
+    # LMDB ends the process with a signal if a page is corrupt while the node runs
     faulthandler.enable()
     warn_if_remote(settings.data_dir)
     return program.run(

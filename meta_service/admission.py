@@ -1,12 +1,12 @@
 """When a node with an empty disk may take part in Raft.
 
-A disk is empty in a new cluster, or because somebody replaced it, or after damage. Such a node has
-forgotten which entries it acknowledged and for whom it voted. If it took part at once, a majority
-could form that lacks an acknowledged entry. So:
+A disk is empty in a new cluster, or because somebody replaced it, or after corruption. Such a node
+has forgotten which entries it acknowledged and for whom it voted. If it took part at once, a
+majority could form that lacks an acknowledged entry. So:
 
 - If every peer announces an empty disk too, the cluster is new, and the node is a member. All nodes
   must run at the same time for this, once. A node with `--join` or a roster never founds a cluster.
-  A node that has set damaged files aside does not announce an empty disk.
+  A node that has set corrupt files aside does not announce an empty disk.
 - Otherwise the node only listens: it stores what the leader sends, but it does not vote, starts no
   election, and its acknowledgements do not count. It becomes a member when, in one term of one
   leader, the leader has committed an entry that it logged after its first message to this node.
@@ -61,7 +61,7 @@ class Admission:
     @property
     def is_blank(self) -> bool:
         """Whether this node can be a member of a new cluster."""
-        return self._journal.is_blank and not self._disk.was_damaged
+        return self._journal.is_blank and not self._disk.was_corrupt
 
     def on_hello(self, peer: str, is_blank: bool) -> None:
         """A peer has connected and announced whether its disk is empty."""

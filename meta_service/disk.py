@@ -9,7 +9,7 @@ There is no separate dump that could be newer or older than its journal.
 
 One thread writes, through one open transaction (`write`); `commit` makes it durable with one fsync.
 After a failed write the node must stop, because its memory is then ahead of its disk. Each start
-checks all rows (integrity.py) and writes them to a new file, so LMDB never opens a damaged one.
+checks all rows (integrity.py) and writes them to a new file, so LMDB never opens a corrupt one.
 This module knows neither Raft nor the meaning of a row.
 """
 
@@ -40,7 +40,7 @@ from meta_service.integrity import (
     Table,
     check_commits,
     commits_record,
-    damage,
+    corruption_error,
     read_tables,
     seal,
     unseal,
@@ -73,11 +73,11 @@ class Disk:
         self._path = directory / DATA_FILE
         self._sync = sync
         self._txn: lmdb.Transaction[bytes] | None = None
-        self._damage: Mq9Error | None = None  # found by a reader, possibly in another thread
+        self._corruption: Mq9Error | None = None  # found by a reader, possibly in another thread
         self.commits = 0  # since the start
         self.commit_s = 0.0  # duration of the last commit
-        # After damage, an empty disk does not mean that the cluster is new.
-        self.was_damaged = (directory / DAMAGED_FOLDER).exists()
+        # After corruption, an empty disk does not mean that the cluster is new.
+        self.was_corrupt = (directory / DAMAGED_FOLDER).exists()
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._lock = _lock(directory / META_NODE_LOCK_FILE)
         try:
@@ -110,7 +110,7 @@ class Disk:
             return tables, digest
         # These files are created after the data file, so they prove that it has existed.
         if any((self.directory / name).exists() for name in (COMMITS_FILE, LMDB_LOCK_FILE)):
-            raise damage(f"{DATA_FILE} is missing")
+            raise corruption_error(f"{DATA_FILE} is missing")
         return [{} for _ in TABLE_NAMES], Digest()
 
     def _environment(self, folder: Path) -> lmdb.Environment:
@@ -169,17 +169,19 @@ class Disk:
         return self._txn
 
     def check_file(self) -> None:
-        """Raise DATA_DAMAGED if a reader has found damage, or the data file is gone or shorter.
+        """Raise DATA_DAMAGED if a reader has found corruption, or the data file is gone or shorter.
 
         LMDB would keep writing to a deleted file, and die of SIGBUS in a truncated one.
         """
-        if self._damage is not None:
-            raise self._damage
+        if self._corruption is not None:
+            raise self._corruption
         with suppress(FileNotFoundError):
             before, file = self._file, self._path.stat()
             if file.st_ino == before.st_ino and file.st_size >= before.st_size:
                 return
-        raise damage(f"{self._path} was deleted, replaced or cut short while the node ran")
+        raise corruption_error(
+            f"{self._path} was deleted, replaced or cut short while the node ran"
+        )
 
     def put(self, table: int, key: bytes, value: bytes, version: int = ROW_VERSION) -> None:
         row = seal(key, value, version)
@@ -209,7 +211,7 @@ class Disk:
                     cursor.delete()
                     count += 1
         except (lmdb.Error, SystemError) as failure:
-            # cursor.delete raises the second one beside a damaged page
+            # cursor.delete raises the second one beside a corrupt page
             raise self._failed(failure) from failure
         return count
 
@@ -267,7 +269,7 @@ class Disk:
     def snapshot(self) -> Iterator[Snapshot]:
         """Provide the rows that are committed now. Later commits do not change them.
 
-        Leave the block soon, because LMDB cannot reuse pages until then. Damage found here also
+        Leave the block soon, because LMDB cannot reuse pages until then. Corruption found here also
         fails the writing thread, so that the node stops.
         """
         try:
@@ -275,7 +277,7 @@ class Disk:
                 yield Snapshot(txn, self._tables)
         except Mq9Error as failure:
             if failure.code == "DATA_DAMAGED":
-                self._damage = failure
+                self._corruption = failure
             raise
 
     def open_snapshot(self) -> Snapshot:
@@ -384,7 +386,7 @@ def _sync_paths(*paths: Path) -> None:
 
 
 def _read_failure(failure: Exception, what: object) -> Mq9Error:
-    """Return DATA_DAMAGED if LMDB or the disk reports damage, else STORAGE_FAILED."""
+    """Return DATA_DAMAGED if LMDB or the disk reports corruption, else STORAGE_FAILED."""
     kinds = (
         lmdb.CorruptedError,
         lmdb.InvalidError,
@@ -393,7 +395,7 @@ def _read_failure(failure: Exception, what: object) -> Mq9Error:
         lmdb.VersionMismatchError,
     )
     if isinstance(failure, kinds) or (isinstance(failure, OSError) and failure.errno == errno.EIO):
-        return damage(f"{what}: {failure}")
+        return corruption_error(f"{what}: {failure}")
     return error("STORAGE_FAILED", reason=f"{what} cannot be read: {failure}")
 
 

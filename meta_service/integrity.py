@@ -1,4 +1,4 @@
-"""Detects damage in the data file of a meta node (docs/design/meta-service.md#disk-faults).
+"""Detects corruption in the data file of a meta node (docs/design/meta-service.md#disk-faults).
 
 Each check finds a fault that the one before it misses:
 
@@ -7,8 +7,8 @@ Each check finds a fault that the one before it misses:
   page behind.
 - The number of commits is repeated in a second file. It finds an older, valid data file.
 
-This module reads the file without LMDB, because a damaged file ends a process that uses LMDB with a
-signal. disk.py writes the file, and repair.py decides what happens after damage.
+This module reads the file without LMDB, because a corrupt file ends a process that uses LMDB with a
+signal. disk.py writes the file, and repair.py decides what happens after corruption.
 """
 
 from __future__ import annotations
@@ -49,13 +49,13 @@ _SUM_MASK = (1 << 64) - 1
 Table = dict[bytes, bytes]  # sealed rows in key order
 
 
-def damage(reason: str) -> Mq9Error:
-    """Return the error for a damaged file."""
+def corruption_error(reason: str) -> Mq9Error:
+    """Return the error for a corrupt file."""
     return error("DATA_DAMAGED", reason=reason)
 
 
 def seal(key: bytes, value: bytes, version: int = ROW_VERSION) -> bytes:
-    """Return the row for `value`. Its checksum covers the key, so a misplaced row is damage."""
+    """Return the row for `value`. Its checksum covers the key, so a misplaced row is corruption."""
     return _SEAL.pack(version, zlib.crc32(value, zlib.crc32(key))) + value
 
 
@@ -64,7 +64,7 @@ def unseal(key: bytes, row: bytes) -> bytes:
     version, checksum = _SEAL.unpack_from(row) if len(row) >= _SEAL.size else (0, 0)
     value = row[_SEAL.size :]
     if version < ROW_VERSION or checksum != zlib.crc32(value, zlib.crc32(key)):
-        raise damage(f"meta row {key.hex()} has a wrong checksum")
+        raise corruption_error(f"meta row {key.hex()} has a wrong checksum")
     if version > MARK_VERSION:
         reason = (
             f"meta row {key.hex()} has version {version}; this program reads up to "
@@ -102,7 +102,7 @@ class Digest:
     def check(self, table: int, total: int) -> None:
         """Raises DATA_DAMAGED unless `total` is the sum of this table."""
         if (total - self.sums[table]) & _SUM_MASK:
-            raise damage(
+            raise corruption_error(
                 f"table {TABLE_NAMES[table].decode()} has other rows than the last commit stored: "
                 "a write was lost"
             )
@@ -129,23 +129,23 @@ def read_tables(path: Path) -> tuple[list[Table], Digest]:
 def _read_pages(path: Path) -> list[Table]:
     with path.open("rb") as file:
         meta = newest_meta(read_meta_pages(file.fileno()))
-    # A short file alone is no damage: LMDB does not write last pages that their own transaction has
-    # freed.
+    # A short file alone is not corruption: LMDB does not write last pages that their own
+    # transaction has freed.
     pages = path.stat().st_size // meta.page_bytes
 
     def reject(bad: BadPage) -> NoReturn:
         if pages <= bad.page <= meta.last_page:
-            raise damage(
+            raise corruption_error(
                 f"{path.name} is cut short: it has {pages} pages, and page {bad.page} is in use"
             )
-        raise damage(f"page {bad.page} of {path.name}: {bad.reason}")
+        raise corruption_error(f"page {bad.page} of {path.name}: {bad.reason}")
 
     with closing(
         PageReader(path, meta._replace(last_page=min(meta.last_page, pages - 1)))
     ) as reader:
         trees = reader.tables(reject)
         if missing := [name.decode() for name in TABLE_NAMES if name not in trees]:
-            raise damage(f"{path.name} has no table {missing[0]}")
+            raise corruption_error(f"{path.name} has no table {missing[0]}")
         if len(trees) > len(TABLE_NAMES):
             raise error(
                 "STORAGE_FAILED",
@@ -154,7 +154,7 @@ def _read_pages(path: Path) -> list[Table]:
         tables = [dict(reader.rows(trees[name], reject)) for name in TABLE_NAMES]
     for name, table in zip(TABLE_NAMES, tables, strict=True):
         if len(table) != trees[name].entries:
-            raise damage(
+            raise corruption_error(
                 f"table {name.decode()} has {len(table)} rows instead of {trees[name].entries}"
             )
     return tables
@@ -164,7 +164,7 @@ def _check_rows(rows: Iterable[tuple[bytes, bytes]]) -> None:
     """Check each row. Raises DATA_DAMAGED, or STORAGE_FAILED for the data of a newer release.
 
     The checksum does not cover the version, so a flipped bit can look like a newer release. But
-    such a release writes several rows with every commit, so a single newer row is damage.
+    such a release writes several rows with every commit, so a single newer row is corruption.
     """
     newer_keys: list[bytes] = []
     for key, row in rows:
@@ -177,7 +177,7 @@ def _check_rows(rows: Iterable[tuple[bytes, bytes]]) -> None:
             if len(newer_keys) > 1:
                 raise
     if newer_keys:
-        raise damage(f"meta row {newer_keys[0].hex()} has a wrong version")
+        raise corruption_error(f"meta row {newer_keys[0].hex()} has a wrong version")
 
 
 def commits_record(commits: int) -> bytes:
@@ -198,7 +198,7 @@ def check_commits(directory: Path, commits: int) -> None:
         )
         return
     if commits < seen:
-        raise damage(
+        raise corruption_error(
             f"the data file has {commits} commits, but {COMMITS_FILE} has counted {seen}: writes "
             "were lost, or the file is an "
             f"old copy (to use it anyway, delete {COMMITS_FILE})"

@@ -1,4 +1,4 @@
-"""What a node does if it finds damage at its start.
+"""What a node does if it finds corruption at its start.
 
 One node of three or five moves its files aside and starts with an empty disk. admission.py keeps it
 from voting until it has everything again. Any other node has no majority to get the data from, so
@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from meta_service.disk import set_aside
-from meta_service.integrity import damage
+from meta_service.integrity import corruption_error
 from mq9.errors import Mq9Error
 
 log = logging.getLogger(__name__)
@@ -23,7 +23,7 @@ PEERS_MIN: Final = 2  # fewer peers are no majority without this node
 
 
 def open_or_repair(directory: Path, peers: int, open_node: Callable[[], T]) -> T:
-    """Return the result of `open_node`. After damage, set the files aside and call it again.
+    """Return the result of `open_node`. After corruption, set the files aside and call it again.
 
     `open_node` must release the directory if it fails. Raises DATA_DAMAGED if the node has too few
     `peers` to get its data back.
@@ -39,7 +39,7 @@ def open_or_repair(directory: Path, peers: int, open_node: Callable[[], T]) -> T
                 "No other meta node can repair this one: restore a backup with `mq9 restore` "
                 "(docs/reference/meta-nodes.md)"
             )
-            raise damage(f"{reason}. {remedy}") from failure
+            raise corruption_error(f"{reason}. {remedy}") from failure
     folder = set_aside(directory)
     log.error(
         "damaged data: %s. The files are kept in %s; this node gets the data from the other nodes",

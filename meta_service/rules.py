@@ -39,7 +39,7 @@ from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
 
 WEIGHT_DEFAULT = 100
-DAMAGED_DISK = b"damaged"  # as `Slot.lost_disk`: no broker can return with it
+CORRUPT_DISK = b"damaged"  # as `Slot.lost_disk`: no broker can return with it
 
 
 def _candidates(change: Change, slot: meta.Slot, avoid: str = "") -> list[str]:
@@ -200,7 +200,7 @@ def _rejoin_shards(change: Change, op: meta.RegisterRequest, old_disk: bytes) ->
     if has_other_disk:
         lost_disk = old_disk
     elif op.has_lost_data:
-        lost_disk = DAMAGED_DISK
+        lost_disk = CORRUPT_DISK
     else:
         lost_disk = b""
     for slot in change.before.shards():
@@ -304,9 +304,9 @@ def _rejoin(change: Change, number: int, node: str, lost_disk: bytes) -> None:
     checked its log. With `lost_disk`, the loss is certain, and the broker is no holder either.
     """
     slot = change.peek_slot(number)
-    # A sole replica has nothing to compare with. With a damaged disk, its broker starts only if an
+    # A sole replica has nothing to compare with. With a corrupt disk, its broker starts only if an
     # operator has accepted the loss.
-    if _has_one_replica(slot) and lost_disk in {b"", DAMAGED_DISK}:
+    if _has_one_replica(slot) and lost_disk in {b"", CORRUPT_DISK}:
         start_epoch_by_data(change, change.slot(number), node)
         return
     has_stopped_leader = bool(slot.primary) and not change.is_serving(slot.primary)

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from meta_service.disk import JOURNAL, NODE, STATE_TABLES, Disk, Snapshot
 from meta_service.frames import LENGTH
-from meta_service.integrity import damage
+from meta_service.integrity import corruption_error
 from meta_service.journal import INDEX, Entry, unpack_entry
 from mq9.common.config import limits
 from mq9.v1 import raft_pb2 as pb
@@ -104,7 +104,7 @@ class ReceivedSnapshot:
                     found = checksum(row.table, row.key, row.value, found)
                     yield row
         if found != self.checksum:
-            raise damage(f"{self.path} has other rows than the node wrote")
+            raise corruption_error(f"{self.path} has other rows than the node wrote")
 
 
 class Snapshots:

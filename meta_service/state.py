@@ -131,7 +131,7 @@ class State:
             self._disk.put(NODE, APPLIED_KEY, INDEX.pack(self.applied))
             return
         # Both rows get the mark. Release 0.1 knows no levels, but reads the applied index. Release
-        # 0.5 would take a single row of a newer version for damage.
+        # 0.5 would take a single row of a newer version for corruption.
         self._disk.put(NODE, APPLIED_KEY, INDEX.pack(self.applied), MARK_VERSION)
         self._disk.put(NODE, LEVEL_KEY, bytes([level]), MARK_VERSION)
 

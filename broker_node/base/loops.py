@@ -344,7 +344,7 @@ def write_messages(sid: bytes, messages: list[Publish], has_headers: bool) -> tu
 def read_messages(rows: list[tuple[bytes, bytes]], now_ms: int) -> tuple[list[Fetched], int]:
     """Decode rows of MESSAGE as first deliveries. Returns the messages, and their record size.
 
-    The list ends before a message that the caller must examine: one that is damaged, has expired,
+    The list ends before a message that the caller must examine: one that is corrupt, has expired,
     belongs to a task, or has a `~` in its header, and so perhaps an owner token. Without C, the
     list is empty.
     """
@@ -448,7 +448,7 @@ def pack_heads(
 def read_heads(keys: list[bytes], rows: list[bytes | None]) -> list[tuple[int, int]]:
     """Return the last sequence and the message count in each row of a subject.
 
-    A missing row gives two zeros. The list ends before a damaged row.
+    A missing row gives two zeros. The list ends before a corrupt row.
     """
     heads: list[tuple[int, int]] = []
     for key, row in zip(keys, rows, strict=True):

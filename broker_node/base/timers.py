@@ -51,18 +51,18 @@ class Timer:
 class TimerHeap:
     """Timers in the order of their deadlines, which are monotonic seconds."""
 
-    __slots__ = ("_cancelled", "_heap", "_on_damaged", "_on_earlier", "_sequence")
+    __slots__ = ("_cancelled", "_heap", "_on_corruption", "_on_earlier", "_sequence")
 
     def __init__(
-        self, on_earlier: Callable[[float], None], on_damaged: Callable[[StorageError], None]
+        self, on_earlier: Callable[[float], None], on_corruption: Callable[[StorageError], None]
     ) -> None:
         """Create an empty heap.
 
-        `on_earlier` gets the deadline of each timer that becomes the earliest. `on_damaged` gets a
-        StorageError that a timer has raised.
+        `on_earlier` gets the deadline of each timer that becomes the earliest. `on_corruption` gets
+        a StorageError that a timer has raised.
         """
         self._on_earlier = on_earlier
-        self._on_damaged = on_damaged
+        self._on_corruption = on_corruption
         self._heap: list[tuple[float, int, Timer]] = []
         self._sequence = itertools.count()
         self._cancelled = 0  # cancelled timers in the heap
@@ -121,9 +121,9 @@ class TimerHeap:
                 try:
                     work += call(*args) or 0
                 except StorageError as failure:
-                    # This is damaged data and not a bug, so a traceback would not help.
+                    # This is corrupt data and not a bug, so a traceback would not help.
                     log.error("a timer failed: %s", failure.text)  # noqa: TRY400
-                    self._on_damaged(failure)
+                    self._on_corruption(failure)
                 except Exception:  # a bug in one timer must not prevent the others
                     log.exception("a bug in a timer")
             if not has_time():

@@ -86,7 +86,7 @@ class ConnectionManager:
         self.mismatches = MismatchLog(clock)
         self.traffic = Traffic()
         # The timers at which credentials and grants expire. `sweep` runs them.
-        self.timers = TimerHeap(on_earlier=ignore_result, on_damaged=ignore_result)
+        self.timers = TimerHeap(on_earlier=ignore_result, on_corruption=ignore_result)
         memory = settings.max_memory or available_bytes()
         self.flusher = Flusher(hooks, self._buffers, int(memory * limits.BUFFER_MEMORY_SHARE))
         broker.commit.flush_output = self.flusher.flush

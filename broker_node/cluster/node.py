@@ -342,7 +342,7 @@ class ClusterNode:
         self._exchange_disk_reports()
         self._watch_failures()
         for slot, failure in self._broker.lag_reporter.step(self.router.partitions_here.slots):
-            self.router.partitions_here.on_damaged(slot, failure)
+            self.router.partitions_here.on_corruption(slot, failure)
         if self._broker.lag_reporter.backlog is not self._reported_backlog:
             self._reported_backlog = self._broker.lag_reporter.backlog
             self._peer_statuses.set_backlog(self._broker.report())
@@ -699,7 +699,7 @@ class ClusterNode:
         is_replicated = config is not None and config.replication_factor > 1
         # The only replica keeps running after a failed write, because no other one could take over.
         write_failure = store.failure if is_replicated else None
-        return self.session.failure or store.damage or write_failure
+        return self.session.failure or store.corruption or write_failure
 
     @property
     def stalled_jobs(self) -> str:

@@ -1,6 +1,6 @@
 """Owns the partitions of the shards that this broker leads and may serve.
 
-The replicator opens and closes them. A partition reports damaged records to the leader of its
+The replicator opens and closes them. A partition reports corrupt records to the leader of its
 shard, which hands the shard over to a broker with an intact copy. Until there is one, the readable
 part of the data stays available.
 """
@@ -38,13 +38,13 @@ class SlotLeader(Protocol):
     """The replication of one shard that this broker leads (replication/leader.py)."""
 
     shard: range
-    damage: StorageError | None  # the first record of the slot that could not be read
+    corruption: StorageError | None  # the first record of the slot that could not be read
 
     @property
     def commit(self) -> Commit:
         """Where the partition stages its changes."""
 
-    def report_damage(self, failure: StorageError) -> None:
+    def report_corruption(self, failure: StorageError) -> None:
         """A record of the slot cannot be read."""
 
     def has_intact_replica(self) -> bool:
@@ -107,7 +107,7 @@ class ServedPartitions:
         """Begin to serve a shard whose data is all committed, unless that data cannot be read."""
         shard, slot = leader.shard, leader.shard.start
         self._leaders[slot] = leader
-        on_damaged = partial(self.on_damaged, slot)
+        on_corruption = partial(self.on_corruption, slot)
         try:
             partition = Partition(
                 self._host,
@@ -118,12 +118,12 @@ class ServedPartitions:
                 slots=self._view.slots,
             )
         except StorageError as failure:
-            on_damaged(failure)
+            on_corruption(failure)
             return
-        self._broker.registry.load_shard(shard, on_damaged, leader.has_intact_replica)
-        # Leave the shard to the intact replica. Here, clients would learn that the damaged agents
+        self._broker.registry.load_shard(shard, on_corruption, leader.has_intact_replica)
+        # Leave the shard to the intact replica. Here, clients would learn that the corrupt agents
         # do not exist.
-        if leader.damage is not None and leader.has_intact_replica():
+        if leader.corruption is not None and leader.has_intact_replica():
             self._broker.registry.unload_shard(shard)
             partition.close()
             return
@@ -206,10 +206,10 @@ class ServedPartitions:
     def _leader_of(self, slot: int | None) -> SlotLeader | None:
         return next((leader for leader in self._leaders.values() if slot in leader.shard), None)
 
-    def on_damaged(self, slot: int | None, failure: StorageError) -> None:
+    def on_corruption(self, slot: int | None, failure: StorageError) -> None:
         leader = self._leader_of(slot)
         if leader is not None and failure.code == "DATA_DAMAGED":
-            leader.report_damage(failure)
+            leader.report_corruption(failure)
 
     def has_intact_replica(self, slot: int | None) -> bool:
         leader = self._leader_of(slot)

@@ -157,7 +157,7 @@ class Standalone:
     def on_public_change(self, mailbox: Mailbox, event: str) -> None:
         self._broker.directory.on_change(summarize(mailbox), event)
 
-    def on_damaged(self, slot: int | None, failure: StorageError) -> None:
+    def on_corruption(self, slot: int | None, failure: StorageError) -> None:
         """Do nothing: the reader of the record has logged it, and there is no other copy."""
 
     def may_serve(self) -> bool:

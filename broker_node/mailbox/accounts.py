@@ -166,7 +166,7 @@ class ShardAccounts:
             try:
                 row = _rows.decode(unseal(key, value))
             except StorageError as failure:
-                # Damage is no reason to reject all clients. The account merely gets more room.
+                # Corruption is no reason to reject all clients. The account may merely use more.
                 log.warning("damaged record of a quota: %s; run `mq9 verify`", failure.text)
                 continue
             account = row.name, int.from_bytes(key[:2])

@@ -149,7 +149,7 @@ class AuditLog:
         backend: StorageBackend,
         host: PartitionHost,
         slots: int,
-        on_damaged: Callable[[StorageError], None],
+        on_corruption: Callable[[StorageError], None],
     ) -> None:
         """`backend` is the partition's durable one. `slots` is their number in a cluster."""
         self.is_closed = False
@@ -162,7 +162,8 @@ class AuditLog:
         self._evictions = host.disk.evictions
         self._budget_bytes = host.settings.audit_max_bytes
         self.logs = {
-            slot: SlotAudit(backend.store, slot, host, on_damaged) for slot in backend.shard or (0,)
+            slot: SlotAudit(backend.store, slot, host, on_corruption)
+            for slot in backend.shard or (0,)
         }
         self._first = next(iter(self.logs.values()))
         self._events: dict[SlotAudit, list[AuditEvent]] = {}  # the events that are in no row yet
@@ -412,7 +413,7 @@ class SlotAudit:
         store: Store,
         slot: int,
         host: PartitionHost,
-        on_damaged: Callable[[StorageError], None],
+        on_corruption: Callable[[StorageError], None],
     ) -> None:
         self.next_offset = 0  # the events before this offset are durable
         self.staged_offset = 0  # the events before this offset are in rows, staged or durable
@@ -421,7 +422,7 @@ class SlotAudit:
         self._store = store
         self._slot = slot
         self._clock = host.clock
-        self._on_damaged = on_damaged
+        self._on_corruption = on_corruption
         self._retention_ms = host.settings.audit_retention_s * 1000
         self._bytes = 0  # the size of all rows, including deleted ones
         self._oldest: _Head | None = None  # of the oldest row, as it was last read
@@ -438,8 +439,8 @@ class SlotAudit:
         try:
             unseal(*row)
         except StorageError as failure:
-            self._on_damaged(failure)
-            # The size in the damaged head cannot be trusted, so the row before it gives that.
+            self._on_corruption(failure)
+            # The size in the corrupt head cannot be trusted, so the row before it gives that.
             previous = self._store.last(Table.AUDIT, audit_key(self._slot, 0), row[0])
             self._bytes = _size(row) + (_bytes_after(previous) if previous else 0)
             return
@@ -485,7 +486,7 @@ class SlotAudit:
     def size_bytes(self) -> int:
         """The size of all rows."""
         deleted_bytes = self._oldest.bytes_before if self._oldest is not None else 0
-        return max(self._bytes - deleted_bytes, 0)  # A damaged head can contain any number.
+        return max(self._bytes - deleted_bytes, 0)  # A corrupt head can contain any number.
 
     # --- Reading ----------------------------------------------------------------------------------
 
@@ -525,7 +526,7 @@ class SlotAudit:
         count = 0
         offset = max(0, offset)
         bytes_left = bytes_max
-        # A further scan is needed only if all rows of the last one were damaged.
+        # A further scan is needed only if all rows of the last one were corrupt.
         while not count and offset < self.next_offset:
             rows = self._scan(offset, limit, bytes_left)
             if not rows:
@@ -540,11 +541,11 @@ class SlotAudit:
                 offset = _offset_after(row)
 
     def _decode(self, row: Row, offset: int) -> Iterator[AuditRecord]:
-        """Yield the events of a row from `offset` on, or none if the row is damaged."""
+        """Yield the events of a row from `offset` on, or none if the row is corrupt."""
         try:
             events = _decode_events(unseal(*row)[_HEAD.size :])
         except StorageError as failure:
-            self._on_damaged(failure)
+            self._on_corruption(failure)
             return
         skipped = max(0, offset - _first_offset(row))
         for number, event in enumerate(events[skipped:], _first_offset(row) + skipped):
@@ -553,7 +554,7 @@ class SlotAudit:
 
 
 def _head(row: Row) -> _Head:
-    """Return the head of a row. The checksum is ignored, because a damaged row must expire too."""
+    """Return the head of a row. The checksum is ignored, because a corrupt row must expire too."""
     value = row[1]
     return _Head(*_HEAD.unpack_from(value.ljust(_SEAL_BYTES + _HEAD.size, b"\0"), _SEAL_BYTES))
 

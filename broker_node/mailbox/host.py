@@ -45,8 +45,8 @@ class PartitionOwner(Protocol):
     def on_public_change(self, mailbox: Mailbox, event: str) -> None:
         """A public mailbox was created or has expired."""
 
-    def on_damaged(self, slot: int | None, failure: StorageError) -> None:
-        """A record of the slot cannot be read. Called often for the same damage."""
+    def on_corruption(self, slot: int | None, failure: StorageError) -> None:
+        """A record of the slot cannot be read. Called often for the same corruption."""
 
     def has_intact_replica(self, slot: int | None) -> bool:
         """Return whether another broker has all data of the slot, and will take the slot over."""

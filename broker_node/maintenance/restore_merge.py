@@ -232,7 +232,7 @@ def _read_part(
 ) -> None:
     """Add one data file of a backup to `parts`.
 
-    A damaged file is skipped with a warning, because other replicas may have all its data.
+    A corrupt file is skipped with a warning, because other replicas may have all its data.
     """
     copy = folder / "part" / DATA_FILE
     make_directory(copy.parent)

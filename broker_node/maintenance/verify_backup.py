@@ -67,7 +67,7 @@ def _describe_change(path: Path, root: Path) -> str:
 def _add_records(path: Path, report: VerificationReport) -> None:
     """Verify the records in a data file, and add the result to the report.
 
-    Raises DATA_DAMAGED for a damaged file of a meta node, or for a file of no known kind.
+    Raises DATA_DAMAGED for a corrupt file of a meta node, or for a file of no known kind.
     """
     is_of_broker = bool(meta_rows(path))
     if is_of_broker:

@@ -497,7 +497,7 @@ def _held(server: Server) -> dict[str, int]:
     checks, held = server.broker.access.checks, {}
     for address in checks.quarantines if checks is not None else ():
         partition = server.broker.cluster.find_partition(address)[1]
-        with suppress(StorageError):  # the next request for the damaged mailbox reports it
+        with suppress(StorageError):  # the next request for the corrupt mailbox reports it
             if partition is not None and (mailbox := partition.mailboxes.lookup(address)):
                 held[str(mailbox.id)] = mailbox.messages
     return held
@@ -638,7 +638,7 @@ def _states(backend: StorageBackend) -> Iterator[list[tuple[int, MailboxState]]]
     while rows := backend.store.scan(Table.STATE, start, stop, STEP_ROWS):
         states: list[tuple[int, MailboxState]] = []
         for key, row in rows:
-            with suppress(StorageError):  # `mq9 verify` reports damage
+            with suppress(StorageError):  # `mq9 verify` reports corruption
                 states.append((int.from_bytes(key), unpack_state(key, row)))
         yield states
         start = rows[-1][0] + b"\0"

@@ -289,10 +289,10 @@ class Partition:
         self.run_when_visible(mailbox, start, request.fail)
 
     def client_error(self, failure: Mq9Error) -> Mq9Error:
-        """Return the error for the client: UNAVAILABLE if another broker can repair a damage."""
+        """Return the error for the client: UNAVAILABLE if another broker can repair the data."""
         if not isinstance(failure, StorageError) or failure.code != "DATA_DAMAGED":
             return failure
-        self.on_damaged(failure)
+        self.on_corruption(failure)
         if not self.has_intact_replica():
             return failure
         reason = (
@@ -683,9 +683,9 @@ class Partition:
         if mailbox.rules is None or not mailbox.rules.takes_dead_letter(group, delivery, reason):
             self.dead_letters.move(mailbox, group, delivery, item, reason)
 
-    def on_damaged(self, failure: StorageError) -> None:
+    def on_corruption(self, failure: StorageError) -> None:
         """A record cannot be read."""
-        self._owner.on_damaged(self._first_slot, failure)
+        self._owner.on_corruption(self._first_slot, failure)
 
     def has_intact_replica(self) -> bool:
         """Return whether another broker has all data of the shard."""

@@ -325,7 +325,7 @@ class Discovery:
     def view(self, agent: Agent, score: float, params: DiscoverParams) -> AgentView | None:
         """Load the registration of an agent.
 
-        None if it is gone or damaged, if it lacks a requested tag, or if the agent never had the
+        None if it is gone or corrupt, if it lacks a requested tag, or if the agent never had the
         requested version.
         """
         key, version = agent.key, params.version

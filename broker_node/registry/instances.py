@@ -245,7 +245,7 @@ class Instances:
         self._lapse_silent(change, roster)
         while (primary := roster.primary) is not None and primary is not roster.shown:
             card = self._card_of(agent, primary)
-            if card is None:  # its row is damaged
+            if card is None:  # its row is corrupt
                 self._write(change, primary, None)
             else:
                 roster.shown, agent.presence = primary, primary.presence

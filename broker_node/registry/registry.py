@@ -74,7 +74,7 @@ from broker_node.registry.roster import Instance, label_in, stored_label
 from broker_node.registry.rows import (
     AddressClaim,
     Loaded,
-    OnDamaged,
+    OnCorruption,
     is_heartbeat,
     is_repeated,
     is_same_card,
@@ -238,7 +238,7 @@ class Registry:
         self.after_moves, self.is_moving = self._moves.then, self._moves.is_moving
         self._parked = ParkedDocuments()
         # slots that are not loaded, because another broker has an intact copy
-        self._damaged: set[int] = set()
+        self._corrupt: set[int] = set()
         self.unknown_keys = UnknownKeys(self.table, store, clock, self._open_commit, host.verify)
 
     # --- Start and stop ---------------------------------------------------------------------------
@@ -259,7 +259,7 @@ class Registry:
     def load_shard(
         self,
         slots: Iterable[int],
-        on_damaged: OnDamaged = ignore_result,
+        on_corruption: OnCorruption = ignore_result,
         has_intact_replica: Callable[[], bool] = lambda: False,
     ) -> None:
         """Load the agents of the slots that this broker leads from now on, in steps.
@@ -271,7 +271,7 @@ class Registry:
         for slot in slots:
             if slot not in self.slots:
                 self._moves.arriving[slot] = partial(
-                    self._load_slot, slot, on_damaged, has_intact_replica
+                    self._load_slot, slot, on_corruption, has_intact_replica
                 )
         self._moves.step()
 
@@ -284,7 +284,7 @@ class Registry:
         """
         for slot in slots:
             self._moves.arriving.pop(slot, None)
-            self._damaged.discard(slot)
+            self._corrupt.discard(slot)
             if may_return:
                 self._parked.reserve(slot)
             else:
@@ -310,7 +310,7 @@ class Registry:
         self._moves.step()
 
     def _load_slot(
-        self, slot: int, on_damaged: OnDamaged, has_intact_replica: Callable[[], bool]
+        self, slot: int, on_corruption: OnCorruption, has_intact_replica: Callable[[], bool]
     ) -> int:
         """Load one slot from the store. Return the number of its agents and held names."""
         if slot in self._moves.leaving:
@@ -321,16 +321,16 @@ class Registry:
         except StorageError as failure:
             loaded, failures = None, [failure]
         # If another broker has an intact copy, the slot waits for it. Serving the rest of the slot
-        # would tell clients that the damaged agents do not exist.
+        # would tell clients that the corrupt agents do not exist.
         if failures and has_intact_replica():
-            self._damaged.add(slot)
+            self._corrupt.add(slot)
         elif loaded is not None:
-            self._damaged.discard(slot)
+            self._corrupt.discard(slot)
             self._remove_documents(self._parked.release(slot, loaded.agents))
             self._load(loaded)
             self.slots[slot] = next(self._load_ids)
         for each in failures:
-            on_damaged(each)
+            on_corruption(each)
         return len(loaded.agents) + len(loaded.holds) if loaded is not None else 0
 
     def _drop_slot(self, slot: int) -> int:
@@ -366,7 +366,7 @@ class Registry:
             raise error(
                 "UNAVAILABLE", reason="the broker is loading the agents of this slot, retry"
             )
-        if slot in self._damaged:
+        if slot in self._corrupt:
             raise error(
                 "UNAVAILABLE",
                 reason="the slot of this agent is moving to a broker with an intact copy, retry",

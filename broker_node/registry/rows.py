@@ -1,7 +1,7 @@
 """Reads and writes the rows of agents. records.py defines their keys and values.
 
 A request reads one agent. A start reads all agents, and a new leader those of one slot. The broker
-logs the key of a damaged row and treats the row as absent. It never returns damaged data.
+logs the key of a corrupt row and treats the row as absent. It never returns corrupt data.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ BYTES_PER_SCAN: Final = internal_bound("registry.rows.bytes_per_scan", 16 * 1024
 
 _encode: Final = msgspec.json.Encoder().encode
 
-OnDamaged = Callable[[StorageError], None]
+OnCorruption = Callable[[StorageError], None]
 
 
 def read_registration(store: Store, agent: bytes) -> Registration | None:
@@ -106,7 +106,7 @@ def read_version(store: Store, agent: bytes, version: str) -> Registration | Non
 def read_registrations(store: Store, agent: bytes) -> Iterator[Registration | None]:
     """Return the current registration and the previous ones, newest first.
 
-    None stands for a damaged row.
+    None stands for a corrupt row.
     """
     yield read_registration(store, agent)
     for key, _ in reversed(store.scan(Table.AGENT, *version_range(agent), VERSIONS_KEPT + 1)):
@@ -138,10 +138,10 @@ class Loaded(NamedTuple):
     exclusions: dict[bytes, Exclusion]  # by the key of the agent
 
 
-def load(store: Store, slot: bytes = b"", on_damaged: OnDamaged = ignore_result) -> Loaded:
+def load(store: Store, slot: bytes = b"", on_corruption: OnCorruption = ignore_result) -> Loaded:
     """Return the stored agents, holds and exclusions whose keys begin with `slot`.
 
-    It calls `on_damaged` for each damaged record. The other rows of an agent directly follow its
+    It calls `on_corruption` for each corrupt record. The other rows of an agent directly follow its
     registration, so they belong to the last agent in the list. Holds and exclusions can exist
     without a registration.
     """
@@ -182,7 +182,7 @@ def load(store: Store, slot: bytes = b"", on_damaged: OnDamaged = ignore_result)
                     agents[-1].size_bytes += len(value)  # a previous registration
             except StorageError as failure:
                 log.warning("a record of an agent is ignored: %s", failure)
-                on_damaged(failure)
+                on_corruption(failure)
         start = rows[-1][0] + b"\0"
     return Loaded(agents, holds, exclusions)
 

@@ -107,7 +107,7 @@ def digest(text: str) -> bytes:
 
 
 def read_vectors(store: Store, key: bytes) -> VectorRecord:
-    """Return the record of an agent; empty if it is missing or damaged."""
+    """Return the record of an agent; empty if it is missing or corrupt."""
     row = store.get(Table.AGENT_VECTOR, key)
     if row is not None:
         try:

@@ -124,7 +124,7 @@ class Content(NamedTuple):
     def record(self, key: bytes, msg_id: int) -> bytes:
         """Return the sealed value of the MESSAGE row `key`.
 
-        If the content is damaged, the value is empty, which readers treat as a damaged record.
+        If the content is corrupt, the value is empty, which readers treat as a corrupt record.
         """
         position = self.positions.get(msg_id)
         if position is None:
@@ -188,10 +188,10 @@ def relocated(url: str, archive_url: str) -> str:
     return "/".join((archive_url, *url.split("/")[-2:]))
 
 
-class _Damaged(UnavailableError):
+class _CorruptObject(UnavailableError):
     """An object is missing or has another content. Only `problem`, for the log, says which.
 
-    No replica has another copy, so this must not look like damage of this broker's disk.
+    No replica has another copy, so this must not look like corruption of this broker's disk.
     """
 
     def __init__(self, problem: str) -> None:
@@ -247,7 +247,7 @@ class ContentCache:
         if not self.missing.by_key or now_s < self._next_check_s:
             return
         self._next_check_s = now_s + _RECHECK_S
-        with suppress(StorageError):  # The next reader of a damaged row reports it.
+        with suppress(StorageError):  # The next reader of a corrupt row reports it.
             self.missing.keep_only(partial(store.get, Table.ARCHIVE))
             key = next(iter(self.missing.by_key), b"")
             if key and (row := store.get(Table.ARCHIVE, key)):
@@ -286,8 +286,8 @@ class ContentCache:
             missing = None
             if failure is None:
                 self.missing.by_key.pop(key, None)
-            elif isinstance(own_failure, _Damaged):
-                may_exist = not isinstance(failure, _Damaged)
+            elif isinstance(own_failure, _CorruptObject):
+                may_exist = not isinstance(failure, _CorruptObject)
                 missing = MissingObject(own.object, may_exist_elsewhere=may_exist)
                 self.missing.add(key, missing, own_failure.problem)
             done(failure, missing)
@@ -300,8 +300,8 @@ class ContentCache:
             return failure
         try:
             self.add(block, data)
-        except Mq9Error as damage:
-            return _Damaged(damage.text if data else "it does not exist")
+        except Mq9Error as corruption:
+            return _CorruptObject(corruption.text if data else "it does not exist")
         return None
 
 
@@ -426,7 +426,7 @@ class ArchiveReader:
             key = rows[-1][0] + b"\0"
 
     def _content(self, key: bytes, block: Block) -> Content:
-        """Return the content of a block. A damaged one is empty, so all its records are damaged."""
+        """Return the content of a block. A corrupt one is empty, so all its records are corrupt."""
         content = self.contents.find(key, block)
         if content is not None:
             return content

@@ -8,19 +8,19 @@ A process that uses the directory keeps `mq9.lock` locked (flock). The file has 
 
     closed     cleanly
     serving    by a kill or a power cut, which does not harm LMDB
-    opening    while it opened the data file, which a damaged file may have caused
+    opening    while it opened the data file, which a corrupt file may have caused
     repaired   after an accepted loss
 
-The rest of the line is `Progress`. Data files that contain less than it states are damaged, or old
+The rest of the line is `Progress`. Data files that contain less than it states are corrupt, or old
 copies. Only a start and a stop sync the line. After a power cut it may be old, but it is never
 ahead of the data. The same holds for `mq9.acknowledged`, which has the number of the last commit.
 
 A server adds a second line, such as `reserve=1073741824`, so that a backup knows its disk reserve.
 
-Python's faulthandler writes `crash.txt` when a fatal signal ends the process. A read of a damaged
+Python's faulthandler writes `crash.txt` when a fatal signal ends the process. A read of a corrupt
 page aborts the process, and a read beyond the end of a truncated file raises SIGBUS. After a
-kill -9, the file is empty. So only an end that damage may have caused makes the next start verify
-every record before it serves.
+kill -9, the file is empty. So only an end that corruption may have caused makes the next start
+verify every record before it serves.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ log = logging.getLogger("mq9.storage")
 
 LOCK_FILE: Final = "mq9.lock"
 ACKNOWLEDGED_FILE: Final = "mq9.acknowledged"
-DAMAGED_FOLDER: Final = "damaged"  # has a folder with the damaged files for each repair
-# In such a folder, this file says that the operator wants to use the damaged data file.
+DAMAGED_FOLDER: Final = "damaged"  # has a folder with the corrupt files for each repair
+# In such a folder, this file says that the operator wants to use the corrupt data file.
 ACCEPTED_FILE: Final = "accepted"
 # This file or folder exists until `mq9 restore` has finished.
 PARTIAL_FILE: Final = "data.mdb.partial"
@@ -61,7 +61,7 @@ _PROGRESS: Final = re.compile(
 )
 _OLD_PROGRESS: Final = re.compile(rb"txn=(\d+)")  # of releases up to feature level 3
 # `mq9.acknowledged`: the number of a commit, and that number XOR the id of its journal. The XOR
-# serves as a checksum, because damage in either half yields the id of no journal.
+# serves as a checksum, because corruption in either half yields the id of no journal.
 _COUNTER: Final = struct.Struct("<QQ")
 
 
@@ -105,7 +105,7 @@ def _read_holder(fd: int) -> LockHolder:
 
 
 def _parse_progress(text: bytes, phase: str) -> Progress:
-    """Parse the end of the line. A damaged one states nothing."""
+    """Parse the end of the line. A corrupt one states nothing."""
     match = _PROGRESS.fullmatch(text)
     if match is not None:
         checked_text, txn, commit, checkpoint, journal, data, checksum = match.groups()
@@ -166,8 +166,8 @@ def sync_directory(path: Path) -> None:
         os.close(fd)
 
 
-def is_damage_accepted(directory: Path) -> bool:
-    """Whether the operator has decided to use a data file with damaged pages."""
+def is_corruption_accepted(directory: Path) -> bool:
+    """Whether the operator has decided to use a data file with corrupt pages."""
     return any(directory.glob(f"{DAMAGED_FOLDER}/*/{ACCEPTED_FILE}"))
 
 

@@ -28,7 +28,7 @@ _BY_MAILBOX = frozenset(
 
 
 class Finding(msgspec.Struct, tag="finding", omit_defaults=True):
-    """One piece of damage.
+    """One instance of corruption.
 
     `kind` is loss (of acknowledged commits), file, structure, page, record, count, process or
     backup; or format, if a newer release wrote the data.
@@ -49,7 +49,7 @@ class Finding(msgspec.Struct, tag="finding", omit_defaults=True):
 
     @property
     def is_in_tree(self) -> bool:
-        """Whether LMDB's structure is damaged, so that reads miss rows and writes destroy more."""
+        """Whether LMDB's structure is corrupt, so that reads miss rows and writes destroy more."""
         is_row_count_of_table = self.kind == "count" and self.mailbox is None
         return self.kind in ("file", "structure", "page") or is_row_count_of_table
 
@@ -96,7 +96,7 @@ def describe_key(table: Table, key: bytes) -> str:
             mailbox, group, tier, low = layout.unpack_acked_key(key)
             return f"mailbox id {mailbox} group {group} tier {tier} from message {low}"
     except StorageError:
-        return f"key {key.hex()}"  # a shortened key of a branch page, or a damaged key
+        return f"key {key.hex()}"  # a shortened key of a branch page, or a corrupt key
     if table in (Table.MAILBOX, Table.AGENT, Table.AGENT_VECTOR):
         return key[2:].decode("utf-8", "replace")
     mailbox_id = mailbox_of(table, key)

@@ -70,7 +70,7 @@ class HeldData:
         self._txn: lmdb.Transaction[bytes] | None = None
         if unfinished_checkpoint(directory) is not None and not self.is_backup:
             # The recovery fails if a server uses the directory, which is fine, or if the data is
-            # damaged, which the check of the copy finds.
+            # corrupt, which the check of the copy finds.
             with suppress(StorageError):
                 recover(directory)
         with self._errors():
@@ -213,7 +213,7 @@ class HeldData:
         """
         with self._errors():
             writer = PageWriter(self._guarded(write, advance), self._page_bytes)
-            checker = RowChecker(NEW_FILE_TXN, _raise_damage)
+            checker = RowChecker(NEW_FILE_TXN, _raise_corruption)
             changes, names = self._changes(), self._table_names()
             for table in Table:
                 name = table.name.encode()
@@ -246,13 +246,13 @@ class HeldData:
         return self.env.open_db(name, self.txn, create=False)
 
     def _stored_rows(self, name: bytes) -> Iterator[Row]:
-        """Yield the rows of a table in LMDB. A damaged page can hide some, so they are counted."""
+        """Yield the rows of a table in LMDB. A corrupt page can hide some, so they are counted."""
         table, count = self._table(name), 0
         for row in self.txn.cursor(table):
             count += 1
             yield row
         if count != (entries := self.txn.stat(table)["entries"]):
-            _raise_damage(Finding("count", f"{count} rows of {entries}", name.decode()))
+            _raise_corruption(Finding("count", f"{count} rows of {entries}", name.decode()))
 
     def _guarded(
         self, write: Callable[[bytes], object], advance: Callable[[int], None]
@@ -331,7 +331,7 @@ def _create(path: Path) -> BinaryIO:
     return os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb")
 
 
-def _raise_damage(finding: Finding) -> NoReturn:
+def _raise_corruption(finding: Finding) -> NoReturn:
     raise error(
         "DATA_DAMAGED", reason=f"{finding}; `mq9 verify` lists all damage of a stopped server"
     )

@@ -1,6 +1,6 @@
 """The storage contract: an ordered key-value store with atomic, durable batches.
 
-The store owns the bytes on disk. It knows when they are durable, and it distinguishes damaged data
+The store owns the bytes on disk. It knows when they are durable, and it distinguishes corrupt data
 from a full disk. It does not know NATS, mailboxes, time or asyncio. `layout.py` defines the keys of
 the rows, and `records.py` the bytes of the values.
 

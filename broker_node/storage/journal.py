@@ -26,7 +26,7 @@ Positions in the ring always increase: the record at position P is at byte P mod
 ring. A record never wraps around; if it does not fit before the end, it goes to the beginning. Its
 checksum includes the number of its commit and the random id of the journal, so an older record
 never looks like the next one. Its content begins with both numbers, so that a search finds it
-behind damage (docs/design/storage.md#corruption).
+behind corruption (docs/design/storage.md#corruption).
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ def _read_frame(data: bytes, position: int, seed: bytes = b"") -> bytes | None:
 
 
 def _read_header(sector: bytes) -> Checkpoint | None:
-    """Return the checkpoint in a header, or None if the header is damaged or unused."""
+    """Return the checkpoint in a header, or None if the header is corrupt or unused."""
     content = _read_frame(sector, 0)
     return None if content is None else _checkpoints.decode(content)
 
@@ -126,7 +126,7 @@ def _frame_end(data: bytes, position: int) -> int:
 
 
 def decode_commit(content: bytes) -> Batch:
-    """Return the changes in a record. Damage raises msgspec.DecodeError or STORAGE_FAILED."""
+    """Return the changes in a record. Corruption raises msgspec.DecodeError or STORAGE_FAILED."""
     tables = _tables.decode(content)
     numbered = tables.items() if isinstance(tables, dict) else enumerate(tables)
     batch = Batch()
@@ -143,9 +143,9 @@ class JournalRecord(NamedTuple):
 
 
 class JournalFile:
-    """The content of a journal, which may be damaged or missing.
+    """The content of a journal, which may be corrupt or missing.
 
-    `checkpoint` is the newest one that can be read. `is_certain` is False if a damaged header may
+    `checkpoint` is the newest one that can be read. `is_certain` is False if a corrupt header may
     contain a newer one.
     """
 
@@ -163,8 +163,8 @@ class JournalFile:
         # The copy proves which header is the newest. Older releases write no copy; then each of the
         # two headers must be readable, or unused and so all zeros.
         self._has_copy = self.checkpoint is not None and headers[2] == self.checkpoint
-        has_damaged_header = any(headers[index] is None and any(sectors[index]) for index in (0, 1))
-        self.is_certain = self._has_copy or not has_damaged_header
+        has_corrupt_header = any(headers[index] is None and any(sectors[index]) for index in (0, 1))
+        self.is_certain = self._has_copy or not has_corrupt_header
 
     def records_after(self, checkpoint: Checkpoint) -> tuple[list[JournalRecord], bool]:
         """Return the records that follow the checkpoint without a gap, and whether some are lost.
@@ -341,7 +341,7 @@ class Journal:
             ring_bytes = _RING_BYTES_MIN
             allocate(self._fd, 0, _RING_START + ring_bytes)
         if ring_bytes > existing_bytes:
-            # The size must be durable before the header: a shorter file counts as damaged.
+            # The size must be durable before the header: a shorter file counts as corrupt.
             sync_data(self._fd)
         return ring_bytes
 

@@ -61,7 +61,7 @@ from broker_node.storage.format import (
 from broker_node.storage.interface import Batch, Row, StoreStat, Table
 from broker_node.storage.journal import Journal
 from broker_node.storage.lmdb_tables import (
-    DAMAGE,
+    CORRUPTION_ERRORS,
     create_data_file,
     finish,
     no_pause,
@@ -129,7 +129,7 @@ class LmdbStore:
         self.directory = Path(directory).absolute()
         self.sync_s = 0.0
         # Why LMDB cannot continue. The next start then verifies the data file.
-        self.damage: Mq9Error | None = None
+        self.corruption: Mq9Error | None = None
         self._sync = sync
         self._reserve_bytes = reserve_bytes
         self._map_bytes = map_bytes
@@ -283,7 +283,7 @@ class LmdbStore:
 
     def _read_failure(self, failure: lmdb.Error, table: Table) -> Mq9Error:
         with self._map_lock:
-            self._end_reading()  # after a damaged page, a transaction can read nothing else
+            self._end_reading()  # after a corrupt page, a transaction can read nothing else
         return read_failure(failure, table)
 
     def get(self, table: Table, key: bytes) -> bytes | None:
@@ -738,7 +738,7 @@ class LmdbStore:
 
     def _classify_failure(self, failure: OSError | lmdb.Error, needed_bytes: int) -> Mq9Error:
         """Return STORAGE_FULL if the disk had no room. Otherwise end the store: STORAGE_FAILED."""
-        is_damage = isinstance(failure, (lmdb.PanicError, *DAMAGE))
+        is_corruption = isinstance(failure, (lmdb.PanicError, *CORRUPTION_ERRORS))
         code = failure.errno if isinstance(failure, OSError) else getattr(failure, "code", 0)
         disk = os.statvfs(self.directory)
         is_disk_full = (
@@ -746,18 +746,18 @@ class LmdbStore:
             or code in DISK_FULL_ERRNOS
             or disk.f_bavail * disk.f_frsize < needed_bytes
         )
-        if is_damage:
-            self._on_damage(failure)
+        if is_corruption:
+            self._on_corruption(failure)
         elif is_disk_full:
             return self._on_full(needed_bytes)
         return self._fail(failure)
 
-    def _on_damage(self, failure: Exception) -> None:
-        if self.damage is None:
-            self.damage = error(
+    def _on_corruption(self, failure: Exception) -> None:
+        if self.corruption is None:
+            self.corruption = error(
                 "DATA_DAMAGED", reason=f"LMDB cannot use {self.directory / DATA_FILE}: {failure}"
             )
-            self._crash.report(self.damage.text)
+            self._crash.report(self.corruption.text)
 
     def _fail(self, failure: Exception) -> Mq9Error:
         """Accept no more commits, and return the error for them."""
@@ -847,7 +847,7 @@ class LmdbStore:
                     self._counted_pages = txn.id(), pages
         except lmdb.Error as failure:
             self._failure = self._failure or read_failure(failure, Table.META)
-            self._on_damage(failure)
+            self._on_corruption(failure)
             return 0
         return pages * self._page_bytes
 
@@ -881,7 +881,7 @@ class LmdbStore:
             try:
                 self._journal.close(is_complete=is_complete)
             except (OSError, StorageError) as failure:
-                # A StorageError means that the disk has damaged a meta page.
+                # A StorageError means that the disk has corrupt a meta page.
                 is_complete = False
                 log.warning(
                     "%s: the next start repeats the last commits, because this one cannot end: %s",

@@ -28,8 +28,8 @@ _FIRST_PASS: Final = (True, False, True, False, True, False, True)
 _RUN_ROWS: Final = 200
 _SMALL_ROW_BYTES: Final = 320
 _STEP_ROWS: Final = 128  # between two calls of `on_step`
-# LMDB reports a bad transaction when an earlier call in it has read a damaged page.
-DAMAGE: Final = (
+# LMDB reports a bad transaction when an earlier call in it has read a corrupt page.
+CORRUPTION_ERRORS: Final = (
     lmdb.CorruptedError,
     lmdb.PageNotFoundError,
     lmdb.InvalidError,
@@ -90,7 +90,7 @@ def open_tables(env: lmdb.Environment, found: Format, commit: int) -> list[lmdb.
     """Open all tables. If the format `found` is older, create missing ones and write the new row.
 
     One transaction does all this, so after a crash the file has either the old format or the new
-    one. A table that belongs to the old format is never created, because its absence is damage.
+    one. A table that belongs to the old format is never created, because its absence is corruption.
     `commit` is the number of the last commit.
     """
     with env.begin(write=True) as txn:
@@ -163,7 +163,7 @@ def _delete(cursor: lmdb.Cursor[bytes], changes: dict[bytes, bytes | None]) -> I
             for _ in filter(cursor.set_key, step):  # The filter moves to each key that exists.
                 cursor.delete()
         except SystemError as failure:
-            # py-lmdb does not check its move to the next row, which can be on a damaged page.
+            # py-lmdb does not check its move to the next row, which can be on a corrupt page.
             raise lmdb.CorruptedError(str(failure.__cause__ or failure)) from failure
         yield len(step)
 
@@ -181,7 +181,7 @@ def _is_run_of_small_rows(
 
 
 def finish(txn: lmdb.Transaction[bytes]) -> None:
-    """Commit the transaction. A wrong size at this point is damage in LMDB's own tables."""
+    """Commit the transaction. A wrong size at this point is corruption in LMDB's own tables."""
     try:
         txn.commit()
     except lmdb.BadValsizeError as failure:
@@ -206,13 +206,13 @@ def read_commit_row(row: bytes | None) -> tuple[int, int]:
 
 def open_failure(failure: Exception, path: Path) -> Mq9Error:
     """Return the error to raise when LMDB cannot open a file."""
-    if isinstance(failure, (*DAMAGE, lmdb.NotFoundError)):
+    if isinstance(failure, (*CORRUPTION_ERRORS, lmdb.NotFoundError)):
         return error("DATA_DAMAGED", reason=f"{path}: {failure}")
     return error("STORAGE_FAILED", reason=f"{path} cannot be opened: {failure}")
 
 
 def read_failure(failure: lmdb.Error, table: Table) -> Mq9Error:
     """Return the error to raise when LMDB cannot read a table."""
-    if isinstance(failure, DAMAGE):
+    if isinstance(failure, CORRUPTION_ERRORS):
         return error("DATA_DAMAGED", reason=f"table {table.name} cannot be read: {failure}")
     return error("STORAGE_FAILED", reason=f"table {table.name} cannot be read: {failure}")

@@ -1,12 +1,12 @@
 """Decides whether the files of a data directory contain all commits that were acknowledged.
 
 An unreadable record of the journal is either a torn last write, which was never acknowledged, or a
-commit that the disk has damaged. To tell them apart, `examine` compares the commits that it can
+commit that the disk has corrupt. To tell them apart, `examine` compares the commits that it can
 replay with evidence from outside their records: the lock file, the counter of acknowledged commits,
 and intact later records. Evidence is written after its commit is durable, so it can be stale but
 never ahead. If it shows more commits than can be replayed, they are lost.
 
-This module changes nothing, and does not use LMDB, so damaged files cannot end the process. A
+This module changes nothing, and does not use LMDB, so corrupt files cannot end the process. A
 start, `mq9 verify` and `mq9 backup` all ask it. `repair.py` accepts a loss.
 See docs/design/storage.md#corruption.
 """
@@ -175,7 +175,7 @@ def _usable_checkpoint(
         if commit == checkpoint.last_commit:
             return checkpoint, ""
     except Mq9Error as failure:
-        # A newer format is no damage: only the release that wrote the journal may repeat it.
+        # A newer format is not corruption: only the release that wrote the journal may repeat it.
         if failure.code != "DATA_DAMAGED":
             raise
     return None, (
@@ -187,7 +187,7 @@ def _usable_checkpoint(
 def _read_position(path: Path, pages: MetaPages | None) -> tuple[int, int | None]:
     """Return the format version and the last commit of the state with these meta pages.
 
-    The result is (0, None) if the rows with these facts are damaged. The commit alone is None if
+    The result is (0, None) if the rows with these facts are corrupt. The commit alone is None if
     its row belongs to another transaction than the meta pages.
     """
     meta, rows = check_file(path, pages), meta_rows(path, pages)
@@ -217,7 +217,7 @@ def _add_findings(found: Examination, problem: str, last: int, later: list[Journ
     first_ids: dict[int, int] = {}
     addresses: dict[int, bytes] = {}
     for record in later:
-        # A damaged record is read as far as possible.
+        # A corrupt record is read as far as possible.
         with suppress(Mq9Error, msgspec.DecodeError, struct.error):
             tables = decode_commit(record.content).tables
             for key, value in tables[Table.STATE].items():

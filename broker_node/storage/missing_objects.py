@@ -1,4 +1,4 @@
-"""Remembers the objects of the archive that a reader has found missing or damaged.
+"""Remembers the objects of the archive that a reader has found missing or corrupt.
 
 Health pages and metrics show them until the object is back, or its messages are deleted.
 """

@@ -4,7 +4,7 @@
 
 LMDB has no checksums of its own, so only the checksum of the record detects a flipped bit. The
 checksum covers the key and the payload. It therefore also detects a record under a wrong key, which
-a damaged tree page causes.
+a corrupt tree page causes.
 
 To change the layout of a payload, raise the version of that record, keep the reader of the old
 version, and add a fixture with tests/storage/test_formats.py. Records in msgpack may get new fields

@@ -88,7 +88,7 @@ def read_commits(directory: Path) -> list[tuple[int, Batch]]:
     """
     if not (directory / JOURNAL_FILE).exists() and not (directory / LOCK_FILE).exists():
         return []  # a copy of a data file, or the directory of a meta node
-    suspected = None  # the commit after which the previous read seemed to find damage
+    suspected = None  # the commit after which the previous read seemed to find corruption
     while True:
         checkpoint = unfinished_checkpoint(directory)
         try:
@@ -99,7 +99,8 @@ def read_commits(directory: Path) -> list[tuple[int, Batch]]:
             continue
         if unfinished_checkpoint(directory) != checkpoint:
             continue  # the server may have overwritten the commits meanwhile
-        # A write of the server during the read can look like damage, but not twice in one place.
+        # A write of the server during the read can look like corruption, but not twice in one
+        # place.
         if not found.findings or found.last_commit == suspected:
             found.check()
             return [(record.number, decode_commit(record.content)) for record in found.records]

@@ -1,7 +1,7 @@
-"""Accepts a loss, so that a damaged data directory can be used again.
+"""Accepts a loss, so that a corrupt data directory can be used again.
 
-The damaged files stay in a new folder below `damaged`. The lock file changes last, so an
-interrupted repair leaves a directory that is still reported as damaged, and can be repeated.
+The corrupt files stay in a new folder below `damaged`. The lock file changes last, so an
+interrupted repair leaves a directory that is still reported as corrupt, and can be repeated.
 See docs/design/storage.md#corruption.
 """
 
@@ -56,7 +56,7 @@ IdOwners = Callable[[Iterable[bytes]], Iterable[int]]
 
 
 class Repair(NamedTuple):
-    """The damage that was found, and the folder of the damaged files; None if nothing changed."""
+    """What was found, and the folder of the corrupt files; None if nothing changed."""
 
     report: VerificationReport
     folder: Path | None
@@ -68,7 +68,7 @@ def accept_loss(
     """Return to the newest state that the files contain completely.
 
     Pass `id_owners` if this is the only copy of the data: these mailboxes must then skip the ids
-    that may be lost. `tolerated` are the kinds of damage that the data file may keep. Raises
+    that may be lost. `tolerated` are the kinds of corruption that the data file may keep. Raises
     DATA_DAMAGED if the data file cannot be kept, or STORAGE_FAILED.
     """
     with _locked(directory) as lock:
@@ -93,10 +93,10 @@ def accept_loss(
             write_meta_pages(directory / DATA_FILE, found.checkpoint.meta_pages)
             repeat_commits(directory, found.records)
         _move(directory, folder, (JOURNAL_FILE, CRASH_FILE))
-        is_tree_damaged = any(finding.is_in_tree for finding in report.findings)
-        if id_owners is not None and (found.findings or is_tree_damaged):
+        is_tree_corrupt = any(finding.is_in_tree for finding in report.findings)
+        if id_owners is not None and (found.findings or is_tree_corrupt):
             _skip_ids(directory, id_owners, found.last_ids)
-        if is_tree_damaged:
+        if is_tree_corrupt:
             (folder / ACCEPTED_FILE).touch()
         _finish(lock, folder)
         return Repair(report, folder)
@@ -114,13 +114,13 @@ def set_aside(directory: Path) -> Path:
         return folder
 
 
-def damaged_folders(directory: Path) -> list[Path]:
+def corrupt_folders(directory: Path) -> list[Path]:
     """Return the folders of earlier repairs, the oldest one first."""
     return sorted((directory / DAMAGED_FOLDER).glob("*"))
 
 
 def _is_tolerable(finding: Finding, tolerated: Container[str]) -> bool:
-    """Whether a store can run with this damage. It needs META, and the list of the tables."""
+    """Whether a store can run with this corruption. It needs META, and the list of the tables."""
     is_vital = finding.table == Table.META.name or (finding.kind == "page" and not finding.table)
     return finding.kind == "loss" or (finding.kind in tolerated and not is_vital)
 
@@ -192,7 +192,7 @@ def _skip_ids(directory: Path, id_owners: IdOwners, last_ids: Mapping[int, int])
                 try:
                     state = records.unpack_state(key, txn.get(key, db=tables[Table.STATE]) or b"")
                 except StorageError:
-                    # The mailbox is in memory, or it issues no ids because its row is damaged.
+                    # The mailbox is in memory, or it issues no ids because its row is corrupt.
                     continue
                 last_id = max(state.last_id, last_ids.get(mailbox, 0)) + LOST_IDS_MAX
                 raised = state._replace(last_id=last_id)

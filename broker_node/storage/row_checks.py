@@ -33,8 +33,8 @@ class RowChecker:
     def __init__(self, txn: int, report: Report) -> None:
         """`txn` is the transaction that the meta page of the file names."""
         self._report = report
-        # A range of damaged records that the next record may extend.
-        self._damaged: Finding | None = None
+        # A range of corrupt records that the next record may extend.
+        self._corrupt: Finding | None = None
         self._states: dict[int, records.MailboxState] = {}
         # For each mailbox, its messages of each tier, and then its delayed ones.
         self._counts: dict[int, list[int]] = {}
@@ -58,8 +58,8 @@ class RowChecker:
             Table.ARCHIVE: self._on_archive,
             Table.OBJECT: self._on_object,
         }
-        # If STATE is damaged, a mailbox without a STATE row is no separate finding.
-        self._is_state_damaged = False
+        # If STATE is corrupt, a mailbox without a STATE row is no separate finding.
+        self._is_state_corrupt = False
 
     @property
     def mailboxes(self) -> int:
@@ -68,7 +68,7 @@ class RowChecker:
     # --- Tables -----------------------------------------------------------------------------------
 
     def checked(self, table: Table, rows: Iterable[Row]) -> Iterator[Row]:
-        """Yield all rows of a table, and report the damaged ones.
+        """Yield all rows of a table, and report the corrupt ones.
 
         Raises STORAGE_FAILED for a newer release, whose rows may differ.
         """
@@ -79,9 +79,9 @@ class RowChecker:
                     handle_row(key, value)
                 records.unseal(key, value)
             except (Mq9Error, struct.error) as failure:
-                self._on_damaged_record(table, key, failure)
+                self._on_corrupt_record(table, key, failure)
             yield key, value
-        self._report_damaged_range()
+        self._report_corrupt_range()
         check_format(self.format, DATA_FILE)  # META, the first table, contains the format
 
     def on_missing_table(self, table: Table) -> None:
@@ -91,40 +91,40 @@ class RowChecker:
     def on_bad_page(self, table: Table, finding: Finding) -> None:
         """The next rows of a table cannot be read."""
         if table == Table.STATE:
-            self._is_state_damaged = True
-        self._report_damaged_range()
+            self._is_state_corrupt = True
+        self._report_corrupt_range()
         self._report(finding)
 
-    def _on_damaged_record(self, table: Table, key: bytes, failure: Exception) -> None:
-        """Combine neighbouring damaged records of one mailbox into one finding with a range."""
+    def _on_corrupt_record(self, table: Table, key: bytes, failure: Exception) -> None:
+        """Combine neighbouring corrupt records of one mailbox into one finding with a range."""
         if table == Table.STATE:
-            self._is_state_damaged = True
+            self._is_state_corrupt = True
         mailbox = mailbox_of(table, key)
-        last = self._damaged
+        last = self._corrupt
         if last is not None and last.table == table.name and last.mailbox == mailbox:
             last.count += 1
             last.last = describe_key(table, key)
             return
-        self._report_damaged_range()
+        self._report_corrupt_range()
         where = describe_key(table, key)
         detail = (
             failure.text.removeprefix("damaged data: ")
             if isinstance(failure, Mq9Error)
             else str(failure)
         )
-        self._damaged = Finding(
+        self._corrupt = Finding(
             "record", detail, table=table.name, mailbox=mailbox, first=where, last=where
         )
 
-    def _report_damaged_range(self) -> None:
-        if self._damaged is not None:
-            self._report_with_address(self._damaged)
-            self._damaged = None
+    def _report_corrupt_range(self) -> None:
+        if self._corrupt is not None:
+            self._report_with_address(self._corrupt)
+            self._corrupt = None
 
     # --- Rows -------------------------------------------------------------------------------------
 
-    # Each handler gets the row before its checksum is verified, so that a damaged message counts as
-    # damaged, and not as missing.
+    # Each handler gets the row before its checksum is verified, so that a corrupt message counts as
+    # corrupt, and not as missing.
 
     def _on_meta(self, key: bytes, value: bytes) -> None:
         if key == layout.FORMAT_KEY:
@@ -208,7 +208,7 @@ class RowChecker:
         for mailbox, state in self._states.items():
             self._check_mailbox(mailbox, state)
 
-        if self._is_state_damaged:
+        if self._is_state_corrupt:
             return
         for mailbox, counts in self._counts.items():  # `_check_mailbox` has removed the others.
             if mailbox not in self._trash:

@@ -1,4 +1,4 @@
-"""Looks for damage in the data file before LMDB opens it. Both checks raise DATA_DAMAGED."""
+"""Looks for corruption in the data file before LMDB opens it. Both checks raise DATA_DAMAGED."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 from broker_node.storage.directory import (
     CrashMarker,
     DirectoryLock,
-    is_damage_accepted,
+    is_corruption_accepted,
 )
 from broker_node.storage.findings import Finding
 from broker_node.storage.loss import advice
@@ -22,7 +22,7 @@ log = logging.getLogger("mq9.storage")
 
 
 def verify_after_crash(directory: Path, marker: CrashMarker, lock: DirectoryLock) -> None:
-    """If damage may have ended the last process, let a child process verify the data first."""
+    """If corruption may have ended the last process, let a child process verify the data first."""
     crash = marker.read()
     if not crash and lock.previous.phase != "opening":
         return
@@ -38,7 +38,7 @@ def check_small_file(directory: Path) -> None:
     """Check the whole data file, if it is small.
 
     This finds lost and misplaced writes of pages, which the checksums of rows do not show. The
-    reader does not use LMDB, so damage cannot crash the process.
+    reader does not use LMDB, so corruption cannot crash the process.
     """
     meta = check_file(directory / DATA_FILE)
     if meta.last_page * meta.page_bytes > limits.CHECKED_BYTES_MAX:
@@ -46,7 +46,7 @@ def check_small_file(directory: Path) -> None:
     findings: list[Finding] = []
     check_directory(directory, findings.append)
     in_tree = [finding for finding in findings if finding.is_in_tree]
-    if in_tree and not is_damage_accepted(directory):
+    if in_tree and not is_corruption_accepted(directory):
         raise error("DATA_DAMAGED", reason=f"{DATA_FILE}: {in_tree[0]}; {advice(directory)}")
     if findings:
         log.warning(

@@ -1,7 +1,7 @@
-"""Verifies a data directory in a child process, so that damaged data cannot end the caller.
+"""Verifies a data directory in a child process, so that corrupt data cannot end the caller.
 
-`mq9 verify DIR` uses this module. So does the store, when damage may have ended the last process on
-its directory.
+`mq9 verify DIR` uses this module. So does the store, when corruption may have ended the last
+process on its directory.
 """
 
 from __future__ import annotations
@@ -25,8 +25,9 @@ from mq9.lmdb_format.lmdb_file import DATA_FILE
 FINDINGS_MAX: Final = 1000  # findings beyond this number are only counted
 # The child imports this package from here.
 _SOURCE: Final = str(Path(__file__).resolve().parents[2])
-# Damage ends a reader with other signals. These come from an operator, a supervisor, or the kernel
-# when memory is short. They must not count as damage: a replica would set intact data aside.
+# Corruption ends a reader with other signals. These come from an operator, a supervisor, or the
+# kernel when memory is short. They must not count as corruption: a replica would set intact data
+# aside.
 _OUTSIDE_SIGNALS: Final = (signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
@@ -47,7 +48,7 @@ class VerificationReport:
 
     @property
     def exit_code(self) -> int:
-        """0 if the data is intact, and 1 if it is damaged."""
+        """0 if the data is intact, and 1 if it is corrupt."""
         return 0 if self.ok else 1
 
     def summary(self) -> str:
@@ -73,14 +74,15 @@ class VerificationReport:
 
 
 def verify_directory(directory: Path | str, *, locked: bool = False) -> VerificationReport:
-    """Read all data in `directory` and report the damage. Changes nothing in the directory.
+    """Read all data in `directory` and report the corruption. Changes nothing in the directory.
 
     `locked` says that the caller holds the lock of the directory. Raises STORAGE_FAILED when a
     server uses the directory (stop it, or verify a copy), when a newer release wrote it, when it is
     no data directory, or when the verification is killed from outside.
     """
     path = Path(directory).absolute()
-    # If only the lock file shows that there was data, the child reports the missing file as damage.
+    # If only the lock file shows that there was data, the child reports the missing file as
+    # corruption.
     is_data_directory = (path / DATA_FILE).is_file() or (
         path.is_dir() and read_progress(path).txn > 0
     )

@@ -3,7 +3,7 @@
     python -m broker_node.storage.verify_child DIR
 
 It writes each finding as one line of JSON to standard output, and `Done` as the last line. It reads
-the file without LMDB (`pages.py`), so that damaged data should not end it. If the process dies
+the file without LMDB (`pages.py`), so that corrupt data should not end it. If the process dies
 nevertheless, the last line is missing. It checks:
 
 - that no acknowledged commit is lost (`loss.py`);
@@ -33,7 +33,7 @@ from mq9.errors import Mq9Error, StorageError
 from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file, read_meta_pages
 from mq9.lmdb_format.pages import BadPage, PageReader, Tree
 
-_STRUCTURE_MAX: Final = 20  # messages of LMDB's own verifier; one damaged page causes many
+_STRUCTURE_MAX: Final = 20  # messages of LMDB's own verifier; one corrupt page causes many
 
 
 class _Checker:
@@ -139,7 +139,7 @@ def check_directory(directory: Path, report: Report) -> Done:
 
 
 def main() -> int:
-    """Check the directory of the first argument. Exits 0 also when it is damaged."""
+    """Check the directory of the first argument. Exits 0 also when it is corrupt."""
     encoder = msgspec.json.Encoder()
     out = sys.stdout.buffer
 

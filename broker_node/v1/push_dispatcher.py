@@ -373,7 +373,7 @@ class PushDispatcher:
             while ready and share <= PUSH_WINDOW_MESSAGES:
                 ready = [push for push in ready if serve(push, share)]
                 share *= 2
-        finally:  # also when damaged data has raised an error
+        finally:  # also when corrupt data has raised an error
             self._stage(list(claims.values()))
         if ready:
             self.fetcher.wake(mailbox, group)

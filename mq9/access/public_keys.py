@@ -150,7 +150,7 @@ def source_of(public: Any) -> str:
 
 
 def _multikey(text: str) -> dict[str, Any]:
-    """The key as a JWK; empty if it is damaged, or of another kind."""
+    """The key as a JWK; empty if it is corrupt, or of another kind."""
     if not text.startswith("z") or len(text) > _MULTIKEY_CHARS_MAX:
         return {}
     try:

@@ -39,7 +39,7 @@ class FreeList:
         while to_read:
             number = to_read.pop()
             if number in seen:
-                raise _damaged(number)
+                raise _corruption_error(number)
             seen.add(number)
             try:
                 page = self._read(number, self.meta.page_bytes, (_BRANCH, _LEAF))
@@ -52,15 +52,15 @@ class FreeList:
                     if (txn := _key(page, start)) >= first_txn:
                         yield txn, self._runs(number, self._value(page, start))
             except struct.error:
-                raise _damaged(number) from None
+                raise _corruption_error(number) from None
 
     def _read(self, number: int, size: int, kinds: tuple[int, ...]) -> bytes:
         if not META_PAGES <= number <= self.meta.last_page:
-            raise _damaged(number)
+            raise _corruption_error(number)
         page = os.pread(self._fd, size, number * self.meta.page_bytes)
         found_number, kind, _ = _HEADER.unpack_from(page)
         if found_number != number or kind not in kinds:
-            raise _damaged(number)
+            raise _corruption_error(number)
         return page
 
     def _value(self, leaf: bytes, start: int) -> bytes:
@@ -78,7 +78,7 @@ class FreeList:
         start = stop = META_PAGES
         for page in reversed(struct.unpack_from(f"={count}Q", value, _NUMBER.size)):
             if not stop <= page <= self.meta.last_page:
-                raise _damaged(leaf_number)
+                raise _corruption_error(leaf_number)
             if page > stop:
                 runs.append(range(start, stop))
                 start = page
@@ -99,5 +99,5 @@ def _children_descending(branch: bytes, starts: tuple[int, ...], first_txn: int)
             return
 
 
-def _damaged(page: int) -> Mq9Error:
+def _corruption_error(page: int) -> Mq9Error:
     return error("DATA_DAMAGED", reason=f"{DATA_FILE}: page {page} of the free list is invalid")

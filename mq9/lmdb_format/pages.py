@@ -1,8 +1,8 @@
-"""Reads an LMDB file page by page, without LMDB. This is slower, and safe for damaged files.
+"""Reads an LMDB file page by page, without LMDB. This is slower, and safe for corrupt files.
 
 LMDB trusts its pages: a page of zeros aborts the process, and a page number beyond the end of the
 file raises SIGBUS. This reader checks each page: its number, its type, its bounds, and its keys
-against the range that the parent page gives. It reads no page twice. It reports each damaged page
+against the range that the parent page gives. It reads no page twice. It reports each corrupt page
 with the range of keys that the page should contain.
 
 Layout: LMDB 0.9, data format 1, 64 bits (lmdb's mdb.c: MDB_page, MDB_node, MDB_db). No table of mq9
@@ -44,7 +44,7 @@ class Tree(NamedTuple):
 
 
 class BadPage(NamedTuple):
-    """A damaged page, and the keys that it should contain: low <= key < high.
+    """A corrupt page, and the keys that it should contain: low <= key < high.
 
     If `high` is None, there is no upper bound.
     """
@@ -55,8 +55,8 @@ class BadPage(NamedTuple):
     high: bytes | None
 
 
-class _Damage(Exception):
-    """The reason why a page is damaged."""
+class _Corruption(Exception):
+    """The reason why a page is corrupt."""
 
 
 class PageReader:
@@ -76,7 +76,7 @@ class PageReader:
         os.close(self._fd)
 
     def tables(self, bad: Callable[[BadPage], None]) -> dict[bytes, Tree]:
-        """The trees of the file by name. `bad` receives each damaged page."""
+        """The trees of the file by name. `bad` receives each corrupt page."""
         trees = {}
         for name, value in self._walk(self._main.root, bad, TREE_DATA):
             fields = TREE.unpack(value)
@@ -84,7 +84,7 @@ class PageReader:
         return trees
 
     def rows(self, tree: Tree, bad: Callable[[BadPage], None]) -> Iterator[tuple[bytes, bytes]]:
-        """All readable rows of `tree`, in key order. `bad` receives each damaged page."""
+        """All readable rows of `tree`, in key order. `bad` receives each corrupt page."""
         return self._walk(tree.root, bad, 0)
 
     def row_counts(self, tree: Tree, bad: Callable[[BadPage], None]) -> Iterator[int]:
@@ -100,9 +100,9 @@ class PageReader:
                     or self._node(page, starts[0])[2] < low
                     or (high and self._node(page, starts[-1])[2] >= high)
                 ):
-                    raise _Damage(_OUTSIDE_RANGE)
-            except _Damage as damage:
-                bad(BadPage(number, str(damage), low, high))
+                    raise _Corruption(_OUTSIDE_RANGE)
+            except _Corruption as corruption:
+                bad(BadPage(number, str(corruption), low, high))
                 continue
             yield len(starts)
 
@@ -126,9 +126,9 @@ class PageReader:
                     )
                     continue
                 if flags != LEAF:
-                    raise _Damage(f"type {flags:#x}")
-            except _Damage as damage:
-                bad(BadPage(number, str(damage), low, high))
+                    raise _Corruption(f"type {flags:#x}")
+            except _Corruption as corruption:
+                bad(BadPage(number, str(corruption), low, high))
                 continue
             yield number, page, low, high
 
@@ -138,8 +138,8 @@ class PageReader:
         for number, page, low, high in self._leaves(root, bad):
             try:
                 rows = self._leaf(page, kind, low, high)
-            except _Damage as damage:
-                bad(BadPage(number, str(damage), low, high))
+            except _Corruption as corruption:
+                bad(BadPage(number, str(corruption), low, high))
                 continue
             for key, value in rows:
                 if isinstance(value, bytes):
@@ -147,23 +147,23 @@ class PageReader:
                     continue
                 try:
                     yield key, self._overflow(*value)
-                except _Damage as damage:
-                    bad(BadPage(value[0], str(damage), key, key + b"\0"))
+                except _Corruption as corruption:
+                    bad(BadPage(value[0], str(corruption), key, key + b"\0"))
 
     def _read(self, number: int, count: int) -> bytes:
         """Read `count` pages from page `number` on, and check that none was read before."""
         if not META_PAGES <= number <= self._last_page - count + 1:
-            raise _Damage("outside the file")
+            raise _Corruption("outside the file")
         if any(self._seen[number : number + count]):
-            raise _Damage("already part of the file elsewhere")
+            raise _Corruption("already part of the file elsewhere")
         try:
             page = os.pread(self._fd, count * self._page_bytes, number * self._page_bytes)
         except OSError as failure:
-            raise _Damage(f"cannot be read: {failure.strerror}") from failure
+            raise _Corruption(f"cannot be read: {failure.strerror}") from failure
         if len(page) < count * self._page_bytes:
-            raise _Damage("beyond the end of the file")
+            raise _Corruption("beyond the end of the file")
         if HEADER.unpack_from(page)[0] != number:
-            raise _Damage("empty" if not any(page) else "a different page is in its place")
+            raise _Corruption("empty" if not any(page) else "a different page is in its place")
         self._seen[number : number + count] = b"\1" * count
         return page
 
@@ -171,10 +171,10 @@ class PageReader:
         """The offset of each node of a branch or leaf page."""
         lower, upper = HEADER.unpack_from(page)[3:]
         if not HEADER_BYTES <= lower <= upper <= self._page_bytes or lower % 2:
-            raise _Damage("its bounds contradict each other")
+            raise _Corruption("its bounds contradict each other")
         starts = struct.unpack_from(f"={(lower - HEADER_BYTES) // 2}H", page, HEADER_BYTES)
         if starts and (min(starts) < upper or max(starts) + NODE_BYTES > self._page_bytes):
-            raise _Damage("an entry lies outside it")
+            raise _Corruption("an entry lies outside it")
         return starts
 
     def _node(self, page: bytes, start: int) -> tuple[int, int, bytes, int]:
@@ -182,7 +182,7 @@ class PageReader:
         low, high, flags, key_bytes = NODE.unpack_from(page, start)
         data_at = start + NODE_BYTES + key_bytes
         if data_at > self._page_bytes:
-            raise _Damage("a key runs beyond its end")
+            raise _Corruption("a key runs beyond its end")
         return low | high << 16, flags, page[start + NODE_BYTES : data_at], data_at
 
     def _nodes(self, page: bytes) -> list[tuple[int, int, bytes, int]]:
@@ -194,11 +194,11 @@ class PageReader:
         """(page, low, high) of each child page."""
         nodes = self._nodes(page)
         if len(nodes) < 2:
-            raise _Damage("a branch page with fewer than two children")
+            raise _Corruption("a branch page with fewer than two children")
         # LMDB does not store the first key of a branch page
         firsts = [low, *(key for _, _, key, _ in nodes[1:])]
         if any(map(bytes.__ge__, firsts, firsts[1:])) or (high is not None and firsts[-1] >= high):
-            raise _Damage(_OUTSIDE_RANGE)
+            raise _Corruption(_OUTSIDE_RANGE)
         stops = [*firsts[1:], high]
         return [
             (number | flags << 32, first, stop)
@@ -216,14 +216,14 @@ class PageReader:
         previous = b""
         for size, flags, key, at in self._nodes(page):
             if not key or key <= previous or key < low or (high is not None and key >= high):
-                raise _Damage(_OUTSIDE_RANGE)
+                raise _Corruption(_OUTSIDE_RANGE)
             previous = key
             if flags == BIG_DATA and kind == 0 and at + POINTER.size <= len(page):
                 rows.append((key, (POINTER.unpack_from(page, at)[0], size)))
             elif flags == kind and at + size <= len(page) and (kind == 0 or size == TREE.size):
                 rows.append((key, page[at : at + size]))
             else:
-                raise _Damage("an entry has the wrong kind or size")
+                raise _Corruption("an entry has the wrong kind or size")
         return rows
 
     def _overflow(self, number: int, size: int) -> bytes:
@@ -236,5 +236,5 @@ class PageReader:
             HEADER.unpack_from(pages)[2] != OVERFLOW
             or _OVERFLOW_PAGES.unpack_from(pages)[0] < count
         ):
-            raise _Damage("not the pages of a large value")
+            raise _Corruption("not the pages of a large value")
         return pages[HEADER_BYTES : HEADER_BYTES + size]

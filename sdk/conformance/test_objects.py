@@ -149,7 +149,7 @@ async def test_sealed(sdk: Driver, shared_server: ServerProcess, box: str, file:
         assert CONTENT[:32] not in base64.b64decode(part["data"])
 
 
-async def test_damaged_content(sdk: Driver, nats_server: NatsServer, tmp_path: Path) -> None:
+async def test_corrupt_content(sdk: Driver, nats_server: NatsServer, tmp_path: Path) -> None:
     """B5: a wrong size, hash or reference is an error, and leaves no file."""
     wrong = (
         {"size": 8},

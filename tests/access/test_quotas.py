@@ -166,7 +166,7 @@ def test_agents_of_one_user_cannot_fill_the_disk() -> None:
     broker.close()
 
 
-def test_broker_starts_with_a_damaged_quota_record() -> None:
+def test_broker_starts_with_a_corrupt_quota_record() -> None:
     store = MemoryStore()
     broker = InProcessBroker(store=store, embedding="none")
     client = broker.client()

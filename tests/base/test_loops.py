@@ -350,21 +350,21 @@ def test_c_writes_and_reads_the_same_reply_subjects_of_consumers() -> None:
 
 @given(st.lists(stored, max_size=5), st.integers(0, 8), st.data())
 def test_c_reads_the_same_messages(
-    run: list[StoredMessage], damaged: int, data: st.DataObject
+    run: list[StoredMessage], corrupt: int, data: st.DataObject
 ) -> None:
-    """Up to the first one that is damaged, has expired or belongs to a task."""
+    """Up to the first one that is corrupt, has expired or belongs to a task."""
     rows, expected = [], []
     is_plain = True
     for number, message in enumerate(run):
         key = message_key(1 << 63, 2, (1 << 40) + number)
         row = pack_message(key, message)
-        if number == damaged:
+        if number == corrupt:
             position = data.draw(st.integers(0, len(row) - 1))
             row = row[:position] + data.draw(
                 st.sampled_from((b"", bytes((row[position] ^ 1,)) + row[position + 1 :]))
             )
         rows.append((key, row))
-        is_plain = is_plain and number != damaged and not 0 < message.expires_ms <= 100_000
+        is_plain = is_plain and number != corrupt and not 0 < message.expires_ms <= 100_000
         is_plain = is_plain and not message.header.startswith(TASK_START)
         if is_plain:
             expected.append(Fetched(2, (1 << 40) + number, message, 1))

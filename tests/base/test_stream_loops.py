@@ -97,7 +97,7 @@ def test_rows_of_messages_have_the_format(run: list[Publish], number: int, is_ad
 
 
 @given(st.dictionaries(SUBJECTS, st.tuples(NUMBERS, NUMBERS)), NUMBERS)
-def test_rows_of_subjects_are_read_until_damage(
+def test_rows_of_subjects_are_read_until_corruption(
     heads: dict[bytes, tuple[int, int]], number: int
 ) -> None:
     counters = {
@@ -114,8 +114,8 @@ def test_rows_of_subjects_are_read_until_damage(
             map(len, [*keys, *filter(None, wanted)])
         )
         assert rows == dict(zip(keys, wanted, strict=True))
-        for damaged in (b"", seal(b"other", bytes(16)), seal(b"k", bytes(17))):
-            found = module.read_heads([*keys, b"k", b"l"], [*wanted, damaged, None])
+        for corrupt in (b"", seal(b"other", bytes(16)), seal(b"k", bytes(17))):
+            found = module.read_heads([*keys, b"k", b"l"], [*wanted, corrupt, None])
             assert found == [head if head[1] else (0, 0) for head in heads.values()]
 
 

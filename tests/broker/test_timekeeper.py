@@ -165,7 +165,7 @@ def test_member_of_cluster_saves_only_the_time_of_the_cluster(
     assert "is right again" in caplog.text
 
 
-def test_damaged_row_does_not_prevent_the_start(caplog: pytest.LogCaptureFixture) -> None:
+def test_corrupt_row_does_not_prevent_the_start(caplog: pytest.LogCaptureFixture) -> None:
     machine = Machine()
     machine.start().run()
     batch = Batch()

@@ -1,4 +1,4 @@
-"""Reads data directories in a separate process, because damaged data may end it: python -m
+"""Reads data directories in a separate process, because corrupt data may end it: python -m
 tests.chaos.programs
 
 Each line of input is a Task as JSON. The program opens a broker on the directory of the task, at the given

@@ -1,5 +1,5 @@
 """Flipped bits in the data of a stopped server: the server sends no wrong data, `mq9 verify` reports the
-damage, and a supervisor that restarts the server does not cause endless crashes."""
+corruption, and a supervisor that restarts the server does not cause endless crashes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""mq9 backup and mq9 restore, against running servers, a full disk, damaged files and an S3 server."""
+"""mq9 backup and mq9 restore, against running servers, a full disk, corrupt files and an S3 server."""
 
 from __future__ import annotations
 
@@ -188,7 +188,7 @@ def test_interrupted_backup_is_not_restored(
 
 
 @pytest.mark.slow
-def test_damage_is_detected(server: ServerProcess, offline: Cli, tmp_path: Path) -> None:
+def test_corruption_is_detected(server: ServerProcess, offline: Cli, tmp_path: Path) -> None:
     cli = Cli(server.url)
     cli.ok("mailbox", "create", "box")
     cli.ok("send", "box", "find-this-payload")

@@ -102,7 +102,7 @@ def test_list_shows_no_part_of_a_password_with_a_comma(saved: Cli) -> None:
     assert saved.ok("context", "ls").lines == ["*\ttest\t(invalid)\t-"]
 
 
-def test_damaged_contexts_are_reported(saved: Cli, tmp_path: Path) -> None:
+def test_corrupt_contexts_are_reported(saved: Cli, tmp_path: Path) -> None:
     (tmp_path / "mq9").mkdir()
     (tmp_path / "mq9" / "contexts.json").write_text("[")
     done = saved("mailbox", "ls")

@@ -1,4 +1,4 @@
-"""A server with a damaged journal does not start, until `mq9 repair` has accepted the loss."""
+"""A server with a corrupt journal does not start, until `mq9 repair` has accepted the loss."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from nats.js.api import StreamSource
 
 import mq9
 from broker_node.storage.journal import JOURNAL_FILE
-from broker_node.storage.repair import damaged_folders
+from broker_node.storage.repair import corrupt_folders
 from mq9.common.config.limits import LOST_IDS_MAX
 from tests.conftest import MakeServer
 from tests.meta.cluster import until
-from tests.storage.damage import flip_text
+from tests.storage.corruption import flip_text
 
 
 async def run(command: str) -> subprocess.CompletedProcess[str]:
@@ -47,7 +47,7 @@ async def test_server_names_the_loss_and_starts_after_repair(start_server: MakeS
     assert f"`{command}`" in log
     assert (await run(command.removesuffix(" --lose-data"))).returncode == 2
     result = await run(command)
-    [folder] = damaged_folders(server.data_dir)
+    [folder] = corrupt_folders(server.data_dir)
     assert (result.returncode, str(folder) in result.stdout) == (0, True), result.stderr
 
     server.start()

@@ -269,7 +269,7 @@ def test_parts_in_s3_are_restored_once(original: Original, offline: Cli, tmp_pat
 
 
 @pytest.mark.slow
-def test_missing_and_damaged_parts(original: Original, offline: Cli, tmp_path: Path) -> None:
+def test_missing_and_corrupt_parts(original: Original, offline: Cli, tmp_path: Path) -> None:
     parts = shutil.copytree(original.parts, tmp_path / "parts")
 
     def restore(name: str, *flags: str) -> tuple[bool, str]:

@@ -1,4 +1,4 @@
-"""mq9 server and mq9 verify: settings, secrets, and damaged directories."""
+"""mq9 server and mq9 verify: settings, secrets, and corrupt directories."""
 
 from __future__ import annotations
 
@@ -233,7 +233,7 @@ def test_second_server_on_a_directory_fails(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_verify_finds_damage_in_a_data_directory(tmp_path: Path, offline: Cli) -> None:
+def test_verify_finds_corruption_in_a_data_directory(tmp_path: Path, offline: Cli) -> None:
     data = tmp_path / "data"
     with _server(tmp_path, *FREE, "--data-dir", str(data)) as (_, ready):
         cli = Cli(f"nats://127.0.0.1:{ready.port}")
@@ -246,10 +246,10 @@ def test_verify_finds_damage_in_a_data_directory(tmp_path: Path, offline: Cli) -
     assert "intact" in offline.ok("verify", str(data)).out
 
     file = data / "data.mdb"
-    damaged = bytearray(file.read_bytes())
-    position = damaged.rindex(b"verified")
-    damaged[position] ^= 1
-    file.write_bytes(damaged)
+    corrupt = bytearray(file.read_bytes())
+    position = corrupt.rindex(b"verified")
+    corrupt[position] ^= 1
+    file.write_bytes(corrupt)
     done = offline("verify", str(data))
     assert done.code == 1
     assert "damaged" in done.out

@@ -37,12 +37,12 @@ SLOTS = 8
 class StubLeader:
     """The replication of a slot without replicas: every change is committed at once.
 
-    `reports` has the reported damage.
+    `reports` has the reported corruption.
     """
 
     slot: int
     commit: GroupCommit
-    damage: StorageError | None = None
+    corruption: StorageError | None = None
     reports: list[StorageError] = field(default_factory=list)
     is_intact_elsewhere: bool = False
     shard: range = range(0)  # empty: only `slot`
@@ -50,7 +50,7 @@ class StubLeader:
     def __post_init__(self) -> None:
         self.shard = self.shard or range(self.slot, self.slot + 1)
 
-    def report_damage(self, failure: StorageError) -> None:
+    def report_corruption(self, failure: StorageError) -> None:
         self.reports.append(failure)
 
     def has_intact_replica(self) -> bool:

@@ -240,9 +240,9 @@ class Broker:
     def _tick(self) -> None:
         self.replicator.tick()
         for slot, slot_leader in self.replicator.leaders.items():
-            if slot_leader.damage is not None and self.name not in self.world.damaged:
+            if slot_leader.corruption is not None and self.name not in self.world.corrupt:
                 raise InvariantError(
-                    f"{self.name} cannot read slot {slot}: {slot_leader.damage.text}"
+                    f"{self.name} cannot read slot {slot}: {slot_leader.corruption.text}"
                 )
         self.world.at(self.clock.monotonic_s() + TICK_S, lambda: self.run(self._tick))
 
@@ -288,7 +288,7 @@ class Broker:
                 for slot in leader.shard
             }
         except StorageError as failure:
-            leader.report_damage(failure)
+            leader.report_corruption(failure)
         self.clock.ahead_s += self.world.random.choice((0, 0, 0.02, OPEN_S_PER_TICK, 0.5))
 
     def _open_memory(self, slot: int, leader: Leader) -> None:

@@ -94,7 +94,7 @@ class Simulation:
         # pairs that cannot connect; the meta service is "meta"
         self.partitioned: set[frozenset[str]] = set()
         self.wiped: set[str] = set()  # brokers that have lost their disk and not registered since
-        self.damaged: set[str] = set()  # brokers whose disk may lack what they have acknowledged
+        self.corrupt: set[str] = set()  # brokers whose disk may lack what they have acknowledged
         self.heartbeat_s: dict[str, float] = {}
         self.view = MetaView()
         self.rev = 0
@@ -470,7 +470,7 @@ class Simulation:
             len(slot.isr) < REPLICAS for slot in self.view.slots.values() if name in slot.isr
         ):
             return
-        if len(self.brokers) < len(NODES) or self.replicas == 1 or self.damaged:
+        if len(self.brokers) < len(NODES) or self.replicas == 1 or self.corrupt:
             return
         self.count("wiped")
         self.heal()
@@ -540,7 +540,7 @@ class Simulation:
         self.count("acknowledged")
         if is_written and key in self.removing:
             return  # it may be removed on some brokers already
-        excused = self.wiped | self.damaged
+        excused = self.wiped | self.corrupt
         isr = [name for name in holders(self.newest_view().slots[slot]) if name not in excused]
         for name in isr:
             if (self.stores[name].get(Table.MESSAGE, key) is not None) is not is_written:

@@ -1,6 +1,6 @@
 """The simulated cluster with disks that lose and change data, together with crashes of all brokers and every order of return.
 
-One disk is damaged at a time, and only while another broker has all data. A broker finds its disk in one of these states:
+One disk is corrupt at a time, and only while another broker has all data. A broker finds its disk in one of these states:
 
     lost end      an older state; the broker knows of the loss         a changed bit, a lost write or end of the journal
     ignored sync  the last commits are missing; the broker does not know it
@@ -43,7 +43,7 @@ class StorageFaultSimulation(Simulation):
     def __post_init__(self) -> None:
         self.commits: dict[str, list[Batch]] = {}
         self.knows_loss: set[str] = set()
-        self.changed_row: tuple[Table, bytes] | None = None  # on the damaged disk
+        self.changed_row: tuple[Table, bytes] | None = None  # on the corrupt disk
         super().__post_init__()
 
     def new_store(self, name: str) -> Store:
@@ -65,15 +65,15 @@ class StorageFaultSimulation(Simulation):
 
     def step(self) -> None:
         self._read()
-        self.damaged = {name for name in self.damaged if not self._is_repaired(name)}
-        if self.damaged or self.wiped or self.random.random() > FAULT_CHANCE:
+        self.corrupt = {name for name in self.corrupt if not self._is_repaired(name)}
+        if self.corrupt or self.wiped or self.random.random() > FAULT_CHANCE:
             super().step()
         else:
-            self._crash_and_damage(self.random.choice(NODES))
+            self._crash_and_corrupt(self.random.choice(NODES))
 
     # --- Faults ---------------------------------------------------------------------------------------------------
 
-    def _crash_and_damage(self, victim: str) -> None:
+    def _crash_and_corrupt(self, victim: str) -> None:
         if self.random.random() < 0.4:  # some slots continue with two copies
             self.kill(self.random.choice([name for name in NODES if name != victim]))
             self.write_for(self.random.uniform(1, 2 * SESSION_S), 0.5)
@@ -97,8 +97,8 @@ class StorageFaultSimulation(Simulation):
                     self.heartbeat_s, self.now_s + self.random.uniform(0, SESSION_S)
                 )
         before = {each.slot: self._position(victim, each.slot) for each in self.view.shards()}
-        self.damaged.add(victim)
-        self.damage(victim)
+        self.corrupt.add(victim)
+        self.corrupt_disk(victim)
         returns_s = RETURNS_S
         if any(self._is_unnoticed(victim, slot, position) for slot, position in before.items()):
             self.count("unnoticed with two copies")
@@ -120,8 +120,8 @@ class StorageFaultSimulation(Simulation):
             self._write_and_remove()
             self.run(self.now_s + self.random.uniform(0, 2 * pause_s))
 
-    def damage(self, name: str) -> None:
-        """Damage the disk of a broker that is down."""
+    def corrupt_disk(self, name: str) -> None:
+        """Corrupt the disk of a broker that is down."""
         count = len(self.commits[name])
         faults: dict[str, Callable[[], None]] = {
             "lost end": lambda: self.return_to(name, count - self.random.randrange(1, 60)),
@@ -210,8 +210,8 @@ class StorageFaultSimulation(Simulation):
     # --- Readers --------------------------------------------------------------------------------------------------
 
     def _read(self) -> None:
-        """Clients read all messages of the slots that the damaged broker serves."""
-        for name in self.damaged & self.brokers.keys() if self.changed_row else ():
+        """Clients read all messages of the slots that the corrupt broker serves."""
+        for name in self.corrupt & self.brokers.keys() if self.changed_row else ():
             broker = self.brokers[name]
             for slot in broker.partitions:
                 try:
@@ -220,11 +220,11 @@ class StorageFaultSimulation(Simulation):
                 except StorageError as failure:
                     broker.replicator.leaders[
                         slot - broker.session.slots[slot].slots_before
-                    ].report_damage(failure)
+                    ].report_corruption(failure)
 
     def settle(self) -> None:
-        """A changed row is repaired when it is read. So the damaged broker leads its slot at last."""
-        for name in self.damaged if self.changed_row else ():
+        """A changed row is repaired when it is read. So the corrupt broker leads its slot at last."""
+        for name in self.corrupt if self.changed_row else ():
             self.calm_down()
             if self._has_changed_row(name) and self.changed_row is not None:
                 table, key = self.changed_row

@@ -380,7 +380,7 @@ def test_lookups_of_one_turn_share_a_request(
     assert find_owners(nodes, addresses) == ([None, *hashes, None, hashes[0]], requests)
 
 
-def test_damaged_registration_hides_no_other_owner(nodes: DiscoveryCluster) -> None:
+def test_corrupt_registration_hides_no_other_owner(nodes: DiscoveryCluster) -> None:
     hashes = register_owners(nodes, 9)
     leader, batch = nodes.leader("agent0"), Batch()
     assert len(leader.registry.table) > 1

@@ -228,7 +228,7 @@ def test_leader_is_replaced_when_a_replica_knows_a_newer_epoch(
     assert slot.leader.on_ack("b", ack) is is_replaced
 
 
-def test_snapshot_does_not_contain_damaged_records() -> None:
+def test_snapshot_does_not_contain_corrupt_records() -> None:
     host = StubHost("a")
     batch = Batch()
     for key in KEYS[:3]:
@@ -243,7 +243,7 @@ def test_snapshot_does_not_contain_damaged_records() -> None:
         SnapshotTransfer(1, 1, ShardLog(host.store, SHARD), 0).next_part()
 
 
-def test_damaged_leader_reports_damage_and_repairs_no_replica() -> None:
+def test_leader_reports_its_corruption_and_repairs_no_replica() -> None:
     slot = ReplicatedSlot(isr="ab")
     slot.deliver("b")
     slot.write(KEYS[0])
@@ -251,7 +251,7 @@ def test_damaged_leader_reports_damage_and_repairs_no_replica() -> None:
     batch.put(Table.MESSAGE, KEYS[0], b"damaged")
     slot.hosts["a"].store.commit(batch)
     slot.deliver("c")
-    assert isinstance(slot.leader.damage, StorageError)
+    assert isinstance(slot.leader.corruption, StorageError)
     assert slot.hosts["c"].store.get(Table.MESSAGE, KEYS[0]) is None
 
 
@@ -281,7 +281,7 @@ def test_member_leaves_the_in_sync_set_before_a_snapshot() -> None:
 
 
 def test_replica_is_intact_when_it_has_an_entry_of_the_epoch() -> None:
-    """A member that gave the slot up because of damage stays in the set for some time."""
+    """A member that gave the slot up because of corruption stays in the set for some time."""
     slot = ReplicatedSlot(isr="ab")
     assert not slot.leader.has_intact_replica()
     slot.deliver("c")

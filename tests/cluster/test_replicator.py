@@ -83,9 +83,9 @@ def test_changes_of_a_lost_slot_fail_at_once(broker: SingleReplicator) -> None:
     assert codes == ["UNAVAILABLE"] * 4
 
 
-def test_damaged_slot_is_handed_over_to_an_intact_replica(broker: SingleReplicator) -> None:
+def test_corrupt_slot_is_handed_over_to_an_intact_replica(broker: SingleReplicator) -> None:
     leader = broker.replicator.leaders[SLOT]
-    leader.report_damage(StorageError("DATA_DAMAGED", "a row"))
+    leader.report_corruption(StorageError("DATA_DAMAGED", "a row"))
     broker.tick()
     assert SLOT in broker.served, "no other broker has an intact copy"
     broker.change_slot(meta.Slot(slot=SLOT, epoch=5, ver=6, primary="a", replicas="abc", isr="ab"))

@@ -118,7 +118,7 @@ def test_crash_at_each_step_loses_nothing(kind, victims, lost_commits, wiped):
         for name in victims:
             world.kill(name)
         if lost_commits:
-            world.damaged.add(victims[0])
+            world.corrupt.add(victims[0])
             world.return_to(victims[0], len(world.commits[victims[0]]) - lost_commits)
         world.write_for(1, 0.1)
         world.settle()

@@ -206,7 +206,7 @@ def test_disk_without_a_view_shows_that_the_service_is_older() -> None:
     )
 
 
-def test_damaged_view_counts_as_missing() -> None:
+def test_corrupt_view_counts_as_missing() -> None:
     world, _ = moved_after_backup()
     batch = Batch()
     batch.put(Table.META, VIEW_KEY, b"damaged")

@@ -6,7 +6,7 @@ r"""Replication scenarios as text: what a leader and its replicas send to each o
     > deliver            deliver all messages, or only those of one follower: `deliver b`
     > stop b             `b` does not reach the others, and what is on its way to it is lost
     > start b            it has started again, with the data on its disk
-    > damage b           `b` has found a damaged record
+    > damage b           `b` has found a corrupt record
     > isr abc            the meta service has changed the in-sync set
     > wait 2             seconds pass
 

@@ -1,4 +1,4 @@
-"""A broker with damaged files repairs itself if other brokers have replicas of its slots, and otherwise does not start."""
+"""A broker with corrupt files repairs itself if other brokers have replicas of its slots, and otherwise does not start."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from broker_node.storage.interface import Batch, Table
 from broker_node.storage.journal import JOURNAL_FILE
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.records import seal
-from broker_node.storage.repair import damaged_folders
+from broker_node.storage.repair import corrupt_folders
 from mq9.common.config.limits import CHECKED_BYTES_MAX, DAMAGED_FOLDERS_MAX
 from mq9.common.config.settings import Settings
 from mq9.errors import StorageError, error
@@ -25,16 +25,16 @@ from mq9.lmdb_format.pages import PageReader
 from mq9.v1 import meta_pb2 as meta
 from tests.cluster.processes import Cluster
 from tests.cluster.replicas import wait_until_equal
-from tests.storage.damage import flip_text, overwrite
+from tests.storage.corruption import flip_text, overwrite
 from tests.support.small_disk import mounted_disk
 
-DAMAGE = error("DATA_DAMAGED", reason="data.mdb is cut short")
+CORRUPTION_ERRORS = error("DATA_DAMAGED", reason="data.mdb is cut short")
 
 
 def lose_data_file(directory: Path, *slots: meta.Slot) -> None:
     LmdbStore(directory, ballast_bytes=0).close()
     os.truncate(directory / DATA_FILE, 100)
-    repair(directory, list(slots), "a", DAMAGE, may_keep_data=True)
+    repair(directory, list(slots), "a", CORRUPTION_ERRORS, may_keep_data=True)
 
 
 def test_only_replica_is_not_touched(tmp_path: Path) -> None:
@@ -44,15 +44,15 @@ def test_only_replica_is_not_touched(tmp_path: Path) -> None:
             meta.Slot(replicas="ab", isr="b"),
             meta.Slot(replicas="a", adding="b", isr="a"),
         )
-    assert not damaged_folders(tmp_path)
+    assert not corrupt_folders(tmp_path)
     assert (tmp_path / DATA_FILE).exists()
 
 
 @pytest.mark.slow
-def test_old_damaged_files_are_deleted_if_others_have_everything(tmp_path: Path) -> None:
+def test_old_corrupt_files_are_deleted_if_others_have_everything(tmp_path: Path) -> None:
     for _ in range(DAMAGED_FOLDERS_MAX + 1):
         lose_data_file(tmp_path, meta.Slot(replicas="abc", isr="bc"))
-    assert [(folder / DATA_FILE).stat().st_size for folder in damaged_folders(tmp_path)] == [
+    assert [(folder / DATA_FILE).stat().st_size for folder in corrupt_folders(tmp_path)] == [
         100
     ] * DAMAGED_FOLDERS_MAX
 
@@ -64,7 +64,7 @@ def test_last_copy_is_never_deleted(tmp_path: Path) -> None:
         lose_data_file(tmp_path, slot)
     with pytest.raises(StorageError, match="last copy"):
         lose_data_file(tmp_path, slot)
-    assert len(damaged_folders(tmp_path)) == 2 * DAMAGED_FOLDERS_MAX
+    assert len(corrupt_folders(tmp_path)) == 2 * DAMAGED_FOLDERS_MAX
 
 
 def test_member_does_not_open_a_large_file_with_a_lost_page(tmp_path: Path) -> None:
@@ -91,7 +91,7 @@ async def send(cluster: Cluster, box: str) -> None:
             await client.send(box, f"{box} {number:02}")
 
 
-async def damage_running_broker(cluster: Cluster) -> None:
+async def corrupt_running_broker(cluster: Cluster) -> None:
     """The broker ends when LMDB cannot write, and its next start does not fail in the same way."""
     broker = cluster.brokers["b1"]
     path = broker.data_dir / DATA_FILE
@@ -107,7 +107,7 @@ async def damage_running_broker(cluster: Cluster) -> None:
 @pytest.mark.slow
 @pytest.mark.anyio
 async def test_replica_repairs_its_files(tmp_path: Path) -> None:
-    damages: dict[str, tuple[Callable[[Path], object], str]] = {
+    corruptions: dict[str, tuple[Callable[[Path], object], str]] = {
         "journal": (
             lambda data: flip_text(data / JOURNAL_FILE, b"journal 05"),
             "the commits before the damage",
@@ -116,20 +116,20 @@ async def test_replica_repairs_its_files(tmp_path: Path) -> None:
     }
     async with Cluster(tmp_path, metas=1, meta_settings={"slots": 4}) as cluster:
         broker = cluster.brokers["b1"]
-        for box, (damage, state) in damages.items():
+        for box, (corrupt, state) in corruptions.items():
             await send(cluster, box)
             cluster.kill("b1")
-            damage(broker.data_dir)
+            corrupt(broker.data_dir)
             await asyncio.to_thread(broker.start)
             assert f"continues with {state}" in broker.log
             await cluster.settled()
-        await damage_running_broker(cluster)
+        await corrupt_running_broker(cluster)
         # only then do the data files have all commits
         assert cluster.stop_brokers() == dict.fromkeys(cluster.names, 0)
         await asyncio.to_thread(cluster.start, *cluster.names)
         await cluster.settled()
         await wait_until_equal(cluster)
-        assert len(damaged_folders(broker.data_dir)) == DAMAGED_FOLDERS_MAX
+        assert len(corrupt_folders(broker.data_dir)) == DAMAGED_FOLDERS_MAX
 
 
 @pytest.mark.slow
@@ -143,16 +143,16 @@ async def test_broker_without_other_replicas_does_not_start(tmp_path: Path) -> N
         flip_text(broker.data_dir / JOURNAL_FILE, b"orders 05")
         failure = await asyncio.to_thread(broker.start_error)
         assert "mailbox orders loses the messages 6 to 20" in failure.log
-        assert not damaged_folders(broker.data_dir)
+        assert not corrupt_folders(broker.data_dir)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("in_sync", "leader", "is_kept"), [("bc", "b", False), ("a", "", True), ("abc", "", True)]
 )
-def test_large_damaged_file_gives_way_to_its_repair(tmp_path, in_sync, leader, is_kept):
+def test_large_corrupt_file_gives_way_to_its_repair(tmp_path, in_sync, leader, is_kept):
     with mounted_disk(tmp_path / "disk", "8m") as disk:
         (disk / DATA_FILE).write_bytes(bytes(5 << 20))
         slot = meta.Slot(replicas="abc", isr=in_sync, primary=leader)
-        repair(disk, [slot], "a", DAMAGE, may_keep_data=False)
-        assert (damaged_folders(disk)[0] / DATA_FILE).exists() == is_kept
+        repair(disk, [slot], "a", CORRUPTION_ERRORS, may_keep_data=False)
+        assert (corrupt_folders(disk)[0] / DATA_FILE).exists() == is_kept

@@ -110,7 +110,7 @@ def test_slot_without_replicas_removes_its_log_in_steps() -> None:
     check_restart(log)
 
 
-def test_new_log_replaces_a_damaged_one() -> None:
+def test_new_log_replaces_a_corrupt_one() -> None:
     log = ShardLog(MemoryStore(), SHARD)
     append(log, 1, 2, 3)
     batch = Batch()
@@ -128,7 +128,7 @@ def test_new_log_replaces_a_damaged_one() -> None:
 
 
 def test_start_reads_only_the_end_of_a_long_log() -> None:
-    """The start would count a damaged entry as a loss if it read it."""
+    """The start would count a corrupt entry as a loss if it read it."""
     shard, rows = (
         range(SLOT, SLOT + 10),
         {int(Table.MESSAGE): {b"%500d" % key: b"" for key in range(100)}},

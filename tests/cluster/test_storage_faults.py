@@ -1,4 +1,4 @@
-"""No damaged disk loses what another replica has, whichever brokers crash and return. The simulation finds each removed repair.
+"""No corrupt disk loses what another replica has, whichever brokers crash and return. The simulation finds each removed repair.
 
 python -m tests.cluster.storage_faults --runs 10000    # takes longer
 """
@@ -55,7 +55,7 @@ def test_no_storage_fault_loses_acknowledged_changes(part: int) -> None:
 def crash(world: StorageFaultSimulation, victim: str) -> None:
     for name in NODES:
         world.kill(name)
-    world.damaged.add(victim)
+    world.corrupt.add(victim)
 
 
 def come_back(
@@ -98,7 +98,7 @@ def lose_an_entry_unnoticed() -> None:
     lose_one_of_two_copies(("b", "c", "a"), is_known=False, is_unnoticed=True)
 
 
-def damage_the_newest_log() -> None:
+def corrupt_the_newest_log() -> None:
     """Only a has the last entry, so it leads. But it cannot read this entry for the repair of the others."""
     world = StorageFaultSimulation(1)
     world.run(3)
@@ -126,7 +126,7 @@ def test_election_waits_for_the_only_intact_copy() -> None:
 
 
 def test_leader_that_cannot_repair_the_others_is_replaced() -> None:
-    damage_the_newest_log()
+    corrupt_the_newest_log()
 
 
 # --- Removed repairs --------------------------------------------------------------------------------------------------
@@ -173,13 +173,13 @@ def commit_without_eligible_replicas(patch: pytest.MonkeyPatch) -> None:
 
 
 def ignore_a_known_loss(patch: pytest.MonkeyPatch) -> None:
-    """A broker that has found damage stays a holder."""
+    """A broker that has found corruption stays a holder."""
     rejoin = rules._rejoin
     patch.setattr(
         rules,
         "_rejoin",
         lambda change, number, node, disk: rejoin(
-            change, number, node, disk.removeprefix(rules.DAMAGED_DISK)
+            change, number, node, disk.removeprefix(rules.CORRUPT_DISK)
         ),
     )
 
@@ -202,7 +202,7 @@ def wait_for_no_replica(patch: pytest.MonkeyPatch) -> None:
 
 
 def keep_a_leader_that_cannot_repair(patch: pytest.MonkeyPatch) -> None:
-    """A damaged leader hands over only to a replica that has stored an entry of its epoch."""
+    """A corrupt leader hands over only to a replica that has stored an entry of its epoch."""
     on_probed = Leader._on_probed
 
     def forget(self: Leader, replica: Replica, ack: peer.AppendAck) -> None:
@@ -230,7 +230,7 @@ def random_schedules() -> None:
         (wait_for_no_replica, lose_an_entry_unnoticed),
         (ignore_a_known_loss, lambda: lose_one_of_two_copies(("b", "c", "a"), is_known=True)),
         (report_no_marks, lambda: lose_one_of_two_copies(("b", "c", "a"), is_known=False)),
-        (keep_a_leader_that_cannot_repair, damage_the_newest_log),
+        (keep_a_leader_that_cannot_repair, corrupt_the_newest_log),
     ],
 )
 def test_simulation_detects_a_removed_repair(

@@ -18,7 +18,9 @@ from tests.support.raw import Closed, Frame, RawClient
 from tests.support.server import ServerProcess
 
 CUTS = st.lists(st.integers(0, 1 << 20), max_size=4)
-DAMAGE = st.lists(st.tuples(st.integers(0, 1 << 20), st.integers(0, 255)), min_size=1, max_size=4)
+CORRUPTION_ERRORS = st.lists(
+    st.tuples(st.integers(0, 1 << 20), st.integers(0, 255)), min_size=1, max_size=4
+)
 RANDOM = settings(
     suppress_health_check=[
         HealthCheck.function_scoped_fixture,
@@ -106,18 +108,18 @@ def test_random_requests_over_a_socket(
 
 @pytest.mark.slow
 @pytest.mark.fuzz
-@given(CONVERSATIONS, CUTS, DAMAGE)
+@given(CONVERSATIONS, CUTS, CORRUPTION_ERRORS)
 @RANDOM
-def test_damaged_requests_end_at_most_their_connection(
+def test_corrupt_requests_end_at_most_their_connection(
     witness: tuple[ServerProcess, RawClient],
     conversation: list[Request],
     cuts: list[int],
-    damage: list[tuple[int, int]],
+    corruption: list[tuple[int, int]],
 ) -> None:
     """Fuzz target with changed bytes."""
     server, other = witness
     data = bytearray(encode(conversation))
-    for position, value in damage:
+    for position, value in corruption:
         data[position % len(data)] = value
     with RawClient(server.host, server.port) as client:
         client.connect()

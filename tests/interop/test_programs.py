@@ -103,7 +103,7 @@ def test_missing_tool_skips_the_test() -> None:
 
 
 @pytest.mark.slow
-def test_damaged_lock_file_is_a_failure(tmp_path: Path) -> None:
+def test_corrupt_lock_file_is_a_failure(tmp_path: Path) -> None:
     shutil.copytree(HERE / "js", tmp_path / "js", ignore=shutil.ignore_patterns("node_modules"))
     lock = tmp_path / "js" / "package-lock.json"
     lock.write_text(lock.read_text()[:-100])

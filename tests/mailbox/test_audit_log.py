@@ -369,7 +369,7 @@ def test_registration_and_subscription_have_events() -> None:
     broker.close()
 
 
-def test_reader_skips_a_damaged_row() -> None:
+def test_reader_skips_a_corrupt_row() -> None:
     store = RecordingStore()
     broker = audited(store)
     client = broker.client()

@@ -1,4 +1,4 @@
-"""Damaged rows and pages, and clients that disconnect during a reply, affect no other request."""
+"""Corrupt rows and pages, and clients that disconnect during a reply, affect no other request."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ FETCH = {"group_name": "g", "deliver": "earliest"}
 NOW = {"max_wait_ms": 0}
 
 
-class DamagedStore(MemoryStore):
+class CorruptStore(MemoryStore):
     """A store with tables that cannot be read, and with rows that a scan returns under a wrong key."""
 
     def __init__(self) -> None:
@@ -49,9 +49,9 @@ class DamagedStore(MemoryStore):
         self.commit(batch)
 
 
-def test_first_fetch_reports_a_damaged_page() -> None:
+def test_first_fetch_reports_a_corrupt_page() -> None:
     """The page is read after the commit that creates the group. The error was lost, and no reply came."""
-    store = DamagedStore()
+    store = CorruptStore()
     broker = InProcessBroker(store=store)
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "box"})
@@ -62,8 +62,8 @@ def test_first_fetch_reports_a_damaged_page() -> None:
     broker.close()
 
 
-def test_waiting_fetch_reports_a_damaged_page() -> None:
-    store = DamagedStore()
+def test_waiting_fetch_reports_a_corrupt_page() -> None:
+    store = CorruptStore()
     broker = InProcessBroker(store=store)
     alice, bob = broker.client(), broker.client()
     alice.command("MAILBOX.CREATE", {"name": "box"})
@@ -82,7 +82,7 @@ def test_waiting_fetch_reports_a_damaged_page() -> None:
 
 def test_reclaimer_continues_after_a_table_was_unreadable() -> None:
     """One error ended the tick that also checks the free space of the disk."""
-    store = DamagedStore()
+    store = CorruptStore()
     broker = InProcessBroker(store=store)
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "box"})
@@ -95,25 +95,25 @@ def test_reclaimer_continues_after_a_table_was_unreadable() -> None:
     broker.close()
 
 
-def test_reclaimer_skips_a_damaged_row() -> None:
-    store = DamagedStore()
+def test_reclaimer_skips_a_corrupt_row() -> None:
+    store = CorruptStore()
     broker = InProcessBroker(store=store, dedup_window_s=120)
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "box"})
     for number in range(3):
         client.send("box", b"one", msg_id=f"id{number}")
-    [(damaged, _), *_] = store.scan(Table.IDS, *ALL_ROWS)
-    store.put(Table.IDS, damaged, b"damaged")
+    [(corrupt, _), *_] = store.scan(Table.IDS, *ALL_ROWS)
+    store.put(Table.IDS, corrupt, b"damaged")
     broker.advance(190)  # a row stays a minute longer than its ids
-    assert [key for key, _ in store.scan(Table.IDS, *ALL_ROWS)] == [damaged]
+    assert [key for key, _ in store.scan(Table.IDS, *ALL_ROWS)] == [corrupt]
     assert store.scan(Table.EXPIRY, *ALL_ROWS) == []
     assert broker.broker.counters.damaged_records == 1
     broker.close()
 
 
-def test_damaged_expiry_row_deletes_nothing() -> None:
+def test_corrupt_expiry_row_deletes_nothing() -> None:
     """A shortened key stopped every start of the broker. A key with a wrong time could expire a message."""
-    store = DamagedStore()
+    store = CorruptStore()
     broker = InProcessBroker(store=store)
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "box"})
@@ -133,8 +133,8 @@ def test_damaged_expiry_row_deletes_nothing() -> None:
     broker.close()
 
 
-def test_damaged_trash_row_deletes_no_live_mailbox() -> None:
-    store = DamagedStore()
+def test_corrupt_trash_row_deletes_no_live_mailbox() -> None:
+    store = CorruptStore()
     broker = InProcessBroker(store=store)
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "live"})
@@ -147,9 +147,9 @@ def test_damaged_trash_row_deletes_no_live_mailbox() -> None:
     broker.close()
 
 
-def test_message_with_a_damaged_key_does_not_move_a_group_back() -> None:
+def test_message_with_a_corrupt_key_does_not_move_a_group_back() -> None:
     """The group continued after the wrong id, and got messages again that it had acknowledged."""
-    store = DamagedStore()
+    store = CorruptStore()
     broker = InProcessBroker(store=store)
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "box"})

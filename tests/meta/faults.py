@@ -34,7 +34,7 @@ def put_back(directory: Path, files: Files) -> None:
         (directory / name).write_bytes(content)
 
 
-def damage_file(directory: Path, fault: str, old: Files, rng: random.Random) -> None:
+def corrupt_file(directory: Path, fault: str, old: Files, rng: random.Random) -> None:
     """Apply one of FILE_FAULTS to one file, most often to the data file. `old` is an earlier copy of the
     directory."""
     files = copy_of(directory)
@@ -42,10 +42,10 @@ def damage_file(directory: Path, fault: str, old: Files, rng: random.Random) -> 
     if fault == "missing file":
         (directory / name).unlink()
     else:
-        (directory / name).write_bytes(_damaged(files[name], fault, old.get(name, b""), rng))
+        (directory / name).write_bytes(_corrupted(files[name], fault, old.get(name, b""), rng))
 
 
-def _damaged(content: bytes, fault: str, old: bytes, rng: random.Random) -> bytes:
+def _corrupted(content: bytes, fault: str, old: bytes, rng: random.Random) -> bytes:
     pages, old_pages = _pages(content), _pages(old)
     place = rng.randrange(len(pages))
     if fault == "old file":

@@ -18,7 +18,7 @@ from typing import Any
 
 from meta_service.frames import decode
 from meta_service.raft import RaftNode
-from tests.meta.faults import FILE_FAULTS, Files, copy_of, damage_file, put_back
+from tests.meta.faults import FILE_FAULTS, Files, copy_of, corrupt_file, put_back
 from tests.meta.fleet import Fleet, SafetyError
 
 OUTAGES = 3  # in one schedule
@@ -99,7 +99,7 @@ class FaultyFleet(Fleet):
             self.forgetful.add(name)
             put_back(self.directory / name, old)
         else:
-            damage_file(self.directory / name, fault, old, self.rng)
+            corrupt_file(self.directory / name, fault, old, self.rng)
 
     def outage(self, order: tuple[str, ...]) -> None:
         """A minority falls behind, disks fail, and the nodes return in this order."""

@@ -170,7 +170,7 @@ async def test_a_node_with_an_empty_disk_becomes_a_member(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-async def test_an_old_copy_and_a_damaged_file_lose_no_write(tmp_path: Path) -> None:
+async def test_an_old_copy_and_a_corrupt_file_lose_no_write(tmp_path: Path) -> None:
     """Only n1 has the last writes, and it returns last. Later its data file is cut short."""
     async with MetaCluster(tmp_path, **STORE, peer_wait_s=600) as cluster:
         await bootstrapped(cluster)

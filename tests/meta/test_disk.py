@@ -1,4 +1,4 @@
-"""The disk and the journal: order, damage, locks, and the data after a crash."""
+"""The disk and the journal: order, corruption, locks, and the data after a crash."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ def disk(tmp_path: Path) -> Iterator[Disk]:
     disk.close()
 
 
-def test_a_wrong_key_or_a_flipped_bit_is_damage() -> None:
+def test_a_wrong_key_or_a_flipped_bit_is_corruption() -> None:
     row = seal(b"key", b"value")
     assert unseal(b"key", row) == b"value"
     flipped = [(b"key", _flipped(row, place)) for place in range(len(row))]
-    for key, damaged in [(b"kez", row), (b"key", row[:-1]), (b"key", b""), *flipped]:
+    for key, corrupt in [(b"kez", row), (b"key", row[:-1]), (b"key", b""), *flipped]:
         with pytest.raises(Mq9Error, match="checksum"):
-            unseal(key, damaged)
+            unseal(key, corrupt)
 
 
 def _flipped(row: bytes, place: int) -> bytes:
@@ -83,7 +83,7 @@ def test_ballast_lets_a_node_start_and_commit_on_a_full_disk(tmp_path: Path) -> 
         disk.close()
 
 
-def test_a_file_that_is_not_lmdb_is_damage(tmp_path: Path) -> None:
+def test_a_file_that_is_not_lmdb_is_corruption(tmp_path: Path) -> None:
     (tmp_path / "data.mdb").write_bytes(b"x" * 65536)
     with pytest.raises(Mq9Error, match="is not a meta page") as caught:
         Disk(tmp_path)
@@ -194,7 +194,7 @@ def test_many_entries_need_one_fsync(disk: Disk) -> None:
     assert disk.commits == before + 1
 
 
-def test_a_gap_in_the_journal_is_damage(tmp_path: Path) -> None:
+def test_a_gap_in_the_journal_is_corruption(tmp_path: Path) -> None:
     disk = Disk(tmp_path)
     journal = LmdbJournal(disk)
     for index in range(2, 6):

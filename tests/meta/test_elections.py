@@ -161,7 +161,7 @@ def test_repeated_report_does_not_change_the_slot() -> None:
     assert slot.version() == version
 
 
-def test_operator_decides_if_all_holders_are_damaged() -> None:
+def test_operator_decides_if_all_holders_are_corrupt() -> None:
     slot = with_two_copies()
     for name in "ab":
         slot.restart(name, has_lost_data=True)

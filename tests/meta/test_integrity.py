@@ -1,4 +1,4 @@
-"""A node detects every damage of one of its files at its start, unless the rows are whole."""
+"""A node detects any corruption of one of its files at its start, unless the rows are whole."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from meta_service.repair import open_or_repair
 from meta_service.snapshot import Snapshots, checksum, state_rows
 from mq9.errors import Mq9Error
 from mq9.v1 import raft_pb2 as pb
-from tests.meta.faults import FILE_FAULTS, Files, copy_of, damage_file, put_back
+from tests.meta.faults import FILE_FAULTS, Files, copy_of, corrupt_file, put_back
 
 Rows = list[dict[bytes, bytes]]
 FAULTS_PER_DIRECTORY = 70
 
 
-class UsedDamageError(Exception):
+class UsedCorruptionError(Exception):
     """A node has started with other rows than it had committed."""
 
 
@@ -71,7 +71,7 @@ def history(directory: Path, rng: random.Random) -> tuple[list[Files], Rows]:
 
 
 def try_faults(directory: Path, directories: int, kind: type[Disk] = Disk) -> Counter[str]:
-    """The number of faults of each kind that were detected. Raises UsedDamageError."""
+    """The number of faults of each kind that were detected. Raises UsedCorruptionError."""
     detected: Counter[str] = Counter()
     for seed in range(directories):
         rng = random.Random(seed)
@@ -79,7 +79,7 @@ def try_faults(directory: Path, directories: int, kind: type[Disk] = Disk) -> Co
         for number in range(FAULTS_PER_DIRECTORY):
             fault = FILE_FAULTS[number % len(FILE_FAULTS)]
             put_back(directory, last)
-            damage_file(directory, fault, rng.choice(older[-4:]), rng)
+            corrupt_file(directory, fault, rng.choice(older[-4:]), rng)
             try:
                 disk = kind(directory, sync=False)
             except Mq9Error as failure:
@@ -92,18 +92,18 @@ def try_faults(directory: Path, directories: int, kind: type[Disk] = Disk) -> Co
                 change(disk, rng)
             disk.close()
             if found != rows:
-                raise UsedDamageError(f"seed {seed}, fault {number}: {fault}")
+                raise UsedCorruptionError(f"seed {seed}, fault {number}: {fault}")
             check_rows(directory)
     return detected
 
 
-def test_damage_is_detected_or_harmless(ram: Path) -> None:
+def test_corruption_is_detected_or_harmless(ram: Path) -> None:
     assert try_faults(ram, 4).keys() == set(FILE_FAULTS)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(3600)
-def test_much_damage_is_detected_or_harmless(ram: Path) -> None:
+def test_much_corruption_is_detected_or_harmless(ram: Path) -> None:
     print(try_faults(ram, 1000))  # noqa: T201
 
 
@@ -130,7 +130,7 @@ class WithoutMissingFiles(Disk):
 
 @pytest.mark.parametrize("kind", [WithoutCommitCount, WithoutDigest, WithoutMissingFiles])
 def test_the_faults_find_a_missing_check(ram: Path, kind: type[Disk]) -> None:
-    with pytest.raises(UsedDamageError):
+    with pytest.raises(UsedCorruptionError):
         try_faults(ram, 100, kind)
 
 
@@ -162,7 +162,7 @@ def write_without_digest(directory: Path, rows: dict[tuple[bytes, bytes], bytes]
             txn.put(key, row, db=env.open_db(table, txn=txn))
 
 
-def test_commits_of_an_older_release_are_no_damage(ram: Path) -> None:
+def test_commits_of_an_older_release_are_not_corruption(ram: Path) -> None:
     history(ram, random.Random(1))
     write_without_digest(
         ram,
@@ -177,7 +177,7 @@ def test_commits_of_an_older_release_are_no_damage(ram: Path) -> None:
 @pytest.mark.parametrize(
     ("keys", "text"), [([b"hard"], "wrong version"), ([b"hard", b"applied"], "use a newer mq9")]
 )
-def test_one_row_of_a_newer_version_is_damage(ram: Path, keys: list[bytes], text: str) -> None:
+def test_one_row_of_a_newer_version_is_corruption(ram: Path, keys: list[bytes], text: str) -> None:
     history(ram, random.Random(1))
     write_without_digest(ram, {(b"node", key): b"\3" + seal(key, b"x")[1:] for key in keys})
     with pytest.raises(Mq9Error, match=text):
@@ -193,7 +193,7 @@ def test_the_only_node_names_the_remedy_and_changes_no_data(ram: Path) -> None:
     assert copy_of(ram) == before
 
 
-# --- Damage while the node runs ---------------------------------------------------------------------------------------
+# --- Corruption while the node runs -----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
@@ -218,7 +218,7 @@ def test_an_older_row_reaches_no_peer_and_stops_the_node(ram: Path) -> None:
     disk.close()
 
 
-def test_a_snapshot_that_changes_on_the_disk_is_damage(ram: Path) -> None:
+def test_a_snapshot_that_changes_on_the_disk_is_corruption(ram: Path) -> None:
     chunk = pb.SnapshotChunk(
         index=2, last=True, row_count=1, checksum=checksum(SLOTS, b"key", b"value")
     )

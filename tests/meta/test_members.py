@@ -87,7 +87,7 @@ def test_a_follower_stores_the_newest_lists_of_the_leader(ram):
     assert read_members(ram) == (ABC,)
 
 
-def test_a_damaged_file_is_replaced_by_the_list_of_the_leader(ram):
+def test_a_corrupt_file_is_replaced_by_the_list_of_the_leader(ram):
     (ram / MEMBERS_FILE).write_bytes(b"damaged")
     check_members(ram, ABC)
     node_a(ram, ABC).follow((ABC,), Position(1, 2))

@@ -22,19 +22,19 @@ def store(disk: Disk, value: bytes) -> None:
     disk.commit()
 
 
-@pytest.mark.parametrize("is_damaged", [True, False])
-def test_only_damaged_files_are_set_aside(tmp_path: Path, is_damaged: bool) -> None:
+@pytest.mark.parametrize("is_corrupt", [True, False])
+def test_only_corrupt_files_are_set_aside(tmp_path: Path, is_corrupt: bool) -> None:
     """The copy is like a snapshot of the volume of a running node, which has two peers."""
     running, copy = tmp_path / "running", tmp_path / "copy"
     with closing(Disk(running, sync=False)) as disk:
         store(disk, b"committed")
         disk.put(SLOTS, b"key", b"not committed")
         shutil.copytree(running, copy)
-    if is_damaged:
+    if is_corrupt:
         os.truncate(copy / DATA_FILE, 100)
     with closing(open_or_repair(copy, 2, lambda: Disk(copy, sync=False))) as disk:
-        assert disk.get(SLOTS, b"key") == (None if is_damaged else b"committed")
-    assert bool(list(copy.glob(f"damaged/*/{DATA_FILE}"))) is is_damaged
+        assert disk.get(SLOTS, b"key") == (None if is_corrupt else b"committed")
+    assert bool(list(copy.glob(f"damaged/*/{DATA_FILE}"))) is is_corrupt
 
 
 def test_node_continues_if_its_file_gets_other_attributes(tmp_path: Path) -> None:

@@ -47,7 +47,7 @@ def record(directory: Path, commits: int, *options: str) -> Trace:
 
 
 class Checker:
-    """The `check` program. It is restarted after a damaged file has ended it."""
+    """The `check` program. It is restarted after a corrupt file has ended it."""
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[str] | None = None

@@ -456,7 +456,7 @@ def test_entries_with_pickled_data_stop_the_node(bench: NodeWithScriptedPeers) -
         bench.node.tick()
 
 
-def test_a_state_newer_than_the_journal_is_damage(tmp_path: Path) -> None:
+def test_a_state_newer_than_the_journal_is_corruption(tmp_path: Path) -> None:
     disk = Disk(tmp_path, sync=False)
     history = History(disk)
     history.applied = 40

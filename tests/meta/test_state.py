@@ -231,7 +231,7 @@ def test_floors_only_grow_until_their_mailbox_is_deleted(bench: StoredStateMachi
 # --- Snapshots --------------------------------------------------------------------------------------------------------
 
 
-def test_a_damaged_or_incomplete_snapshot_is_ignored(
+def test_a_corrupt_or_incomplete_snapshot_is_ignored(
     bench: StoredStateMachine, tmp_path: Path
 ) -> None:
     fill(bench)
@@ -243,10 +243,10 @@ def test_a_damaged_or_incomplete_snapshot_is_ignored(
     fresh = StoredStateMachine(tmp_path / "fresh")
     receiver = Snapshots(fresh.disk, fresh.flush)
     assert [receiver.receive(chunk) for chunk in (chunks[0], *chunks[2:])][-1] is None
-    damaged = pb.SnapshotChunk()
-    damaged.CopyFrom(chunks[0])
-    damaged.rows[3].value = damaged.rows[3].value[:-1] + b"?"
-    assert [receiver.receive(chunk) for chunk in (damaged, *chunks[1:])][-1] is None
+    corrupt = pb.SnapshotChunk()
+    corrupt.CopyFrom(chunks[0])
+    corrupt.rows[3].value = corrupt.rows[3].value[:-1] + b"?"
+    assert [receiver.receive(chunk) for chunk in (corrupt, *chunks[1:])][-1] is None
     assert [receiver.receive(chunk) for chunk in chunks][-1] is not None
 
 

@@ -165,13 +165,13 @@ def test_a_node_that_returns_too_late_stops_and_keeps_its_data(forgotten: Impati
     assert forgotten.up["n1"].history.entries == kept
 
 
-def test_nodes_that_are_all_damaged_never_form_a_new_cluster(ram: Path) -> None:
+def test_nodes_that_are_all_corrupt_never_form_a_new_cluster(ram: Path) -> None:
     fleet = Impatient(ram, seed=1)
     fleet.commit()
     for name in fleet.names:
         fleet.crash(name)
         os.truncate(ram / name / "data.mdb", 100)
-    for _ in range(2):  # the nodes remember the damage after another restart
+    for _ in range(2):  # the nodes remember the corruption after another restart
         fleet.start_all()
         fleet.serve(50)
         assert {node.raft.role for node in fleet.up.values()} == {"joining"}

@@ -317,8 +317,8 @@ async def test_a_recorded_hello_opens_no_other_connection(pair: Couple) -> None:
     one.writer.close()
 
 
-@pytest.mark.parametrize("damage", ["tag", "length", "garbage"])
-async def test_a_damaged_frame_closes_the_connection(pair: Couple, damage: str) -> None:
+@pytest.mark.parametrize("corruption", ["tag", "length", "garbage"])
+async def test_a_corrupt_frame_closes_the_connection(pair: Couple, corruption: str) -> None:
     """The sender is an authenticated peer, or somebody who can write to its connection."""
     stranger = await Stranger.to(pair[0])
     stranger.send(frame(hello(await stranger.challenge(), SECRET).SerializeToString()))
@@ -327,7 +327,7 @@ async def test_a_damaged_frame_closes_the_connection(pair: Couple, damage: str) 
         "length": LENGTH.pack(limits.META_FRAME_BYTES_MAX + 1),
         "garbage": frame(os.urandom(400)),
     }
-    stranger.send(bad[damage])
+    stranger.send(bad[corruption])
     assert await stranger.is_closed()
     await rejected(pair[0])
     assert pair[0].received == []

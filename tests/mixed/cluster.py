@@ -20,7 +20,7 @@ from mq9.v1 import meta_pb2 as meta
 from tests.cluster.load import pause
 from tests.cluster.namespaces import Network
 from tests.cluster.processes import DEFAULT_TIMES, Cluster
-from tests.mixed.damage import move_directory
+from tests.mixed.corruption import move_directory
 from tests.mixed.disks import RESERVE_BYTES, Disks
 from tests.mixed.history import PATIENCE_S, History, now
 from tests.support.ports import free_ports
@@ -35,7 +35,7 @@ PROTOCOLS: Final = ("mqtt", "amqp", "http", "kafka")
 REPLICAS: Final = 3
 SLOTS: Final = 16
 POLL_S: Final = 0.5
-STARTS_MAX: Final = 3  # of a process with damaged files, which may end when it finds the damage
+STARTS_MAX: Final = 3  # of a process with corrupt files, which may end when it finds the corruption
 SETTINGS: Final[dict[str, Any]] = {
     "embedding": "none",
     "dedup_window_s": 86_400,
@@ -72,7 +72,7 @@ class MixedCluster(Cluster):
         )
         self.disks = disks
         self.members = list(BROKERS[:REPLICAS])
-        self.damaged: set[str] = set()  # these may still have damage that they have not found
+        self.corrupt: set[str] = set()  # these may still have corruption that they have not found
         self._history = history
         self._expected: set[str] = set()  # the processes that should run
         # starts wait for each other, so each one needs a thread
@@ -143,7 +143,7 @@ class MixedCluster(Cluster):
                 await asyncio.get_running_loop().run_in_executor(self._threads, self._start, name)
             except StartError as failure:
                 reason = f"exit code {failure.code}: {' '.join(failure.log.splitlines()[-1:])}"
-                if name not in self.damaged:
+                if name not in self.corrupt:
                     raise Stuck(f"{name} does not start, {reason}") from None
                 self._history.say(f"  {name} has ended during its start, {reason}")
                 if attempt == STARTS_MAX:  # with an empty disk, the run can continue
@@ -152,7 +152,7 @@ class MixedCluster(Cluster):
                         self.data(name),
                         self.directory / f"{name}.fault{self._history.faults.total()}",
                     )
-                    self.damaged.remove(name)
+                    self.corrupt.remove(name)
             else:
                 self._expected.add(name)
                 return
@@ -185,7 +185,7 @@ class MixedCluster(Cluster):
         await self.launch(*ended)
 
     def _on_exit(self, name: str, code: int) -> None:
-        if name in self.damaged:
+        if name in self.corrupt:
             self._history.say(f"  {name}, which had damaged files, has ended with {code}")
         else:
             self._history.failed(

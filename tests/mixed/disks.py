@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, Self
 
-from tests.mixed.damage import copy_directory
+from tests.mixed.corruption import copy_directory
 
 LARGE_BYTES: Final = 4 << 30  # only the used part needs memory
 RESERVE_BYTES: Final = 32 << 20

@@ -20,7 +20,13 @@ from tests.cluster.load import pause
 from tests.cluster.namespaces import Network
 from tests.cluster.processes import DEFAULT_TIMES
 from tests.mixed.cluster import BROKERS, METAS, PEER, MixedCluster
-from tests.mixed.damage import DAMAGES, Damage, choose_files, copy_directory, move_directory
+from tests.mixed.corruption import (
+    CORRUPTIONS,
+    Corruption,
+    choose_files,
+    copy_directory,
+    move_directory,
+)
 from tests.mixed.history import History
 from tests.mixed.load import Load
 
@@ -63,7 +69,7 @@ async def crash(
     await scene.cluster.end(*names)
     for name in names if wipe else ():
         shutil.rmtree(scene.cluster.data(name))
-        scene.cluster.damaged.discard(name)
+        scene.cluster.corrupt.discard(name)
     await pause(down_s)
     await scene.cluster.launch(*names)
 
@@ -290,8 +296,10 @@ def _go_back(directory: Path, copy: Path) -> None:
     move_directory(copy, directory)
 
 
-async def damage_disk(damage: Damage | None, scene: FaultTarget, *, is_crash_of_all: bool) -> None:
-    """Damage the files of one broker or meta node. Without `damage`, it returns with an old copy of its directory."""
+async def corrupt_disk(
+    corruption: Corruption | None, scene: FaultTarget, *, is_crash_of_all: bool
+) -> None:
+    """Corrupt the files of one broker or meta node. Without `corruption`, it returns with an old copy of its directory."""
     cluster, rng = scene.cluster, scene.rng
     name = rng.choice(
         [
@@ -308,15 +316,15 @@ async def damage_disk(damage: Damage | None, scene: FaultTarget, *, is_crash_of_
     number = signal.SIGKILL if is_crash_of_all or rng.random() < 0.7 else signal.SIGTERM
     scene.say(f"{signal.Signals(number).name} for {' '.join(names)}")
     await cluster.end(*names, number=number)
-    cluster.damaged.add(name)
-    if damage is None:
+    cluster.corrupt.add(name)
+    if corruption is None:
         scene.say(f"{name} gets an old copy of its directory")
         _go_back(directory, copy)
     else:
         for path in choose_files(directory, rng):
             # The content of a file must not change the later choices of the fault.
             scene.say(
-                f"{name}/{path.name}: {await asyncio.to_thread(damage, path, copy / path.name, Random(rng.random()))}"
+                f"{name}/{path.name}: {await asyncio.to_thread(corruption, path, copy / path.name, Random(rng.random()))}"
             )
         shutil.rmtree(copy)
     await return_in_any_order(scene, names)
@@ -369,9 +377,9 @@ NETWORK_FAULTS: Final = named(
     cut_peer,
 )
 DISK_FAULTS: Final[dict[str, Fault]] = {
-    f"{name}{suffix}": partial(damage_disk, damage, is_crash_of_all=bool(suffix))
-    for name, damage in (
-        {each.__name__.replace("_", "-"): each for each in DAMAGES} | {"old-copy": None}
+    f"{name}{suffix}": partial(corrupt_disk, corruption, is_crash_of_all=bool(suffix))
+    for name, corruption in (
+        {each.__name__.replace("_", "-"): each for each in CORRUPTIONS} | {"old-copy": None}
     ).items()
     for suffix in ("", "-and-crash")
 }

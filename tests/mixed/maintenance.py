@@ -85,7 +85,7 @@ async def _remove(scene: FaultTarget, name: str) -> None:
     cluster.members.remove(name)
     await _change(cluster, forget={"node": name})
     shutil.rmtree(cluster.data(name))
-    cluster.damaged.discard(name)
+    cluster.corrupt.discard(name)
 
 
 async def join_or_drain(scene: FaultTarget, other_fault: str = "") -> None:
@@ -200,18 +200,18 @@ async def _back_up(scene: FaultTarget, backup: Path) -> float:
         begins_s.append(now())
         error = await _mq9(scene, "cluster", "backup", *commands)
         if "DATA_DAMAGED" in error:
-            await _replace_damaged_disks(scene)
+            await _replace_corrupt_disks(scene)
         return not error
 
     await wait_until("a backup", has_succeeded)
     return begins_s[-1]
 
 
-async def _replace_damaged_disks(scene: FaultTarget) -> None:
-    """A backup reads all rows, so it can find damage that no request has met."""
-    if not scene.cluster.damaged:
+async def _replace_corrupt_disks(scene: FaultTarget) -> None:
+    """A backup reads all rows, so it can find corruption that no request has met."""
+    if not scene.cluster.corrupt:
         raise Stuck("a backup has found damage that no fault has caused")
-    for name in sorted(scene.cluster.damaged):
+    for name in sorted(scene.cluster.corrupt):
         await crash(scene, [name], 0, wipe=True)
         await scene.cluster.in_sync()
 
@@ -241,7 +241,7 @@ async def restore(scene: FaultTarget) -> None:
         )
     ):
         raise Stuck("the backup cannot be restored")
-    cluster.damaged.clear()
+    cluster.corrupt.clear()
     shutil.rmtree(backup)
     await cluster.launch(*names)
     await cluster.in_sync()
@@ -258,7 +258,7 @@ async def _back_up_meta(scene: FaultTarget, backup: Path) -> None:
             scene, "backup", scene.cluster.data(await scene.cluster.meta_leader()), backup
         )
         if "DATA_DAMAGED" in error:
-            await _replace_damaged_disks(scene)
+            await _replace_corrupt_disks(scene)
         return not error
 
     await wait_until("a backup of the meta service", has_succeeded)
@@ -272,7 +272,7 @@ async def _lose_meta(scene: FaultTarget) -> list[str]:
     await cluster.end(*METAS, *brokers)
     for name in METAS:
         shutil.rmtree(cluster.data(name))
-    cluster.damaged.difference_update(METAS)
+    cluster.corrupt.difference_update(METAS)
     return brokers
 
 

@@ -269,7 +269,7 @@ def test_missing_vectors_are_created_after_restart(
 
 
 @pytest.mark.parametrize("table", [Table.AGENT, Table.AGENT_VECTOR])
-def test_damaged_row_is_ignored_and_logged(
+def test_corrupt_row_is_ignored_and_logged(
     broker: RegistryBroker, table: Table, caplog: pytest.LogCaptureFixture
 ) -> None:
     broker.register("geo", **GEO)

@@ -1,4 +1,4 @@
-"""Stores for the storage tests. Their files are small, so that a test can copy and damage hundreds of
+"""Stores for the storage tests. Their files are small, so that a test can copy and corrupt hundreds of
 them."""
 
 from __future__ import annotations

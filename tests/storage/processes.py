@@ -30,7 +30,7 @@ def run(*arguments: str, root: Path = ROOT) -> subprocess.CompletedProcess[str]:
 
 
 class Checker:
-    """Runs the program `check` or `inspect`, and starts it again after a damaged directory has ended it."""
+    """Runs the program `check` or `inspect`, and starts it again after a corrupt directory has ended it."""
 
     def __init__(self, program: str = "check") -> None:
         self._program = program

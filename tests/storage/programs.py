@@ -6,14 +6,14 @@ commit_workload DIR COUNT [OPTION...]
     no_transaction: without a part that a recovery needs.
 check
     Each line of input is a directory. Opens its store, compares it with the workload, and writes `ok N` or
-    `error CODE text`. A damaged file may end this process; the test then sees the end of the output.
+    `error CODE text`. A corrupt file may end this process; the test then sees the end of the output.
 hold DIR
     Opens the store in DIR, writes `open`, and keeps the store open until the input ends.
 read_all DIR
     Opens the store in DIR like a server, with a crash marker, reads all rows and closes the store.
 inspect
     Each line of input is a directory with the workload. Writes `verify N` (the number of findings). Then
-    reads the store like a broker, and writes `served WRONG DAMAGED MISSING` or `rejected CODE text`. The
+    reads the store like a broker, and writes `served WRONG CORRUPT MISSING` or `rejected CODE text`. The
     second line is missing if the process dies.
 interactive DIR
     Opens the store in DIR and executes each line of input: `commit` the next batch of the workload, `read`
@@ -191,8 +191,8 @@ def inspect() -> None:
             write_line(f"rejected {failure.code} {failure.text}")
             continue
         try:
-            wrong, damaged, missing = workload.compare(store)
-            write_line(f"served {wrong} {damaged} {missing}")
+            wrong, corrupt, missing = workload.compare(store)
+            write_line(f"served {wrong} {corrupt} {missing}")
         except Mq9Error as failure:
             write_line(f"rejected {failure.code} {failure.text}")
         finally:

@@ -73,7 +73,7 @@ def test_lmdb_reads_and_changes_trees_of_each_shape(tmp_path: Path, page_bytes: 
                 assert txn.pop(key, db=table) == rows[key]
 
 
-def test_keys_out_of_order_are_damage() -> None:
+def test_keys_out_of_order_are_corruption() -> None:
     with pytest.raises(Mq9Error, match="out of order"):
         PageWriter(print, 4096).add_table(b"table", [(b"b", b""), (b"a", b"")])
 
@@ -92,7 +92,7 @@ def test_stream_has_the_commits_of_the_journal(open_lmdb: OpenLmdb, tmp_path: Pa
     assert rows == [row[1:] for row in expected]
 
 
-def test_stream_ends_at_a_damaged_row(open_lmdb: OpenLmdb, tmp_path: Path) -> None:
+def test_stream_ends_at_a_corrupt_row(open_lmdb: OpenLmdb, tmp_path: Path) -> None:
     store = open_lmdb()
     store.commit(batch_of((Table.TASK, b"key", seal(b"another key", b"payload"))))
     store.close()

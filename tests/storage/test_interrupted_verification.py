@@ -11,7 +11,7 @@ from broker_node.cluster.membership.self_repair import repair
 from broker_node.storage.directory import CRASH_FILE
 from broker_node.storage.interface import Table
 from broker_node.storage.records import seal
-from broker_node.storage.repair import damaged_folders
+from broker_node.storage.repair import corrupt_folders
 from mq9.errors import StorageError, error
 from mq9.v1 import meta_pb2 as meta
 from tests.storage.conftest import OpenLmdb, batch_of
@@ -43,7 +43,7 @@ def end_verifications(monkeypatch: pytest.MonkeyPatch, folder: Path, number: int
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
-def test_killed_verification_is_no_damage(
+def test_killed_verification_is_not_corruption(
     crashed: Path,
     open_lmdb: OpenLmdb,
     monkeypatch: pytest.MonkeyPatch,
@@ -64,13 +64,16 @@ def test_killed_verification_sets_no_replica_aside(
     crashed: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     end_verifications(monkeypatch, crashed.parent, signal.SIGKILL)
-    slots, damage = [meta.Slot(replicas="abc", isr="bc")], error("DATA_DAMAGED", reason="a record")
+    slots, corruption = (
+        [meta.Slot(replicas="abc", isr="bc")],
+        error("DATA_DAMAGED", reason="a record"),
+    )
     with pytest.raises(StorageError, match="SIGKILL"):
-        repair(crashed, slots, "a", damage, may_keep_data=True)
-    assert not damaged_folders(crashed)
+        repair(crashed, slots, "a", corruption, may_keep_data=True)
+    assert not corrupt_folders(crashed)
 
 
-def test_verification_that_crashes_is_damage(
+def test_verification_that_crashes_is_corruption(
     crashed: Path, open_lmdb: OpenLmdb, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     end_verifications(monkeypatch, crashed.parent, signal.SIGBUS)

@@ -1,4 +1,4 @@
-"""A damaged key of an acknowledged range is reported as damage."""
+"""A corrupt key of an acknowledged range is reported as corruption."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from broker_node.storage.layout import TIERS, acked_key, unpack_acked_key
 from mq9.errors import StorageError
 
 
-def test_unknown_priority_in_a_key_is_damage() -> None:
-    """The broker ignores damaged rows when it starts, and an IndexError would end it."""
+def test_unknown_priority_in_a_key_is_corruption() -> None:
+    """The broker ignores corrupt rows when it starts, and an IndexError would end it."""
     assert unpack_acked_key(acked_key(1, 2, TIERS - 1, 3)) == (1, 2, TIERS - 1, 3)
     with pytest.raises(StorageError, match="a priority that does not exist"):
         unpack_acked_key(acked_key(1, 2, TIERS, 3))

@@ -1,4 +1,4 @@
-"""Writing rows to a damaged data file."""
+"""Writing rows to a corrupt data file."""
 
 from pathlib import Path
 
@@ -11,7 +11,7 @@ from broker_node.storage.lmdb_tables import write_rows
 SIZE = -6  # before a key: the upper half of the size of its value
 
 
-def test_deletion_beside_a_damaged_page_reports_damage(tmp_path: Path) -> None:
+def test_deletion_beside_a_corrupt_page_reports_corruption(tmp_path: Path) -> None:
     """After a deletion, the cursor moves on to the next page. A broker repairs itself only after an error of LMDB."""
     keys = [b"key%05d" % number for number in range(2000)]
     with lmdb.open(str(tmp_path)) as env, env.begin(write=True) as txn:

@@ -19,7 +19,7 @@ from broker_node.storage.interface import Table
 from broker_node.storage.journal import JOURNAL_FILE, Journal, JournalFile
 from broker_node.storage.lmdb_store import LmdbStore
 from broker_node.storage.loss import examine
-from broker_node.storage.repair import accept_loss, damaged_folders
+from broker_node.storage.repair import accept_loss, corrupt_folders
 from broker_node.storage.verify import verify_directory
 from broker_node.storage.verify_child import check_directory
 from mq9.common.config.limits import LOST_IDS_MAX
@@ -29,7 +29,7 @@ from mq9.lmdb_format.pages import PageReader
 from tests.storage import workload
 from tests.storage.conftest import OpenLmdb
 from tests.storage.copies import copy_data
-from tests.storage.damage import flip, overwrite
+from tests.storage.corruption import flip, overwrite
 
 COMMITS = 30
 PAGE = 4096
@@ -129,7 +129,7 @@ def test_start_verify_and_backup_name_the_lost_messages(
 
 
 @pytest.mark.parametrize("size", [1, 30_000])
-def test_later_records_show_damage_after_power_failure(
+def test_later_records_show_corruption_after_power_failure(
     files: Files, open_lmdb: OpenLmdb, size: int
 ) -> None:
     overwrite(files.crashed / JOURNAL_FILE, start_of(files.crashed, 10), b"\xff" * size)
@@ -138,7 +138,7 @@ def test_later_records_show_damage_after_power_failure(
         open_lmdb(files.crashed)
 
 
-def test_short_journal_is_damage_after_power_failure(files: Files, open_lmdb: OpenLmdb) -> None:
+def test_short_journal_is_corruption_after_power_failure(files: Files, open_lmdb: OpenLmdb) -> None:
     end = start_of(files.crashed, 10)
     with (files.crashed / JOURNAL_FILE).open("r+b") as file:
         file.truncate(end)
@@ -147,7 +147,7 @@ def test_short_journal_is_damage_after_power_failure(files: Files, open_lmdb: Op
         open_lmdb(files.crashed)
 
 
-def test_incomplete_last_write_is_no_damage(files: Files, open_lmdb: OpenLmdb) -> None:
+def test_incomplete_last_write_is_not_corruption(files: Files, open_lmdb: OpenLmdb) -> None:
     overwrite(files.crashed / JOURNAL_FILE, start_of(files.crashed, COMMITS) + 100, bytes(512))
     for name in (LOCK_FILE, ACKNOWLEDGED_FILE):
         shutil.copy(files.earlier[-1] / name, files.crashed)
@@ -157,14 +157,14 @@ def test_incomplete_last_write_is_no_damage(files: Files, open_lmdb: OpenLmdb) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "damage",
+    "corrupt",
     [Path.unlink, lambda path: path.write_bytes(b""), lambda path: overwrite(path, 0, bytes(PAGE))],
 )
 def test_journal_is_needed_only_after_crash(
-    files: Files, open_lmdb: OpenLmdb, damage: Callable[[Path], None]
+    files: Files, open_lmdb: OpenLmdb, corrupt: Callable[[Path], None]
 ) -> None:
     for directory in (files.crashed, files.closed):
-        damage(directory / JOURNAL_FILE)
+        corrupt(directory / JOURNAL_FILE)
     lose_power(files)
     with pytest.raises(StorageError, match="missing or empty"):
         open_lmdb(files.crashed)
@@ -173,13 +173,13 @@ def test_journal_is_needed_only_after_crash(
 
 
 @pytest.mark.parametrize("header", HEADERS)
-def test_one_damaged_header_loses_nothing(files: Files, open_lmdb: OpenLmdb, header: int) -> None:
+def test_one_corrupt_header_loses_nothing(files: Files, open_lmdb: OpenLmdb, header: int) -> None:
     for directory in (files.crashed, files.closed):
         flip(directory / JOURNAL_FILE, header + 20)
         assert workload.check(open_lmdb(directory)) == COMMITS
 
 
-def test_damaged_lock_file_loses_nothing(files: Files, open_lmdb: OpenLmdb) -> None:
+def test_corrupt_lock_file_loses_nothing(files: Files, open_lmdb: OpenLmdb) -> None:
     lock = files.crashed / LOCK_FILE
     lock.write_bytes(lock.read_bytes().replace(b"txn=", b"txn=9"))
     flip(files.crashed / ACKNOWLEDGED_FILE, 2)
@@ -209,7 +209,7 @@ def last_id(store: LmdbStore, mailbox: int) -> int:
 
 
 @pytest.mark.slow
-def test_replica_keeps_the_commits_before_the_damage(files: Files, open_lmdb: OpenLmdb) -> None:
+def test_replica_keeps_the_commits_before_the_corruption(files: Files, open_lmdb: OpenLmdb) -> None:
     flip(files.crashed / JOURNAL_FILE, start_of(files.crashed, 10) + 200)
     journal = (files.crashed / JOURNAL_FILE).read_bytes()
     _, folder = accept_loss(files.crashed, None)
@@ -252,15 +252,15 @@ def test_server_refuses_lost_page_until_it_is_accepted(files: Files, open_lmdb: 
 @pytest.mark.slow
 def test_intact_directory_is_not_repaired(files: Files, open_lmdb: OpenLmdb) -> None:
     assert accept_loss(files.crashed, all_mailboxes).folder is None
-    assert not damaged_folders(files.crashed)
+    assert not corrupt_folders(files.crashed)
     assert workload.check(open_lmdb(files.crashed)) == COMMITS
 
 
-# --- All kinds of damage ------------------------------------------------------------------------------------------------
+# --- All kinds of corruption --------------------------------------------------------------------------------------------
 
 
-def damage_file(rng: random.Random, path: Path, earlier: Path) -> str:
-    """Damage a file in one way, and return its name. `earlier` is an older copy."""
+def corrupt_file(rng: random.Random, path: Path, earlier: Path) -> str:
+    """Corrupt a file in one way, and return its name. `earlier` is an older copy."""
     content, old = path.read_bytes(), earlier.read_bytes()
     used = (
         (check_file(path).last_page + 1) * PAGE
@@ -315,7 +315,9 @@ def outcome_of(directory: Path, commits: int, open_lmdb: OpenLmdb) -> str:
 @pytest.mark.parametrize(
     "rounds", [60, pytest.param(10_000, marks=[pytest.mark.long, pytest.mark.timeout(3600)])]
 )
-def test_no_damage_of_one_file_is_silent(open_lmdb: OpenLmdb, tmp_path: Path, rounds: int) -> None:
+def test_no_corruption_of_one_file_is_silent(
+    open_lmdb: OpenLmdb, tmp_path: Path, rounds: int
+) -> None:
     files = make_files(SmallStore, tmp_path, range(COMMITS))
     copy, outcomes = tmp_path / "copy", Counter[str]()
     for seed in range(rounds):
@@ -337,7 +339,7 @@ def test_no_damage_of_one_file_is_silent(open_lmdb: OpenLmdb, tmp_path: Path, ro
                 "lock.mdb",
             )
         )
-        way = damage_file(rng, copy / name, files.earlier[rng.randrange(commits)] / name)
+        way = corrupt_file(rng, copy / name, files.earlier[rng.randrange(commits)] / name)
         print(seed, name, way)  # noqa: T201  # pytest shows it after a failure
         outcome = outcome_of(copy, commits, open_lmdb)
         assert (

@@ -16,7 +16,7 @@ from broker_node.storage.records import seal
 from broker_node.storage.verify_child import check_directory
 from mq9.errors import StorageError
 from mq9.lmdb_format.lmdb_file import DATA_FILE, META_PAGES, check_file
-from tests.storage.damage import overwrite
+from tests.storage.corruption import overwrite
 
 PAGE = 4096
 

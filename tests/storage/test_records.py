@@ -51,10 +51,10 @@ def test_long_header_is_read_whole(size: int) -> None:
     assert len(record) == message_size(message)
 
 
-def test_error_for_a_damaged_record_has_no_address() -> None:
+def test_error_for_a_corrupt_record_has_no_address() -> None:
     """Logs contain these errors, and the key of a mailbox contains its address."""
     key = mailbox_key(b"private")
-    for damaged in (b"", seal(key, b"x")[:-1], b"\x09" + seal(key, b"x")[1:]):
+    for corrupt in (b"", seal(key, b"x")[:-1], b"\x09" + seal(key, b"x")[1:]):
         with pytest.raises(StorageError, match=label(key)) as failure:
-            unseal(key, damaged)
+            unseal(key, corrupt)
         assert b"private".hex() not in failure.value.text

@@ -71,7 +71,7 @@ def test_new_table_is_created_in_old_directory(
 
 
 def test_newer_release_verifies_old_directory(newer_release: Path, tmp_path: Path) -> None:
-    """A table that the old format does not have is no damage. Otherwise a start after a crash would fail."""
+    """A table that the old format does not have is not corruption. Otherwise a start after a crash would fail."""
     unpack_fixture(CURRENT, tmp_path / "data")
     verify = [*command()[:2], "broker_node.storage.verify_child", str(tmp_path / "data")]
     result = subprocess.run(
@@ -85,7 +85,7 @@ def test_newer_release_verifies_old_directory(newer_release: Path, tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_missing_table_of_the_format_is_damage(tmp_path: Path, open_lmdb: OpenLmdb) -> None:
+def test_missing_table_of_the_format_is_corruption(tmp_path: Path, open_lmdb: OpenLmdb) -> None:
     """The store does not create such a table again: its rows would be lost without an error."""
     unpack_fixture(CURRENT, tmp_path / "data")
     file = tmp_path / "data" / DATA_FILE

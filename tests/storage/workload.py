@@ -14,7 +14,7 @@ from mq9.errors import StorageError
 from mq9.protocol.message import StoredMessage
 
 MAILBOXES = 5
-COMMITS = 60  # in the stores that a test damages
+COMMITS = 60  # in the stores that a test corrupts
 LIFETIME = 12  # number of commits until a message is deleted
 END = b"\xff" * 64
 NUMBER_KEY = b"workload"  # META: the number of the newest commit
@@ -98,14 +98,14 @@ def number_of(store: Store) -> int:
 
 
 def compare(store: Store) -> tuple[int, int, int]:
-    """Compare a damaged store with the workload after COMMITS commits. Returns the numbers of (wrong,
-    damaged, missing) rows; `wrong` rows have a valid checksum, but another value than the original. A damaged
+    """Compare a corrupt store with the workload after COMMITS commits. Returns the numbers of (wrong,
+    corrupt, missing) rows; `wrong` rows have a valid checksum, but another value than the original. A corrupt
     page can point to one row twice: then another row is missing."""
     workload = Workload()
     for _ in range(COMMITS):
         workload.next_batch()
     missing = set(workload.rows)
-    wrong = damaged = 0
+    wrong = corrupt = 0
     for table in Table:
         for key, value in store.scan(table, b"", END, 1 << 30):
             if table == Table.META and key != NUMBER_KEY:
@@ -115,10 +115,10 @@ def compare(store: Store) -> tuple[int, int, int]:
             try:
                 payload = records.unseal(key, value)
             except StorageError:
-                damaged += 1
+                corrupt += 1
             else:
                 wrong += original is None or records.unseal(key, original) != payload
-    return wrong, damaged, len(missing)
+    return wrong, corrupt, len(missing)
 
 
 def check(store: Store) -> int:

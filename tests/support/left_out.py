@@ -26,7 +26,7 @@ LEFT_OUT: Final[dict[str, tuple[str, ...]]] = {
     ),
     "tests/cli/test_restore_merge.py": (
         "test_cluster_with_other_slots_becomes_workers",
-        "test_missing_and_damaged_parts",
+        "test_missing_and_corrupt_parts",
         "test_parts_in_s3_are_restored_once",
     ),
     "tests/cli/test_worker_conversion.py": (

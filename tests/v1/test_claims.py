@@ -534,7 +534,7 @@ def test_marks_survive_a_second_restart(
     assert pushed_after_start(copy) == [(b"c", 2), (b"d", 2), (b"new", 1)]
 
 
-def test_damaged_receipts_are_ignored(
+def test_corrupt_receipts_are_ignored(
     broker: InProcessBroker, tmp_path: Path, tmp_path_factory: Factory
 ) -> None:
     copy = tmp_path_factory.mktemp("copy") / "data"

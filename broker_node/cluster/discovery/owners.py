@@ -72,7 +72,7 @@ class OwnerLookups:
     def _on_replies(self, batch: list[_Lookup], replies: Replies) -> None:
         received = [reply for reply in replies if reply is not None]
         if len(batch) > 1 and any(reply.error not in ("", "UNAVAILABLE") for reply in received):
-            # one damaged registration must not hide the owners of the other addresses
+            # one corrupt registration must not hide the owners of the other addresses
             for lookup in batch:
                 self._send([lookup])
             return

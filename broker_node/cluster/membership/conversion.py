@@ -113,7 +113,7 @@ def _chunks(store: LmdbStore, table: Table) -> Iterator[list[Row]]:
 
 
 def _unseal(key: bytes, value: bytes | None) -> bytes | None:
-    """Return the payload of a record, or None if the record is missing or damaged."""
+    """Return the payload of a record, or None if the record is missing or corrupt."""
     try:
         return unseal(key, value) if value is not None else None
     except StorageError as failure:
@@ -126,7 +126,7 @@ def _move_expiry(store: LmdbStore) -> Iterator[Batch]:
     for rows in _chunks(store, Table.EXPIRY):
         batch = Batch()
         for key, value in rows:
-            if _unseal(key, value) is None:  # A damaged key may name any message.
+            if _unseal(key, value) is None:  # A corrupt key may name any message.
                 continue
             time_ms, kind, target = unpack_expiry_key(key)
             batch.delete(Table.EXPIRY, key)
@@ -145,7 +145,7 @@ def _distribute_ids(store: LmdbStore) -> Iterator[Batch]:
         for key, value in rows:
             payload = _unseal(key, value) if key.startswith(_ALL_MAILBOXES) else None
             if payload is None:
-                continue  # The row belongs to one mailbox, or is damaged.
+                continue  # The row belongs to one mailbox, or is corrupt.
             batch.delete(Table.IDS, key)  # This comes first, because slot 0 may use the key again.
             for slot, entries in split_entries(payload).items():
                 new = pack_u64(ids_scope(slot)) + key[len(_ALL_MAILBOXES) :]
@@ -207,7 +207,7 @@ def _count_mailboxes(store: LmdbStore, batch: Batch) -> None:
 
 
 def _size_of(store: LmdbStore, mailbox: int) -> int:
-    """Return the bytes of all messages in a mailbox; 0 if its state is missing or damaged."""
+    """Return the bytes of all messages in a mailbox; 0 if its state is missing or corrupt."""
     key = pack_u64(mailbox)
     value = store.get(Table.STATE, key)
     if value is None or _unseal(key, value) is None:

@@ -355,7 +355,7 @@ class Follower:
         link.send("acks", ack)
 
     def invalidate(self) -> None:
-        """Mark the data as damaged, so that this broker needs a snapshot even after a restart."""
+        """Mark the data as corrupt, so that this broker needs a snapshot even after a restart."""
         self._replied_probe = self._snapshot_number = 0
         self.log.restart(self.host.commit.batch, 0, needs_snapshot=True)
         self.host.commit.then(ignore_result)

@@ -140,7 +140,7 @@ class Leader:
         # A former leader may rely on a promise of this broker until then (promises.py).
         self.promised_until_s = -math.inf
         # The error of the first record of the shard that could not be read.
-        self.damage: StorageError | None = None
+        self.corruption: StorageError | None = None
         self.numbers = count(1)  # of probes and snapshots
         self.snapshots = SnapshotSender(self)
         self._timed: tuple[int, float] | None = None  # as `Replica.timed`, for the local disk
@@ -399,12 +399,12 @@ class Leader:
 
     @contextmanager
     def _reading_for(self, replica: Replica) -> Iterator[None]:
-        """Guard the reads that bring a replica up to date. Damage stops them, and is reported."""
+        """Guard the reads that update a replica. Corruption stops them, and is reported."""
         try:
             yield
         except StorageError as failure:
             replica.enter(State.UNREACHABLE, self.host.now_s())
-            self.report_damage(failure)
+            self.report_corruption(failure)
 
     def _on_accepted(self, replica: Replica, offset: int, now_s: float) -> None:
         if replica.state is not _REPLICATE or offset <= replica.match_offset:
@@ -807,13 +807,13 @@ class Leader:
             for replica in self.replicas.values()
         )
 
-    # --- Damage -----------------------------------------------------------------------------------
+    # --- Corruption -------------------------------------------------------------------------------
 
-    def report_damage(self, failure: StorageError) -> None:
+    def report_corruption(self, failure: StorageError) -> None:
         """Note an unreadable record. The replicator hands the shard over to an intact replica."""
-        if self.damage is not None:
+        if self.corruption is not None:
             return
-        self.damage = failure
+        self.corruption = failure
         if not self.has_intact_replica():
             log.error(
                 "slot %d is damaged here (%s), and no other broker has an intact copy",
@@ -837,15 +837,15 @@ class Leader:
     def has_intact_replica(self) -> bool:
         """Whether another broker has shown that it has all committed entries.
 
-        Membership in the in-sync set is no proof: a broker that gave the shard up because of damage
-        stays in the set until it is removed, but stores nothing.
+        Membership in the in-sync set is no proof: a broker that gave the shard up because of
+        corruption stays in the set until it is removed, but stores nothing.
         """
         isr, holders = self.view.isr, self.holders()
         for node, replica in self.replicas.items():
             if node in isr and replica.match_offset >= self.epoch_start_offset:
                 return True  # It has stored an entry of this epoch, and so all earlier ones.
-            # The damage can be in the very repair that a holder needs before it can store such an
-            # entry. So its reply to a probe counts too, while the same process runs.
+            # The corruption can be in the very repair that a holder needs before it can store such
+            # an entry. So its reply to a probe counts too, while the same process runs.
             is_complete_holder = node in holders and replica.is_complete
             if is_complete_holder and self.host.link_incarnation(node) == replica.incarnation:
                 return True

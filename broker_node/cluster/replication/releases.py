@@ -92,7 +92,7 @@ def may_release(leader: Leader, node: str, question: peer.Release) -> bool:
     view = leader.view
     if view.ver < question.ver or node in leader.replicas:
         return False  # The leader's view is older, or still counts that broker.
-    if leader.damage is not None:
+    if leader.corruption is not None:
         return False
     if leader.committed < leader.epoch_start_offset:
         return False  # Only its first commit proves that the leader has all acknowledged data.

@@ -439,12 +439,12 @@ class Replicator:
         self._positions.withhold(leader.slot, leader.epoch)
         self.session.reregister()
 
-    def _replace_copy(self, leader: Leader, damage: str) -> None:
-        """Give up a damaged copy. A broker with all committed entries leads and replaces it."""
+    def _replace_copy(self, leader: Leader, corruption: str) -> None:
+        """Give up a corrupt copy. A broker with all committed entries leads and replaces it."""
         log.error(
             "slot %d is damaged here (%s): another broker leads it, and sends a copy",
             leader.slot,
-            damage,
+            corruption,
         )
         self._end(leader)
         self.followers[leader.slot].invalidate()
@@ -768,8 +768,12 @@ class Replicator:
             if waits_in_vain:
                 self._on_stalled(leader)
             self._serve_if_possible(leader)
-            if leader.damage is not None and not leader.is_ended and leader.has_intact_replica():
-                self._replace_copy(leader, leader.damage.text)
+            if (
+                leader.corruption is not None
+                and not leader.is_ended
+                and leader.has_intact_replica()
+            ):
+                self._replace_copy(leader, leader.corruption.text)
         self._stalled_bytes = sum(
             each.pending_bytes for each in self.leaders.values() if each.slot not in self.serving
         )

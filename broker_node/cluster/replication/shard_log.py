@@ -146,7 +146,7 @@ def _read_size(store: Store, slot: int) -> int:
 def stored_shard(store: Store, slot: int) -> range:
     """Return the shard of the log that begins at this slot.
 
-    If its row is damaged, the result is this slot alone, and the log will need a snapshot.
+    If its row is corrupt, the result is this slot alone, and the log will need a snapshot.
     """
     try:
         return range(slot, slot + _read_size(store, slot))
@@ -206,9 +206,9 @@ class ShardLog:
         self.set_history(stored.history)
 
     def _load(self) -> SlotRow:
-        """Read the position and the newest entries. Damage counts as incomplete data."""
+        """Read the position and the newest entries. Corruption counts as incomplete data."""
         try:
-            _read_size(self.store, self.slot)  # only to detect damage
+            _read_size(self.store, self.slot)  # only to detect corruption
             stored = self._read_row(self.store.get(Table.SLOT, self._slot_key))
             previous = 0
             for last, entry, size in self._entries_after(self._before_tail(stored.last)):
@@ -473,7 +473,7 @@ class ShardLog:
         size = 0
         for (table, key), value in zip(places, self.store.get_many(places), strict=True):
             if value is not None:
-                unseal(key, value)  # Damaged records must not reach another broker.
+                unseal(key, value)  # Corrupt records must not reach another broker.
             rows.setdefault(int(table), {})[key] = value
             size += len(key) + len(value or b"")
         return size

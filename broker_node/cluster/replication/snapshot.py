@@ -6,7 +6,7 @@ changed after `offset`, in further parts if they are many. Then the copy is exac
 far behind, but not further than the log reaches, gets only these last parts.
 
 The replica keeps its rows. While it has some that are not compared yet, each part begins as a
-digest, and its rows follow only if they differ. So any leader can continue a copy, and a damaged
+digest, and its rows follow only if they differ. So any leader can continue a copy, and a corrupt
 row costs one part (docs/design/replication.md#snapshots).
 """
 
@@ -196,7 +196,7 @@ class SnapshotTransfer:
             ]
         found = self._store.scan(table, self._start, self._stop, COPY_ROWS, bytes_max)
         for key, value in found:
-            unseal(key, value)  # Damaged records must not reach another broker.
+            unseal(key, value)  # Corrupt records must not reach another broker.
         return found
 
     def _pack(self, rows: Rows) -> peer.CopyRows:

@@ -58,7 +58,7 @@ class StoredView:
 
 
 def load_view(store: Store) -> meta.KnownView | None:
-    """Return the stored view, or None if it is missing or damaged. Other brokers have it too."""
+    """Return the stored view, or None if it is missing or corrupt. Other brokers have it too."""
     try:
         view, access = store.get_many([(Table.META, VIEW_KEY), (Table.META, ACCESS_KEY)])
         if view is None or access is None:

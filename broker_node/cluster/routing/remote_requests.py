@@ -275,7 +275,7 @@ def client_error(partition: Partition | None, failure: Mq9Error) -> Mq9Error:
     """
     if failure.code != "DATA_DAMAGED":
         return failure
-    if partition is None:  # This broker has handed the slot over because of the damage.
+    if partition is None:  # This broker has handed the slot over because of the corruption.
         return error("UNAVAILABLE", reason="the mailbox is moving to another broker")
     return partition.client_error(failure)
 

@@ -147,13 +147,13 @@ class Inbox:
     def read_mark(self, key: bytes, value: bytes | None) -> Mark:
         """Decode a mark.
 
-        A missing or damaged row gives an empty mark. Raises DATA_DAMAGED instead if another broker
-        has an intact copy of the damaged row.
+        A missing or corrupt row gives an empty mark. Raises DATA_DAMAGED instead if another broker
+        has an intact copy of the corrupt row.
         """
         try:
             return _marks.decode(unseal(key, value)) if value is not None else Mark()
         except StorageError as failure:
-            self.partition.on_damaged(failure)
+            self.partition.on_corruption(failure)
             if self.partition.has_intact_replica():
                 raise
             log.warning(

@@ -119,7 +119,7 @@ class Outbox:
             start = rows[-1][0] + b"\0"
 
     def _rebuild(self, key: bytes) -> QueueRow:
-        """Compute a damaged QUEUE row from its messages."""
+        """Compute a corrupt QUEUE row from its messages."""
         row = QueueRow(b"")
         prefix = waiting_prefix(key)
         while found := self.read(prefix, row.last, _AFTER_ALL, _ROWS):
@@ -177,11 +177,11 @@ class Outbox:
         return found
 
     def is_intact_elsewhere(self, failure: StorageError) -> bool:
-        """Report a damaged record, and return whether another broker has an intact copy.
+        """Report a corrupt record, and return whether another broker has an intact copy.
 
         That broker will then lead the slot.
         """
-        self.partition.on_damaged(failure)
+        self.partition.on_corruption(failure)
         return self.partition.has_intact_replica()
 
     def queues_to(self, address: bytes, slot: int | None) -> list[Queue]:

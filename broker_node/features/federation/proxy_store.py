@@ -93,11 +93,11 @@ class ProxyStore:
         return self._decode(key, self._backend.store.get(Table.PEER, key))
 
     def _decode(self, key: bytes, row: bytes | None) -> Proxy | None:
-        """Decode a row. A damaged one counts as missing, unless another broker will repair it."""
+        """Decode a row. A corrupt one counts as missing, unless another broker will repair it."""
         try:
             return None if row is None else _proxies.decode(unseal(key, row))
         except StorageError as failure:
-            self._partition.on_damaged(failure)
+            self._partition.on_corruption(failure)
             if self._partition.has_intact_replica():
                 raise
             return None

@@ -102,7 +102,7 @@ class Row(NamedTuple):
 
     number: int
     size: int
-    message: Waiting | None  # None: it is damaged
+    message: Waiting | None  # None: it is corrupt
 
 
 @dataclass(slots=True)
@@ -274,7 +274,7 @@ class Queue:
         self._set_timer((ends_ms - self._partition.clock.wall_ms()) / 1000)
 
     def _ends_ms(self, message: Waiting | None) -> int:
-        """Return when a message expires in the outbox. A damaged one expires at once."""
+        """Return when a message expires in the outbox. A corrupt one expires at once."""
         if message is None:
             return 0
         kept_ms = message.created_ms + self._partition.settings.peer_keep_s * 1000

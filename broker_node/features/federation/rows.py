@@ -77,7 +77,7 @@ class Waiting(msgspec.Struct, array_like=True, frozen=True, gc=False):
     expires_ms: int  # because of mq9-ttl; 0: never
     account: str
     sender: str
-    address: bytes  # for the repair of a damaged QUEUE row
+    address: bytes  # for the repair of a corrupt QUEUE row
     header: bytes
     payload: bytes
     author: Author | None = None  # None: no access control, or an earlier release

@@ -483,7 +483,7 @@ class Schedules(PartitionPart):
             self._last_failure = failure.text
             log.warning("schedules cannot run: %s", failure.text)
         if isinstance(failure, StorageError) and failure.code == "DATA_DAMAGED":
-            self._mailboxes.events.on_damaged(failure)
+            self._mailboxes.events.on_corruption(failure)
 
     def _on_entry(self, queue: ScheduleQueue, key: bytes, ticket: GuardTicket | None = None) -> int:
         """Run the schedule of an entry, or delete an entry that is outdated.
@@ -510,7 +510,7 @@ class Schedules(PartitionPart):
         return outcome.size_bytes
 
     def _live_mailbox(self, backend: StorageBackend, mailbox_id: int) -> Mailbox | None:
-        """Return a mailbox, or None if it is removed, expired or damaged beyond repair."""
+        """Return a mailbox, or None if it is removed, expired or corrupt beyond repair."""
         try:
             mailbox = self._mailboxes.by_mailbox_id(backend, mailbox_id)
         except StorageError as failure:

@@ -288,7 +288,7 @@ class ScheduleStore:
     ) -> list[tuple[bytes, Schedule | None]]:
         """The stored schedules whose names follow `after`, with their names.
 
-        None stands for a damaged one.
+        None stands for a corrupt one.
         """
         prefix, _ = mailbox_range(mailbox.id)
         rows = mailbox.backend.store.scan(
@@ -411,7 +411,7 @@ class ScheduleStore:
                 yield 2  # the rows that this step has read
 
     def stored(self, backend: StorageBackend) -> Iterator[tuple[int, bytes, Schedule | None]]:
-        """Yield each stored schedule after its mailbox id and its name. A damaged one is None."""
+        """Yield each stored schedule after its mailbox id and its name. A corrupt one is None."""
         start, stop = shard_range(backend.shard)
         while keys := backend.store.keys(Table.SCHEDULE, start, stop, 1):
             mailbox_id = unpack_u64(keys[0][:_ID_BYTES])
@@ -425,7 +425,7 @@ class ScheduleStore:
             start = rows[-1][0] + b"\0" if len(rows) == _STEP_ROWS else following
             for key, row in rows:
                 schedule = None
-                with suppress(StorageError):  # A request reports the damage.
+                with suppress(StorageError):  # A request reports the corruption.
                     schedule = _schedules.decode(unseal(key, row))
                 yield mailbox_id, key[_PREFIX_BYTES:], schedule
 
@@ -434,7 +434,7 @@ class ScheduleStore:
         if key[_ID_BYTES:_PREFIX_BYTES] != _ACCOUNT or self._is_closed:
             return
         count = 0
-        with suppress(StorageError):  # A request reports the damage.
+        with suppress(StorageError):  # A request reports the corruption.
             row = self._row(backend, key)
             count = unpack_u64(unseal(key, row)) if row is not None else 0
         account = key[_PREFIX_BYTES:].decode(errors="replace")
@@ -460,13 +460,13 @@ class ScheduleStore:
     def _payload(self, mailbox: Mailbox, key: bytes, row: bytes | None) -> bytes | None:
         """Return the payload of a row, or None if the row is missing.
 
-        A damaged row counts as missing, so that a client can replace it. Raises DATA_DAMAGED
+        A corrupt row counts as missing, so that a client can replace it. Raises DATA_DAMAGED
         instead if another broker has an intact copy.
         """
         try:
             return unseal(key, row) if row is not None else None
         except StorageError as failure:
-            self._mailboxes.report_damage(mailbox, failure)
+            self._mailboxes.report_corruption(mailbox, failure)
             if self._mailboxes.events.has_intact_replica():
                 raise
             return None

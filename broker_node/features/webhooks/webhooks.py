@@ -198,7 +198,7 @@ class Webhooks(PartitionPart):
     def _report(self, failure: StorageError) -> None:
         self._mailboxes.counters.damaged_records += 1
         log.error("a webhook cannot be read: %s; run `mq9 verify`", failure.text)
-        self._mailboxes.events.on_damaged(failure)
+        self._mailboxes.events.on_corruption(failure)
 
     def _add(self, watch: _Watch) -> None:
         self._watches[watch.mailbox_id] = watch

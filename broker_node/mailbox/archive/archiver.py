@@ -161,7 +161,7 @@ class Archiver:
                 return 1
             return self._examine_tiers(mailbox_id, state)
         except StorageError as failure:  # A later round tries again.
-            self.mailboxes.events.on_damaged(failure)
+            self.mailboxes.events.on_corruption(failure)
             return 1
 
     def _examine_tiers(self, mailbox_id: int, state: MailboxState) -> int:
@@ -242,8 +242,8 @@ class Archiver:
                 continue
             try:
                 head = unpack_head(key, row)
-            except StorageError as damage:
-                self.mailboxes.report_damage(mailbox, damage)
+            except StorageError as corruption:
+                self.mailboxes.report_corruption(mailbox, corruption)
                 continue
             may_change = head.expires_ms or head.key_bytes or head.header.startswith(TASK_START)
             if not may_change and (archives_all or is_for_archive(head.header)):

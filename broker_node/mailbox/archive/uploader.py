@@ -67,7 +67,7 @@ class Uploader:
                 if key:
                     self._upload(key)
             except StorageError as failure:  # A later round tries again.
-                self._mailboxes.events.on_damaged(failure)
+                self._mailboxes.events.on_corruption(failure)
 
     def _find_due(self, mailbox_id: int) -> bytes:
         """Return the key of a local block of the mailbox that is due for upload, or b""."""

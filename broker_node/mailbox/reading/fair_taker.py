@@ -111,7 +111,7 @@ class FairTaker:
             if not batch.messages:
                 raise
             if isinstance(failure, StorageError):  # The next FETCH gets the error.
-                self._mailboxes.report_damage(mailbox, failure)
+                self._mailboxes.report_corruption(mailbox, failure)
         else:
             is_unfiltered = not batch.params.tags and batch.params.tiers == ALL_TIERS
             has_read_all = is_unfiltered and not batch.is_full and not fair.turns

@@ -667,7 +667,7 @@ class Fetcher:
                 try:
                     self.events.on_messages(mailbox, groups)
                 except StorageError as failure:
-                    self.mailboxes.report_damage(mailbox, failure)
+                    self.mailboxes.report_corruption(mailbox, failure)
 
     def _retry_long_polls(self, mailbox: Mailbox, groups: set[str] | None) -> None:
         """Retry the waiting requests of these groups, or all, in the order of their turns."""

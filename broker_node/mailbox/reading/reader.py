@@ -80,15 +80,15 @@ class MessageReader:
     def live(
         self, mailbox: Mailbox, row_key: bytes, row: bytes, now_ms: int
     ) -> StoredMessage | None:
-        """Return the message in a row, or None if it has expired or is damaged.
+        """Return the message in a row, or None if it has expired or is corrupt.
 
-        Damage is reported. It raises DATA_DAMAGED if another broker has the record intact, because
-        a client or a group would otherwise continue as if the message did not exist.
+        Corruption is reported. It raises DATA_DAMAGED if another broker has the record intact,
+        because a client or a group would otherwise continue as if the message did not exist.
         """
         try:
             message = unpack_message(row_key, row)
         except StorageError as failure:
-            self.mailboxes.report_damage(mailbox, failure)
+            self.mailboxes.report_corruption(mailbox, failure)
             if self.mailboxes.events.has_intact_replica():
                 raise
             return None
@@ -102,7 +102,7 @@ class MessageReader:
     def id_after(row_key: bytes, row: bytes, after_id: int) -> int:
         """Return the id after which to continue, if the next row has no live message.
 
-        The id of a damaged row may be wrong, and could make a reader skip or repeat messages. So
+        The id of a corrupt row may be wrong, and could make a reader skip or repeat messages. So
         the reader advances by only one id past `after_id` then.
         """
         try:
@@ -137,7 +137,7 @@ class MessageReader:
     ) -> Iterator[tuple[int, int, StoredMessage | NotLoaded | None, int]]:
         """Yield (msg_id, tier, message, record size) for the rows of a tier after `after_id`.
 
-        The message is None if it has expired or is damaged, so that the caller can count the rows
+        The message is None if it has expired or is corrupt, so that the caller can count the rows
         that it reads. If it is NotLoaded, the caller must wait for the download, and can then
         continue to iterate. A caller that takes several turns needs a `snapshot`.
         """

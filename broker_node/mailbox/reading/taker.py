@@ -165,7 +165,7 @@ class Taker:
                 if not batch.messages:
                     raise
                 # The client gets the messages read so far, and the next FETCH gets the error.
-                self.mailboxes.report_damage(mailbox, failure)
+                self.mailboxes.report_corruption(mailbox, failure)
                 return False
             except NotLoaded:
                 if not batch.messages:

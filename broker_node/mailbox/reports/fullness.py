@@ -78,7 +78,7 @@ class FullnessReporter:
             while rows < _ROWS_PER_TICK:
                 rows += next(self._walk)
         except (StopIteration, StorageError):
-            # The next request for a damaged mailbox reports the damage.
+            # The next request for a corrupt mailbox reports the corruption.
             self._walk, self._walked = None, []
         end_s = self._now_s()
         self._worked_s += end_s - now_s
@@ -152,7 +152,7 @@ def _count_needed(partition: Partition, needed: Counter[str]) -> Iterator[int]:
         start = rows[-1][0] + b"\0"
         yield len(rows)
         for key, row in rows:
-            with suppress(StorageError):  # One damaged mailbox must not hide the others.
+            with suppress(StorageError):  # One corrupt mailbox must not hide the others.
                 definition = _decode_definition(unseal(key, row))
                 if definition.account not in needed:
                     continue

@@ -105,7 +105,7 @@ _BY_MAILBOX: Final = (
 )
 ROUND_S: Final = 2.0  # The minimum time from the beginning of one round to the next.
 REREAD_S: Final = 60.0  # Without commits, rows are read again only at this interval.
-REREAD_MAILBOXES: Final = 250  # So many idle mailboxes are then read too, to find damage.
+REREAD_MAILBOXES: Final = 250  # So many idle mailboxes are then read too, to find corruption.
 REST: Final = 50  # After a round, the reporter rests this many times as long as it has worked.
 _ROWS_PER_TICK: Final = 1000  # In long mailboxes, they take less than a millisecond.
 _CHUNK: Final = internal_bound("mailbox.lag_reporter.chunk", 250)
@@ -257,7 +257,7 @@ class LagReporter:
         self._unread = UnreadMailboxes(store, clock, self._has_archive)
         self._fullness = FullnessReporter(partitions, clock)
         self._served: Collection[int] = ()  # The slots that this broker serves.
-        self._new_damage: list[tuple[int, StorageError]] = []
+        self._new_corruption: list[tuple[int, StorageError]] = []
 
         # What `_read_stored` has found. It stays valid until a commit, or until `_row_sums_key`,
         # which consists of the served slots and the period of REREAD_S, changes.
@@ -295,7 +295,7 @@ class LagReporter:
         return msgspec.structs.replace(self.backlog, groups=self.worst())
 
     def step(self, served: Collection[int]) -> list[tuple[int, StorageError]]:
-        """Read some rows of the served slots. Return newly found damage, with its slot."""
+        """Read some rows of the served slots. Return newly found corruption, with its slot."""
         self._served = served
         stat = self._store.stat()
         self.is_disk_full = not stat.writable
@@ -313,8 +313,8 @@ class LagReporter:
             end_s = self._clock.monotonic_s()
             self._worked_s += end_s - now_s
             self._next_round_s = max(self._next_round_s, end_s + REST * self._worked_s)
-        damage, self._new_damage = self._new_damage, []
-        return damage
+        corruption, self._new_corruption = self._new_corruption, []
+        return corruption
 
     def _read_rows(self, end_s: float) -> None:
         """Continue the round for the rows of one tick, or until the monotonic time `end_s`."""
@@ -393,7 +393,7 @@ class LagReporter:
         try:
             state = unseal(*row).decode()
         except StorageError as failure:
-            self._on_damaged(row[0], failure)
+            self._on_corruption(row[0], failure)
             return ()
         if state in ENDED and state != TaskState.FAILED:
             return ()
@@ -416,7 +416,7 @@ class LagReporter:
         """Count the dead letter of a failed task, so that both show as one problem."""
         yield 3 * SEEK_ROWS
         key, counts = task_key(mailbox, task, TaskRow.HEAD), self._sums.task_letters
-        with suppress(StorageError):  # The next request for the damaged task reports it.
+        with suppress(StorageError):  # The next request for the corrupt task reports it.
             row = self._store.get(Table.TASK, key)
             letter = _decode_head(unseal(key, row)).letter if row is not None else None
             if letter is None:
@@ -433,7 +433,7 @@ class LagReporter:
         """
         for mailbox, sample in (*self._asking.items(), *self._submitted.items()):
             yield 4 * SEEK_ROWS * (1 + len(sample.keys))
-            with suppress(StorageError):  # The next request for the damaged mailbox reports it.
+            with suppress(StorageError):  # The next request for the corrupt mailbox reports it.
                 found = examine(self._partitions(), mailbox, sample)
                 if found is None:
                     continue
@@ -503,7 +503,7 @@ class LagReporter:
             elif any(state.counts):  # The redrive group has no lag, but its leases count.
                 self._watch_lagging(mailbox)
         except StorageError as failure:
-            self._on_damaged(key, failure)
+            self._on_corruption(key, failure)
 
     def _watch_lagging(self, mailbox: int) -> None:
         self._lagging.add(mailbox)
@@ -515,7 +515,7 @@ class LagReporter:
         Only groups cause dead letters. `source` is the STATE key of the mailbox.
         """
         yield SEEK_ROWS
-        with suppress(StorageError):  # The next request for the damaged mailbox reports it.
+        with suppress(StorageError):  # The next request for the corrupt mailbox reports it.
             definition = self._definition(address)
             if definition is not None and definition.dead_letter:
                 self._letters.add(source, definition.dead_letter.encode())
@@ -526,7 +526,7 @@ class LagReporter:
             yield SEEK_ROWS
             if mailbox >> SEQUENCE_BITS not in self._served:
                 continue
-            with suppress(StorageError):  # The next request for the damaged mailbox reports it.
+            with suppress(StorageError):  # The next request for the corrupt mailbox reports it.
                 row = self._store.get(Table.STATE, pack_u64(mailbox))
                 if row is not None:
                     counts = self._sums.held if is_held else self._sums.dead_letters
@@ -547,7 +547,7 @@ class LagReporter:
         listed = {mailbox for counts in lists for mailbox, _ in largest_counts(counts)}
         for mailbox in sorted(listed.union(sums.holdings, (each.mailbox for each in self._lags))):
             yield 2 * SEEK_ROWS
-            with suppress(StorageError):  # The next request for the damaged mailbox reports it.
+            with suppress(StorageError):  # The next request for the corrupt mailbox reports it.
                 row = self._store.get(Table.STATE, pack_u64(mailbox))
                 if row is None:
                     continue
@@ -568,13 +568,13 @@ class LagReporter:
         row = self._store.get(Table.MAILBOX, key)
         return row is not None and _decode_definition(unseal(key, row)).archive
 
-    def _on_damaged(self, key: bytes, failure: StorageError) -> None:
-        """Note the damage, and read its mailbox again in the next round.
+    def _on_corruption(self, key: bytes, failure: StorageError) -> None:
+        """Note the corruption, and read its mailbox again in the next round.
 
         A key begins with the mailbox id, whose first two bytes are the slot.
         """
         log.debug("cannot read the lag of a consumer group: %s", failure)
-        self._new_damage.append((int.from_bytes(key[:2]), failure))
+        self._new_corruption.append((int.from_bytes(key[:2]), failure))
         self._watchlist.add((key[:8],))
 
     def _count_lag(
@@ -645,13 +645,13 @@ class LagReporter:
         return b""
 
     def _address_to_show(self, lag: _Lag) -> str:
-        """Return the address of a public mailbox, the id of a private one, or "" if damaged."""
+        """Return the address of a public mailbox, the id of a private one, or "" if corrupt."""
         key = mailbox_key(lag.address, lag.mailbox >> SEQUENCE_BITS)
         try:
             row = self._store.get(Table.MAILBOX, key)
             is_public = row is not None and _decode_definition(unseal(key, row)).public
         except StorageError as failure:
-            self._on_damaged(key, failure)
+            self._on_corruption(key, failure)
             return ""
         return lag.address.decode("utf-8", "replace") if is_public else f"id {lag.mailbox}"
 

@@ -58,7 +58,7 @@ class LetterCounts:
             if len(counts) >= mailboxes_max:
                 return
             yield 2 * SEEK_ROWS
-            with suppress(StorageError):  # The next request for the damaged mailbox reports it.
+            with suppress(StorageError):  # The next request for the corrupt mailbox reports it.
                 self._count(address, counts)
 
     def _count(self, address: bytes, counts: dict[int, int]) -> None:

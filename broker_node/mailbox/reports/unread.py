@@ -75,7 +75,7 @@ class UnreadMailboxes:
                 rows += next(self._walk)
         except StopIteration:
             self._walk = None
-        except StorageError:  # The next request for these rows reports the damage.
+        except StorageError:  # The next request for these rows reports the corruption.
             self._walk = None
             self.watchlist.add_all()
         end_s = self._clock.monotonic_s()
@@ -91,7 +91,7 @@ class UnreadMailboxes:
         self.found, self.letters = found, letters
 
     def _visit(self, found: dict[int, int], letters: dict[int, bool], row: Row) -> Iterator[int]:
-        with suppress(StorageError):  # The next request for the damaged mailbox reports it.
+        with suppress(StorageError):  # The next request for the corrupt mailbox reports it.
             self._examine(unpack_u64(row[0]), unpack_state(*row), found, letters)
         yield SEEK_ROWS
 

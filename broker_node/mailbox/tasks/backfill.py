@@ -64,7 +64,7 @@ class LabelBackfill:
                 try:
                     self._index(mailbox, task_id)
                 except StorageError as failure:
-                    self._mailboxes.report_damage(mailbox, failure)
+                    self._mailboxes.report_corruption(mailbox, failure)
             if len(ids) == _STEP_TASKS:
                 mailbox.hints.is_indexing = True
                 mailbox.after_ack_commit(self._on_committed, mailbox, ids[-1])

@@ -52,7 +52,7 @@ class Cleanups:
         try:
             first = self._inputs.find(mailbox, task, may_have_expired=True)
         except StorageError as failure:
-            self._mailboxes.report_damage(mailbox, failure)
+            self._mailboxes.report_corruption(mailbox, failure)
             return
         if first is not None:
             head.record_cleanup(self._open(mailbox, task, first))

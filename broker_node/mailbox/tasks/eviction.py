@@ -105,11 +105,11 @@ class Eviction:
         return FinishedPage(history_bytes, unread_bytes, _TASK_ROWS * len(keys), next_after_key)
 
     def _find(self, mailbox: Mailbox, task_id: bytes) -> Task | None:
-        """Return a task, or None if it is damaged: it must not keep others from giving way."""
+        """Return a task, or None if it is corrupt: it must not keep others from giving way."""
         try:
             return self._store.find(mailbox, task_id)
         except StorageError as failure:
-            self._mailboxes.report_damage(mailbox, failure)
+            self._mailboxes.report_corruption(mailbox, failure)
             return None
 
     def _is_settled(self, mailbox: Mailbox, task: Task) -> bool:

@@ -125,7 +125,7 @@ class Inputs:
                 held = self._objects.hold(mailbox, link)
                 self._store.set_files(mailbox, task, ObjectRow.INPUT, [held])
         except StorageError as failure:
-            self._mailboxes.report_damage(mailbox, failure)
+            self._mailboxes.report_corruption(mailbox, failure)
 
     def before_deletion(self, mailbox: Mailbox, task_id: bytes, msg_id: int) -> None:
         """Copy the input of an open task before a client deletes it, in an atomic block.

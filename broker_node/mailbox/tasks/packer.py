@@ -50,16 +50,17 @@ class Packer:
             elif self._store.has_durable_events(mailbox, task):
                 try:
                     read_bytes = self._pack(mailbox, task)
-                except StorageError as failure:  # A damaged task must still expire.
+                except StorageError as failure:  # A corrupt task must still expire.
                     head.end_packing()
-                    self._mailboxes.report_damage(mailbox, failure)
+                    self._mailboxes.report_corruption(mailbox, failure)
             self._store.stage(mailbox, task, None)
         return _TASK_ROWS + read_bytes // _BYTES_PER_ROW
 
     def _pack(self, mailbox: Mailbox, task: Task) -> int:
         """Pack the next steps, in the first round also the result and the output.
 
-        Returns the number of bytes read. All reads come first, so damage leaves nothing half done.
+        Returns the number of bytes read. All reads come first, so corruption leaves nothing half
+        done.
         """
         head, log = task.head, task.head.ensure_log()
         after = head.pack_after or 0

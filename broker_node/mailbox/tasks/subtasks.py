@@ -317,7 +317,7 @@ class Subtasks:
             if task is not None:
                 self.cancel_next(mailbox, task)
         except StorageError as failure:
-            self._mailboxes.report_damage(mailbox, failure)
+            self._mailboxes.report_corruption(mailbox, failure)
 
     def cancel_next(self, mailbox: Mailbox, task: Task) -> int:
         """Cancel the next children of an ended task, and return the work in rows."""

@@ -220,11 +220,11 @@ class TaskGroups:
         return None if row is None else _members.decode(unseal(key, row))
 
     def _head_of(self, mailbox: Mailbox, task: Task) -> GroupHead | None:
-        """Return the group of a task. If it is gone or damaged, the task continues without it."""
+        """Return the group of a task. If it is gone or corrupt, the task continues without it."""
         try:
             head = self.find(mailbox, task.head.task_group)
         except StorageError as failure:
-            self._writer.mailboxes.report_damage(mailbox, failure)
+            self._writer.mailboxes.report_corruption(mailbox, failure)
             if self._writer.mailboxes.events.has_intact_replica():
                 raise
             head = None
@@ -490,7 +490,7 @@ class TaskGroups:
         """Cancel the next members. All MEMBER rows are durable, because the cancellation is."""
         members = list(self._next_members(mailbox, group, head.position, _STEP_TASKS))
         head.position = _next_index(head, members)
-        # Open tasks without further members mean that a row is damaged. The group expires when
+        # Open tasks without further members mean that a row is corrupt. The group expires when
         # these tasks have ended in another way.
         if not members:
             self._put(mailbox, group, head, {}, 0)
@@ -560,26 +560,26 @@ class TaskGroups:
     def _next_members(
         self, mailbox: Mailbox, group: bytes, index: int, limit: int
     ) -> Iterator[tuple[int, Member | None]]:
-        """Yield the durable members from this index on, with None for a damaged row."""
+        """Yield the durable members from this index on, with None for a corrupt row."""
         start = task_key(mailbox.id, group, TaskGroupRow.MEMBER, index)
         stop = task_key(mailbox.id, group, TaskGroupRow.END)
         for key, row in mailbox.backend.store.scan(Table.TASK_GROUP, start, stop, limit):
             try:
                 member = _members.decode(unseal(key, row))
             except StorageError as failure:
-                self._writer.mailboxes.report_damage(mailbox, failure)
+                self._writer.mailboxes.report_corruption(mailbox, failure)
                 member = None
             yield int.from_bytes(key[-8:]), member
 
     def _task_of(self, mailbox: Mailbox, member: Member | None) -> Task | None:
-        """Return the task of a member, or None if it is deleted or damaged.
+        """Return the task of a member, or None if it is deleted or corrupt.
 
         A worker can have given the id of a deleted task to a new one, which has no group.
         """
         try:
             task = self._tasks.find(mailbox, member.task) if member is not None else None
         except StorageError as failure:
-            self._writer.mailboxes.report_damage(mailbox, failure)
+            self._writer.mailboxes.report_corruption(mailbox, failure)
             return None
         return task if task is not None and task.head.task_group else None
 

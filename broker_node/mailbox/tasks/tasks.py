@@ -1089,7 +1089,7 @@ class Tasks:
         try:
             self.delays.cancel(mailbox, task.head.delay_id, ignore_result)
         except StorageError as failure:
-            self._writer.mailboxes.report_damage(mailbox, failure)
+            self._writer.mailboxes.report_corruption(mailbox, failure)
 
     def on_promoted(self, mailbox: Mailbox, task_id: bytes, tier: int, msg_id: int) -> None:
         """Give a delayed task its message, which has become due and is staged."""

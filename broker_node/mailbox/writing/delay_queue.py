@@ -360,7 +360,7 @@ class DelayQueue:
             try:
                 message = unpack_message(row_key, record)
             except StorageError as failure:
-                self.mailboxes.report_damage(mailbox, failure)
+                self.mailboxes.report_corruption(mailbox, failure)
                 continue
             task = _task_of(message)
             delay_id, remainder = message.expires_ms, DelayRow(task=task) if task else None

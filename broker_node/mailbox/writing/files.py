@@ -82,12 +82,12 @@ class LargeObjects:
     def __init__(
         self,
         clock: Clock,
-        on_damaged: Callable[[StorageError], None],
+        on_corruption: Callable[[StorageError], None],
         send_hold: Callable[[StorageBackend, int | None, ObjectLink, int], None],
     ) -> None:
         """`send_hold` gets the slot of a link, the link, and HOLD_BEGINS or HOLD_ENDS."""
         self._clock = clock
-        self._on_damaged = on_damaged
+        self._on_corruption = on_corruption
         self.send_hold = send_hold
         # Whether an account is cut off from this broker, and will continue its uploads later.
         self.is_interrupted: Callable[[str], bool] = lambda _account: False
@@ -112,14 +112,14 @@ class LargeObjects:
         return None if payload is None else decode_head(payload)
 
     def _read_intact(self, backend: StorageBackend, key: bytes) -> bytes | None:
-        """Read a row, and treat a damaged one as missing, so that its owner can still be removed.
+        """Read a row, and treat a corrupt one as missing, so that its owner can still be removed.
 
         The parts of the object then stay.
         """
         try:
             return _read(backend, key)
         except StorageError as failure:
-            self._on_damaged(failure)
+            self._on_corruption(failure)
             return None
 
     @staticmethod

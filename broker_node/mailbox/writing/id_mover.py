@@ -110,7 +110,7 @@ class IdMover:
                         break
                     work += 1 + self._move(key)
         except StorageError as failure:
-            self._mailboxes.events.on_damaged(failure)
+            self._mailboxes.events.on_corruption(failure)
             self._on_committed(failure, ranges)
         else:
             backend.commit.then(self._on_committed, ranges)
@@ -132,5 +132,5 @@ class IdMover:
         except StorageError as failure:
             if self._mailboxes.events.has_intact_replica():
                 raise
-            self._mailboxes.events.on_damaged(failure)
+            self._mailboxes.events.on_corruption(failure)
             return 0  # Nobody can repair the row, and it must not prevent all splits.

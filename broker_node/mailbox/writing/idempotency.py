@@ -150,7 +150,7 @@ class IdempotencyIds:
     ) -> int:
         """Stage the ids of consecutive messages, each made of `start` and one byte of `ends`.
 
-        Returns how many were staged. It stops at the first id that exists, or at a damaged row.
+        Returns how many were staged. It stops at the first id that exists, or at a corrupt row.
         """
         count = 0
         with suppress(StorageError):
@@ -394,7 +394,7 @@ class NewIds:
         self._entries: dict[int, bytes] | None = None
 
     def add(self, mailbox: Mailbox, idempotency_id: bytes, msg_id: int) -> bool:
-        """Stage an id. Returns False if a message with this id exists, or the row is damaged."""
+        """Stage an id. Returns False if a message with this id exists, or the row is corrupt."""
         end, entries = idempotency_id[-1], self._entries
         if entries is None or idempotency_id[:-1] != self._start:
             self._start = idempotency_id[:-1]

@@ -131,7 +131,7 @@ class Reclaimer:
         self.spared_ids: set[bytes] = set()
         self.is_closed = False
         self.last_failure = ""
-        self.reported_damage: set[str] = set()
+        self.reported_corruption: set[str] = set()
 
     def step(self, *, writable: bool) -> None:
         """Begin a run where there is work and none is under way. `writable`: the disk has room."""
@@ -227,7 +227,7 @@ class Reclaimer:
             used = job(backend, limit)
         except StorageError as failure:
             self._log_failure(failure)
-            self.mailboxes.events.on_damaged(failure)
+            self.mailboxes.events.on_corruption(failure)
             return 0
         self.mailboxes.counters.reclaimed += used
         return used
@@ -269,13 +269,13 @@ class Reclaimer:
             self.last_failure = failure.text
             log.warning("expired data cannot be deleted, will retry: %s", failure.text)
 
-    def _report_damage(self, failure: StorageError) -> None:
-        """Report a damaged row and leave it for `mq9 verify`. The other rows are reclaimed."""
-        if failure.text not in self.reported_damage:
-            self.reported_damage.add(failure.text)
+    def _report_corruption(self, failure: StorageError) -> None:
+        """Report a corrupt row and leave it for `mq9 verify`. The other rows are reclaimed."""
+        if failure.text not in self.reported_corruption:
+            self.reported_corruption.add(failure.text)
             self.mailboxes.counters.damaged_records += 1
             log.error("damaged record in expired data: %s; run `mq9 verify`", failure.text)
-        self.mailboxes.events.on_damaged(failure)
+        self.mailboxes.events.on_corruption(failure)
 
     # --- Expired data -----------------------------------------------------------------------------
 
@@ -295,7 +295,7 @@ class Reclaimer:
             expired.skip(row_key)
             rows_read += 1
             try:
-                # A damaged key may name any message, so verify it before anything is deleted.
+                # A corrupt key may name any message, so verify it before anything is deleted.
                 unseal(row_key, row)
                 _, kind, key = unpack_expiry_key(row_key)
                 if key[:8] in self.spared_ids:
@@ -306,7 +306,7 @@ class Reclaimer:
                 else:
                     rows_changed += self._expire_other(backend, kind, key)
             except StorageError as failure:
-                self._report_damage(failure)
+                self._report_corruption(failure)
         backend.commit.batch.update({Table.EXPIRY: deleted})
         for mailbox_key, keys in messages.items():
             mailbox = self.mailboxes.by_mailbox_id(backend, unpack_u64(mailbox_key))
@@ -372,7 +372,7 @@ class Reclaimer:
             backend.commit.batch.update({Table.MESSAGE: dict.fromkeys(keys)})
             return
         if mailbox.definition.stream:
-            if mailbox.stream is not None:  # Otherwise the state of the stream is damaged.
+            if mailbox.stream is not None:  # Otherwise the state of the stream is corrupt.
                 mailbox.stream.expire([unpack_u64(key[-8:]) for key in keys])
             return
         rows: list[tuple[Row, MessageHead]] = []
@@ -382,7 +382,7 @@ class Reclaimer:
                 if row is not None:
                     rows.append(((key, row), unpack_head(key, row)))
             except StorageError as failure:
-                self.mailboxes.report_damage(mailbox, failure)
+                self.mailboxes.report_corruption(mailbox, failure)
         self.deleter.stage_rows(mailbox, rows, has_expiry=False)
         self.deleter.on_rows_deleted(mailbox, keys)
 
@@ -406,7 +406,7 @@ class Reclaimer:
             try:
                 unseal(trash_key, row)
             except StorageError as failure:
-                self._report_damage(failure)
+                self._report_corruption(failure)
                 continue
             mailbox_id = unpack_u64(trash_key)
             start, stop = mailbox_range(mailbox_id)

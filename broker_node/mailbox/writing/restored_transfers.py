@@ -62,7 +62,7 @@ class RestoredTransfers:
             if unpack_transfer_key(key)[1] == Direction.OUT:
                 self._store(self._backend, _transfers.decode(unseal(key, value)))
         except StorageError as failure:
-            # The cause is damaged data and not a bug, so a traceback would not help.
+            # The cause is corrupt data and not a bug, so a traceback would not help.
             log.error(  # noqa: TRY400
                 "a message on its way to another mailbox is lost: %s", failure.text
             )

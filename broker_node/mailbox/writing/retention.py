@@ -595,7 +595,7 @@ class Retention:
             try:
                 head = unpack_head(*row)
             except StorageError as failure:
-                self._mailboxes.report_damage(mailbox, failure)
+                self._mailboxes.report_corruption(mailbox, failure)
                 continue
             if head.key_bytes and keeps_keys:
                 continue
@@ -637,7 +637,7 @@ def _acked_by_all(groups: Iterable[Group], tier: int, rows: list[Row]) -> list[R
 
 
 def _tags_by_id(rows: list[Row]) -> dict[int, set[bytes]]:
-    """Return the tags of the intact messages. A reader reports the damaged ones."""
+    """Return the tags of the intact messages. A reader reports the corrupt ones."""
     tags_by_id = {}
     for key, row in rows:
         with suppress(StorageError):

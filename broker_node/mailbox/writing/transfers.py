@@ -27,7 +27,7 @@ LAST_OUT therefore contains the last number that was used. Numbers also begin wi
 rise even if an operator lets a broker lead that lacks the latest changes.
 
 There are two exceptions, which `transfers_dropped` counts: the other mailbox was removed or
-replaced after the check, or a row is damaged and no broker has an intact copy.
+replaced after the check, or a row is corrupt and no broker has an intact copy.
 
 After a merge of shards, rows can wait between two slots of this partition. They still take the way
 above, because the target may already have some of them. Until they have arrived, new messages
@@ -762,11 +762,11 @@ class Transfers:
         queue.notify(error("UNAVAILABLE", reason=reason), queue.last)
 
     def _is_intact_elsewhere(self, failure: StorageError) -> bool:
-        """Report a damaged record, and return whether another broker has an intact copy.
+        """Report a corrupt record, and return whether another broker has an intact copy.
 
         That broker will then lead the slot. Otherwise the message is counted as lost.
         """
-        self._mailboxes.events.on_damaged(failure)
+        self._mailboxes.events.on_corruption(failure)
         if self._mailboxes.events.has_intact_replica():
             return True
         log.error("a message on its way to another mailbox is lost: %s", failure.text)
@@ -801,7 +801,7 @@ class Transfers:
         # Holds and notes are accepted without space, because they can free some.
         if not (has_space or all(each.hold_change or each.note for _, each in batch.transfers)):
             raise backend.refuse()
-        if not batch.transfers:  # All rows were damaged at the source.
+        if not batch.transfers:  # All rows were corrupt at the source.
             done(None, b"")
             return
 
@@ -890,8 +890,8 @@ class Transfers:
                     return False  # A task already has this id.
             delayed_id = accept(mailbox, message)
         except StorageError as failure:
-            # The row of its key or of its idempotency id is damaged, so store it without these.
-            self._mailboxes.report_damage(mailbox, failure)
+            # The row of its key or of its idempotency id is corrupt, so store it without these.
+            self._mailboxes.report_corruption(mailbox, failure)
             without_keys = msgspec.structs.replace(transfer, key=b"", idempotency_id=b"")
             delayed_id = accept(mailbox, from_transfer(without_keys))
 

@@ -69,5 +69,5 @@ def _decode(key: bytes, row: bytes | None) -> UnusedCounts:
     try:
         return UnusedCounts() if row is None else _rows.decode(unseal(key, row))
     except StorageError:
-        # Damage is no reason to fail in the middle of a change. The user merely gets more room.
+        # Corruption must not fail a change in its middle. The user may merely store more.
         return UnusedCounts()

@@ -115,7 +115,7 @@ def count_mailbox(partition: Partition, stored: StoredMailbox) -> Iterator[_Step
     """Count the history of one mailbox in steps."""
     yield _StepCount(rows=1, mailbox_bytes=stored.size_bytes)
     if stored.may_have_history:
-        with suppress(StorageError):  # One damaged mailbox must not hide the others.
+        with suppress(StorageError):  # One corrupt mailbox must not hide the others.
             yield from _count_messages(partition, stored.id)
             yield from _count_tasks(partition, stored.id)
 

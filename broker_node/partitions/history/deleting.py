@@ -161,7 +161,7 @@ class HistoryDeletion:
                     break  # The disks of this partition need nothing.
                 self._totals.size_bytes += stored.size_bytes
                 if stored.may_have_history:
-                    with suppress(StorageError):  # One damaged mailbox must not stop the walk.
+                    with suppress(StorageError):  # One corrupt mailbox must not stop the walk.
                         yield from self._visit(partition, stored)
                 yield 1
 

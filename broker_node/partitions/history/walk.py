@@ -106,7 +106,7 @@ def stored_mailboxes(partition: Partition) -> Iterator[StoredMailbox]:
             try:
                 size_bytes = unpack_state(key, row).size
             except StorageError:
-                continue  # The next request for this mailbox reports the damage.
+                continue  # The next request for this mailbox reports the corruption.
             mailbox_id = unpack_u64(key)
             # Only a consumer group can acknowledge a message, and only tasks can finish.
             may_have_history = size_bytes > 0 and any(

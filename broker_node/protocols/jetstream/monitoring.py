@@ -132,7 +132,7 @@ def _row(stream: Stream, query: Query, cluster: Page) -> Page | None:
         return None
     try:
         info = stream.info()
-    except StorageError:  # the next request for the damaged stream reports it
+    except StorageError:  # the next request for the corrupt stream reports it
         return None
     state = info["state"]
     place = "memory" if stream.config.storage == "memory" else "storage"

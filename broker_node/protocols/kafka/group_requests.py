@@ -89,7 +89,7 @@ class GroupRequests:
                 delete_unused(partition, slot)
                 delete_abandoned(partition, slot)
             except StorageError as failure:
-                partition.on_damaged(failure)
+                partition.on_corruption(failure)
 
     def prepare_hand_over(self, partition: Partition) -> None:
         """Stage the members of a partition's groups for its next leader."""

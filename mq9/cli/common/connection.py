@@ -144,7 +144,7 @@ class Contexts:
 
 
 def read_contexts() -> Contexts:
-    """Read the saved contexts. Raises INVALID_REQUEST if the file is damaged."""
+    """Read the saved contexts. Raises INVALID_REQUEST if the file is corrupt."""
     config_home = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")
     path = config_home / "mq9" / "contexts.json"
     try:

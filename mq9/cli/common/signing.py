@@ -33,7 +33,7 @@ from mq9.common.files.text_files import decode_text, lines_of, read_stdin, read_
 from mq9.protocol.address import hide_owner_tokens
 
 _REST_CHARS: Final = 72  # the room for the other words of a `trust` line
-# A block without its end is a damaged key, and not an explanation.
+# A block without its end is a corrupt key, and not an explanation.
 _KEY_IN_TEXT: Final = re.compile(
     r"-----BEGIN (?s:(?!-----BEGIN |-----END ).)*+(?:-----END [A-Z0-9 ]*-----)?|^(?:ssh-|ecdsa-|did:key:|\{).*",
     re.MULTILINE,

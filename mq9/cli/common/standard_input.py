@@ -52,7 +52,7 @@ class StandardInput:
     async def blocks(self) -> AsyncIterator[list[bytes]]:
         """Yield the lines in blocks as they arrive, in the form that `stdin_lines` describes.
 
-        Raises INVALID_REQUEST if the text is damaged, or if a line is too long.
+        Raises INVALID_REQUEST if the text is corrupt, or if a line is too long.
         """
         rest = bytearray()  # the line whose end has not arrived
         line_number = 1  # of `rest`

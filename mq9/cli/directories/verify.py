@@ -1,4 +1,4 @@
-"""`mq9 verify` checks a data directory for damage, and `mq9 repair` accepts a loss."""
+"""`mq9 verify` checks a data directory for corruption, and `mq9 repair` accepts a loss."""
 
 from __future__ import annotations
 

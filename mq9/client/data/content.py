@@ -58,7 +58,7 @@ class Download:
         self.store = store
         self.reference = reference
         self._checker = PartChecker(reference)
-        self._damage: Mq9Error | None = None
+        self._corruption: Mq9Error | None = None
 
     async def read(self) -> bytes:
         """Return more of the content; nothing at its end.
@@ -67,13 +67,13 @@ class Download:
         """
         content = b""
         while not content and self._checker.count < self.reference.parts:
-            if self._damage is not None:
-                raise self._damage
+            if self._corruption is not None:
+                raise self._corruption
             parts = await self.store.get_parts(self.reference, self._checker.count)
             try:
                 content = b"".join(map(self._checker.add, parts))
             except Mq9Error as failure:
-                self._damage = failure
+                self._corruption = failure
                 raise
         return content
 

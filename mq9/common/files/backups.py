@@ -48,7 +48,7 @@ class _Listing(msgspec.Struct):
 
 
 def _listed_files(root: Path) -> dict[Path, File]:
-    """The files that the manifest in `root` names; none if it is missing or damaged."""
+    """The files that the manifest in `root` names; none if it is missing or corrupt."""
     try:
         listing = msgspec.json.decode(read_bytes(root / MANIFEST), type=_Listing)
     except (OSError, msgspec.DecodeError):

@@ -247,7 +247,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         return self._message(envelope, tag)
 
     def _message(self, envelope: Envelope, tag: str) -> Any:
-        """Create a kombu message, or reject the delivery and return None if it is damaged.
+        """Create a kombu message, or reject the delivery and return None if it is corrupt.
 
         Raising an exception would stop one worker after another.
         """

@@ -206,7 +206,7 @@ def test_one_user_cannot_fill_the_outbox(make_site: MakeSite, eu: FederatedSite)
 
 
 @pytest.mark.parametrize("kind", [Kind.QUEUE, Kind.WAITING])
-def test_damaged_row_does_not_block_the_others(
+def test_corrupt_row_does_not_block_the_others(
     us: FederatedSite, eu: FederatedSite, make_site: MakeSite, kind: Kind
 ) -> None:
     for payload in (b"1", b"2", b"3"):

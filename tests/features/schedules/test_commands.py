@@ -322,7 +322,7 @@ def test_wrong_requests_name_the_cause(site: SchedulingBroker) -> None:
     assert site.rows() == []
 
 
-def test_damaged_message_is_a_problem_that_set_repairs(site: SchedulingBroker) -> None:
+def test_corrupt_message_is_a_problem_that_set_repairs(site: SchedulingBroker) -> None:
     site.set(every=100, message={"payload": "report"})
     [(key, row)] = [(key, row) for key, row in site.rows() if b"report" in row]
     batch = Batch()

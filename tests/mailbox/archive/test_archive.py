@@ -312,7 +312,7 @@ def test_unreachable_messages_are_a_retryable_error(
     broker.close()
 
 
-def test_damaged_object_is_rejected(s3_broker: ArchivingBroker, s3_url: str) -> None:
+def test_corrupt_object_is_rejected(s3_broker: ArchivingBroker, s3_url: str) -> None:
     """The broker reads no more bytes than the object had, and does not decompress them."""
     client = _box(s3_broker)
     for _ in range(4):
@@ -335,7 +335,7 @@ def test_large_message_is_a_block(broker: ArchivingBroker) -> None:
     assert client.command("MSG.QUERY.box")["messages"][0]["payload"].encode() == payload
 
 
-def test_damaged_block_hides_only_its_messages(broker: ArchivingBroker) -> None:
+def test_corrupt_block_hides_only_its_messages(broker: ArchivingBroker) -> None:
     client = _box(broker)
     for _ in range(6):
         client.send("box", b"m")

@@ -70,7 +70,7 @@ def test_objects_are_read_and_deleted_where_they_are(store, host):
     host.loop.run_until(lambda: not store.objects and not host.broker.objects.uploads_waiting)
 
 
-def test_operator_skips_missing_and_damaged_objects(store, host):
+def test_operator_skips_missing_and_corrupt_objects(store, host):
     first, _, last = sorted(store.objects)
     del store.objects[first]
     store.objects[last] = b"something else"

@@ -218,7 +218,7 @@ def test_one_step_reads_a_limited_number_of_rows() -> None:
 
 
 @pytest.mark.parametrize("table", [Table.GROUP, Table.STATE, Table.MAILBOX])
-def test_damaged_group_is_skipped_and_reported(table: Table) -> None:
+def test_corrupt_group_is_skipped_and_reported(table: Table) -> None:
     store = MemoryStore()
     broker = InProcessBroker(store=store)
     client = broker.client()
@@ -235,11 +235,11 @@ def test_damaged_group_is_skipped_and_reported(table: Table) -> None:
     store.commit(batch)
     reporter = LagReporter(store, broker.clock)
     broker.clock.advance(ROUND_S)
-    damage = reporter.step(range(SLOTS))
+    corruption = reporter.step(range(SLOTS))
     while reporter._walk is not None:
-        damage += reporter.step(range(SLOTS))
+        corruption += reporter.step(range(SLOTS))
     assert len(reported_lags(reporter)) == 1
-    assert [slot for slot, _ in damage] == [int.from_bytes(first[:2])]
+    assert [slot for slot, _ in corruption] == [int.from_bytes(first[:2])]
     broker.close()
 
 

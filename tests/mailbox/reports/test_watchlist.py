@@ -257,7 +257,7 @@ def test_new_leader_reports_what_has_not_changed() -> None:
     cluster.close()
 
 
-def test_damage_in_an_idle_mailbox_is_found() -> None:
+def test_corruption_in_an_idle_mailbox_is_found() -> None:
     store = MemoryStore()
     broker = InProcessBroker(store=store, embedding="none")
     add_idle(broker.client(), IDLE)

@@ -123,7 +123,7 @@ def test_older_brokers_get_no_pack() -> None:
         assert desk.info()["bytes"] > 4 * len(ANSWER)
 
 
-def test_task_with_a_damaged_step_keeps_its_result_and_expires() -> None:
+def test_task_with_a_corrupt_step_keeps_its_result_and_expires() -> None:
     with TaskMailboxes() as desk:
         run, store, batch = begin(desk), desk.host.broker.store, Batch()
         complete(desk, run)

@@ -284,7 +284,7 @@ def test_removal_of_the_mailbox(broker: OneBroker, storage: str) -> None:
     assert not broker.broker.partition.memory.store.keys(Table.TASK_GROUP, b"", b"\xff" * 9, 1)
 
 
-def test_tasks_continue_without_their_damaged_group(broker: OneBroker) -> None:
+def test_tasks_continue_without_their_corrupt_group(broker: OneBroker) -> None:
     client, batch = broker.client(), Batch()
     group = fill(client, 1)
     for key, value in broker.store.scan(Table.TASK_GROUP, b"", b"\xff" * 9, 9):

@@ -1,4 +1,4 @@
-"""Properties arrive exactly, and damaged input causes only AmqpError."""
+"""Properties arrive exactly, and corrupt input causes only AmqpError."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ SESSION = encoded(
 )
 
 
-def damaged(random: Random, data: bytes) -> bytes:
+def corrupted(random: Random, data: bytes) -> bytes:
     changed = bytearray(data)
     for _ in range(random.randint(1, 3)):
         start = random.randrange(len(changed))
@@ -113,15 +113,15 @@ def parsed(data: bytes, step: int) -> list[object]:
 
 
 @pytest.mark.parametrize("rounds", [100, pytest.param(10_000, marks=pytest.mark.long)])
-def test_damaged_input_is_the_same_in_any_pieces(rounds: int) -> None:
+def test_corrupt_input_is_the_same_in_any_pieces(rounds: int) -> None:
     random = Random(1)
     header = header_of(
         PublishTarget("logs", "a.b"), read_properties(Basic.Properties(**PROPERTIES).marshal())
     )
     for _ in range(rounds):
-        data = GREETING + damaged(random, SESSION)
+        data = GREETING + corrupted(random, SESSION)
         assert parsed(data, len(data)) == parsed(data, random.randint(1, 50))
-        values = delivery_of(damaged(random, header), NORMAL, "jobs")[1]
+        values = delivery_of(corrupted(random, header), NORMAL, "jobs")[1]
         assert comparable(read_properties(write_properties(values))) == comparable(values)
 
 
@@ -129,14 +129,14 @@ def test_damaged_input_is_the_same_in_any_pieces(rounds: int) -> None:
     "rounds",
     [pytest.param(100, marks=pytest.mark.slow), pytest.param(2000, marks=pytest.mark.long)],
 )
-def test_damaged_input_finds_no_bug(
+def test_corrupt_input_finds_no_bug(
     amqp: Port, rounds: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     random = Random(2)
     assert amqp().send(SESSION)[-1].name == "Channel.CloseOk"
     for _ in range(rounds):
         program = amqp()
-        program.link.data_received(damaged(random, SESSION))
+        program.link.data_received(corrupted(random, SESSION))
         for _ in range(random.randrange(100)):
             amqp.scene.host.loop.turn()
         program.disconnect()

@@ -284,7 +284,7 @@ def test_a_failed_commit_leaves_the_stream_as_it_was(calls: str) -> None:
     )
 
 
-def test_a_damaged_message_does_not_stop_a_stream(js: JsClient) -> None:
+def test_a_corrupt_message_does_not_stop_a_stream(js: JsClient) -> None:
     create(js, max_msgs=3)
     fill(js, 3, 3)
     batch = Batch()

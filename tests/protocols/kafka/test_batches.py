@@ -40,18 +40,18 @@ def test_decompression_has_a_limit(kind: int, compress: Any) -> None:
 
 
 @pytest.mark.parametrize(("kind", "compress"), [(0, bytes), *CODECS])
-def test_damaged_batch_raises_only_refusal(kind: int, compress: Any) -> None:
+def test_corrupt_batch_raises_only_refusal(kind: int, compress: Any) -> None:
     chance, content = random.Random(kind), bytes(compress(parse_batch(batch_of(ODD), 1).content))
     for _ in range(200):
         at = chance.randrange(len(content))
-        damaged = (
+        corrupt = (
             content[:at]
             + chance.randbytes(chance.randrange(3))
             + content[at + chance.choice((1, 1, 999)) :]
         )
         with suppress(Refusal):
             for record in records_of(
-                parse_batch(batch_of(ODD, attributes=kind, content=damaged), 4096)
+                parse_batch(batch_of(ODD, attributes=kind, content=corrupt), 4096)
             ):
                 lines_of(record)
 

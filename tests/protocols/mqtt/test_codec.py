@@ -101,12 +101,12 @@ def test_stream_is_the_same_whole_and_byte_by_byte(version: int) -> None:
     st.lists(st.integers(-90, 330)),
     st.dictionaries(st.integers(-90, 330), st.integers(0, 255), max_size=3),
 )
-def test_damaged_stream_is_the_same_with_any_cuts(
-    version: int, cuts: list[int], damage: dict[int, int]
+def test_corrupt_stream_is_the_same_with_any_cuts(
+    version: int, cuts: list[int], corruption: dict[int, int]
 ) -> None:
     """The parser raises nothing but MqttError."""
     stream = bytearray(STREAMS[version])
-    for position, byte in damage.items():
+    for position, byte in corruption.items():
         stream[position] = byte
     assert parse_in_pieces(bytes(stream), [cut % len(stream) for cut in cuts]) == parse_in_pieces(
         bytes(stream)

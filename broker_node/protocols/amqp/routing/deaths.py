@@ -69,7 +69,8 @@ def record_death(header: bytes, queue: Declared, reason: str, time_s: int) -> De
 def _read_history(encoded: str) -> tuple[Values, list[str], list[Values]]:
     """Return the headers of a message, its keys in CC, and its deaths.
 
-    Any client can write them, so they can be damaged. The result then has what precedes the damage.
+    Any client can write them, so they can be corrupt. The result then has what precedes the
+    corruption.
     """
     table = Values()
     copy_keys: list[str] = []

@@ -174,7 +174,7 @@ def delivery_of(header: bytes, tier: int, queue: str) -> tuple[PublishTarget, Va
 
 
 def _exact_entries(text: bytes) -> Values:
-    """Return the entries in amqp-headers that a publisher may have set; none if it is damaged."""
+    """Return the entries in amqp-headers that a publisher may have set; none if it is corrupt."""
     try:
         table = read_table(b64decode(text))
     except (ValueError, AmqpError):

@@ -262,7 +262,7 @@ def _check_room(stream: Stream, drafts: list[Draft]) -> None:
 def _store(stream: Stream, drafts: list[Draft], done: Done) -> None:
     writer = stream.writer
     first = stream.mailbox.last_id + 1
-    # A damaged row raises its error here, before the first change.
+    # A corrupt row raises its error here, before the first change.
     states = writer.states_of({draft.message.reply for draft in drafts})
     writer.changing.update(states)
     with stream.mailbox.backend.commit.atomic():

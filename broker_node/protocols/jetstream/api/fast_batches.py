@@ -83,7 +83,7 @@ def add(request: Request, stream: Stream, publication: Publication, reply: bytes
         return
     try:
         store_draft(stream, draft, done)
-    except Mq9Error:  # a damaged row: no later confirmation may include this message
+    except Mq9Error:  # a corrupt row: no later confirmation may include this message
         stream.batches.end(batch)
         raise
 

@@ -147,7 +147,7 @@ def _delete(request: Request, call: ParsedSubject) -> None:
     if request.payload.strip() not in (b"", b"{}"):
         raise JetStreamError(400, 10038, "expected an empty request payload")
     mailboxes = request.partition.mailboxes
-    mailbox = mailboxes.lookup(request.argument)  # also if the stream is damaged
+    mailbox = mailboxes.lookup(request.argument)  # also if the stream is corrupt
     if mailbox is None or not mailbox.definition.stream:
         raise stream_not_found()
     mailboxes.remove(mailbox, partial(finish, request, lambda: {"success": True}))

@@ -410,10 +410,10 @@ class Consumer:
         try:
             return self._run()
         except StorageError as failure:
-            # The cause is damaged data and not a bug, so a traceback would not help.
+            # The cause is corrupt data and not a bug, so a traceback would not help.
             log.error("a consumer cannot read its stream: %s", failure.text)  # noqa: TRY400
             self._run_at(self.now_s() + _RETRY_S)
-            self.partition.on_damaged(failure)
+            self.partition.on_corruption(failure)
             return 1
 
     def _run(self) -> int:
@@ -541,7 +541,7 @@ class Consumer:
                 continue  # An update has lowered `max_deliver`.
             message = self.stream.read(seq)
             if message is None:
-                # It is damaged or removed. A message that replaces it must reach the backlog first.
+                # It is corrupt or removed. A message that replaces it must reach the backlog first.
                 self._awaits_removal = True
                 self.owner.changes.then(partial(self._on_missing, seq))
                 return inf

@@ -78,7 +78,7 @@ class ConsumerStore:
     def _head_key(self, name: str) -> bytes:
         """Return the key of a consumer's `Head`.
 
-        A damaged key keeps its bytes, so that the checksum shows the damage.
+        A corrupt key keeps its bytes, so that the checksum shows the corruption.
         """
         return _KIND.pack(self._id, _Kind.HEAD) + name.encode(errors="surrogateescape")
 
@@ -95,7 +95,7 @@ class ConsumerStore:
     def load(self, number: int, config: ConsumerConfig) -> Unacked:
         """Read the position of a consumer, and its unfinished messages."""
         key = _POSITION.pack(self._id, _Kind.POSITION, number)
-        row = self._store.get(Table.CONSUMER, key) or b""  # A missing row counts as damaged.
+        row = self._store.get(Table.CONSUMER, key) or b""  # A missing row counts as corrupt.
         after, consumer_seq, *settled = msgspec.msgpack.decode(unseal(key, row))
         unacked = Unacked(after)
         unacked.consumer_seq = consumer_seq

@@ -94,7 +94,7 @@ class Consumers:
         # these belong to removed ones.
         self._headless: set[int] = set()
         self._removing = 0  # The number of consumers whose removal is not durable yet.
-        self._is_damaged = False  # It is unknown which messages a consumer needs.
+        self._is_corrupt = False  # It is unknown which messages a consumer needs.
         stream.listeners.append(self)
         finish(stream, self._open())
 
@@ -131,9 +131,9 @@ class Consumers:
             self._headless = set(numbers)
             self.changes.purged = self.stream.first_seq() - 1
         except StorageError as failure:
-            self._on_damaged(failure)
+            self._on_corruption(failure)
         yield from self._load_rest()
-        if not self._is_damaged:
+        if not self._is_corrupt:
             self.cleaner.removed_numbers += self._headless
         self.cleaner.search()
 
@@ -152,17 +152,17 @@ class Consumers:
                 unacked = self.store.load(head.number, config)
                 self._add(Consumer(self, config, head, unacked, is_loaded=True))
         except StorageError as failure:
-            self._on_damaged(failure)
+            self._on_corruption(failure)
 
-    def _on_damaged(self, failure: StorageError) -> None:
-        """Report a damaged consumer record, once.
+    def _on_corruption(self, failure: StorageError) -> None:
+        """Report a corrupt consumer record, once.
 
-        The damage must not keep clients from other streams.
+        The corruption must not keep clients from other streams.
         """
-        if not self._is_damaged:
+        if not self._is_corrupt:
             log.error("damaged record of a consumer: %s; run `mq9 verify`", failure.text)
-            self._is_damaged = True
-            self.stream.partition.on_damaged(failure)
+            self._is_corrupt = True
+            self.stream.partition.on_corruption(failure)
 
     def _add(self, consumer: Consumer) -> None:
         self.by_name[consumer.name] = consumer
@@ -264,7 +264,7 @@ class Consumers:
         `done` runs when it is durable. `reply_to` is that of the request.
         """
         stream = self.stream
-        if self._is_damaged:
+        if self._is_corrupt:
             raise error(
                 "DATA_DAMAGED", reason="a record of a consumer of this stream cannot be read"
             )
@@ -573,7 +573,7 @@ class Consumers:
     @property
     def knows_needs(self) -> bool:
         """Whether every consumer can say which messages it needs."""
-        return not (self._removing or self._is_damaged or self._unloaded or self.unfilled)
+        return not (self._removing or self._is_corrupt or self._unloaded or self.unfilled)
 
     def search_unneeded(self) -> None:
         """Search for messages to remove, because the consumers may need fewer than before."""

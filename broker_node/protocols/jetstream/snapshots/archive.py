@@ -127,7 +127,7 @@ def encode(records: list[Record]) -> bytes:
 class Decoder:
     """Reads an archive that is cut at any positions.
 
-    Lengths are capped, so a damaged one causes an error, and no unlimited buffer.
+    Lengths are capped, so a corrupt one causes an error, and no unlimited buffer.
     """
 
     def __init__(self) -> None:

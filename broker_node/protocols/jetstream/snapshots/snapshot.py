@@ -61,7 +61,7 @@ class _SnapshotRequest(msgspec.Struct, forbid_unknown_fields=True):
     no_consumers: bool = False
     chunk_size: Number = _CHUNK_BYTES
     window_size: Number = STREAM_SNAPSHOT_WINDOW_BYTES_MAX
-    # Each read verifies the checksum. With this option, a damaged message ends the snapshot.
+    # Each read verifies the checksum. With this option, a corrupt message ends the snapshot.
     jsck: bool = False
 
 
@@ -223,7 +223,7 @@ class Snapshot(ArchiveTransfer):
         yield [End(position, shown_ms(self.clock, stream.mailbox.last_ms), self._records)]
 
     def _count_rows(self, after: int, until: int) -> int:
-        """Count the messages of one step by their keys, which includes the damaged ones."""
+        """Count the messages of one step by their keys, which includes the corrupt ones."""
         return sum(seq <= until for seq in self.stream.seqs_after(after, STREAM_STEP_ROWS))
 
     def _saved(self, entry: Entry) -> Record:

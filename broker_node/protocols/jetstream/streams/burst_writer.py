@@ -73,7 +73,7 @@ class BurstWriter:
             writer.subjects += stage_messages(self._changes, messages, self.first, limit, tables)
             writer.removed.update(self._removed)
         if len(self._added) < len(burst):
-            with suppress(Mq9Error):  # The usual path reports a damaged row.
+            with suppress(Mq9Error):  # The usual path reports a corrupt row.
                 self._stage_each(messages[len(self._added) :], admit, oldest)
             # No commit would remove a subject without steps from `writer.changing`.
             untouched = [subject for subject, state in self._changes.items() if not state.steps]

@@ -54,7 +54,7 @@ class _Part(NamedTuple):
 
     messages: dict[int, StoredMessage]
     until: int  # there are no others up to this sequence
-    is_intact: bool  # no row is damaged
+    is_intact: bool  # no row is corrupt
 
 
 class _Counts(NamedTuple):
@@ -85,7 +85,7 @@ class PurgedRanges:
         )
         fetched, size = read_messages(rows, 0)
         messages: dict[int, StoredMessage] = dict(map(_seq_and_message, fetched))
-        # The fast loop can stop early, for example at a damaged row.
+        # The fast loop can stop early, for example at a corrupt row.
         for key, row in rows[len(fetched) :]:
             size += len(row)
             if (message := writer.unpack(key, row)) is not None:
@@ -166,7 +166,7 @@ class PurgedRanges:
         return None
 
     def _take_first(self, goal: Goal) -> Cut | None:
-        """Return a cut of the next messages, or None if there are none, or one is damaged."""
+        """Return a cut of the next messages, or None if there are none, or one is corrupt."""
         writer = self._writer
         mailbox = self._mailbox
         part = self._read(writer.floor, goal.until, STREAM_CUT_ROWS)
@@ -252,7 +252,7 @@ class PurgedRanges:
     def _delete(self, until: int) -> Generator[int, None, None]:
         """Delete the rows of hidden messages up to a sequence, in steps.
 
-        A damaged message stays hidden, because its rows in the index are unknown.
+        A corrupt message stays hidden, because its rows in the index are unknown.
         """
         writer = self._writer
         mailbox = self._mailbox

@@ -420,7 +420,7 @@ class Scheduler:
         """
         schedule = self._schedules.get(seq)
         far_ms = now_ms + 1000 * SCHEDULE_SET_BACK_S_MAX
-        with suppress(Mq9Error):  # its run reports a damaged message, or a wrong pattern
+        with suppress(Mq9Error):  # its run reports a corrupt message, or a wrong pattern
             if schedule is not None and (entry := self._stream.writer.find(seq)) is not None:
                 options = options_in(entry.message.header)
                 if next_ms(options, far_ms, far_ms) < schedule.due_ms:

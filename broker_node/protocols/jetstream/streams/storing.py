@@ -193,7 +193,7 @@ def store(stream: Stream, message: StoredMessage, options: Options, done: Stored
             if config.discard == "old" and (config.max_msgs > 0 or config.max_bytes > 0):
                 is_within_limits = trimmer.remove_some(trimmer.excess(1, writer.size_of(message)))
             seq = writer.add(message, previous)
-        except Mq9Error:  # A row is damaged. The removals so far are complete, and need a commit.
+        except Mq9Error:  # A row is corrupt. The removals so far are complete, and need a commit.
             writer.commit(ignore_result)
             raise
         stage_id(stream, message, options, seq)

@@ -309,7 +309,7 @@ class StreamReader:
     def stored_heads(self, subjects: list[bytes]) -> list[tuple[int, int]]:
         """Return the last sequence and the message count of subjects without staged changes.
 
-        The result ends before a damaged row.
+        The result ends before a corrupt row.
         """
         return self.writer.stored_heads(subjects)
 
@@ -353,7 +353,7 @@ class StreamReader:
         )
         keys = [row[0] for row in rows]
         pairs = read_heads(keys, [row[1] for row in rows])
-        # `read_heads` stops at a damaged row, for which `unseal` raises the error.
+        # `read_heads` stops at a corrupt row, for which `unseal` raises the error.
         pairs += [PAIR.unpack(unseal(*row)) for row in rows[len(pairs) :]]
         heads = dict(zip([key[_SUBJECT_AT:-1] for key in keys], pairs, strict=True))
         following = _next_subject(wanted, keys[-1][_SUBJECT_AT:-1]) if len(rows) == limit else None

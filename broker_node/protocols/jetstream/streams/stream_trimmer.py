@@ -221,12 +221,12 @@ class Trimmer:
             room -= count
         messages = dict(zip(seqs, self._stream.read_many(seqs, STREAM_STEP_BYTES), strict=False))
         writer.remove_all(messages)
-        # `read_many` ends early at large, new or damaged messages.
+        # `read_many` ends early at large, new or corrupt messages.
         rest = filter(None, map(writer.find, seqs[len(messages) :]))
         if not self.remove_some(rest):
             subjects += finished  # The next step checks them again.
         elif writer.mailbox.messages == before and not finished:
-            del subjects[-1:]  # all its first messages are damaged
+            del subjects[-1:]  # all its first messages are corrupt
         return before - writer.mailbox.messages
 
     # --- Purges -----------------------------------------------------------------------------------

@@ -193,14 +193,14 @@ class StreamWriter:
         key = self._head_form % subject
         row = self.store.get(_SUBJECT, key)
         heads = read_heads([key], [row])
-        # `read_heads` stops at a damaged row, for which `unseal` raises the error.
+        # `read_heads` stops at a corrupt row, for which `unseal` raises the error.
         head = heads[0] if heads else PAIR.unpack(unseal(key, row or b""))
         return head if head[0] > self.mailbox.purged_id else (0, 0)
 
     def stored_heads(self, subjects: list[bytes]) -> list[tuple[int, int]]:
         """Return the last sequence and the message count of subjects without staged changes.
 
-        The result ends before a damaged row.
+        The result ends before a corrupt row.
         """
         form = self._head_form
         purged_id = self.mailbox.purged_id
@@ -211,13 +211,13 @@ class StreamWriter:
         return [head if head[0] > purged_id else (0, 0) for head in heads]
 
     def stored_message(self, seq: int) -> StoredMessage | None:
-        """Return a message from the store, or None if it is missing or damaged."""
+        """Return a message from the store, or None if it is missing or corrupt."""
         key = message_key(self.mailbox.id, NORMAL, seq)
         row = self.store.get(_MESSAGE, key)
         return None if row is None else self.unpack(key, row)
 
     def unpack(self, key: bytes, row: bytes) -> StoredMessage | None:
-        """The message in a row, also if its time to live is over. None if it is damaged."""
+        """The message in a row, also if its time to live is over. None if it is corrupt."""
         fetched, _ = read_messages([(key, row)], 0)
         return fetched[0].message if fetched else self._reader.live(self.mailbox, key, row, 0)
 
@@ -256,7 +256,7 @@ class StreamWriter:
         if new:
             heads = self.stored_heads(new)
             if len(heads) < len(new):
-                heads = list(map(self.stored_head, new))  # raises for the damaged row
+                heads = list(map(self.stored_head, new))  # raises for the corrupt row
             for subject, head in zip(new, heads, strict=True):
                 last, total = head if head[0] > purged_id else (0, 0)
                 states[subject] = Changing(head, last, total)

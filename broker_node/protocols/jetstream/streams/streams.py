@@ -126,7 +126,7 @@ class Streams(PartitionPart):
         try:
             definition = _definitions.decode(unseal(key, row))
         except StorageError:
-            self._load(name)  # this reports the damage
+            self._load(name)  # this reports the corruption
             return
         if definition.stream:
             slot = self._slot_of(name)
@@ -150,7 +150,7 @@ class Streams(PartitionPart):
         try:
             self.partition.mailboxes.lookup(STREAM_PREFIX + name.encode())  # this calls `on_active`
         except StorageError as failure:
-            log.error("a stream cannot be opened: %s; run `mq9 verify`", failure.text)  # noqa: TRY400  # damaged data, not a bug
+            log.error("a stream cannot be opened: %s; run `mq9 verify`", failure.text)  # noqa: TRY400  # corrupt data, not a bug
             if name in self._unloaded and not self.partition.has_intact_replica():
                 self._unloaded.remove(name)
                 self._directory_of(name).remove(name)

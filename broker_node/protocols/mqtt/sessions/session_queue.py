@@ -214,7 +214,7 @@ class Queues:
         except StorageError:
             if self._partition.has_intact_replica():
                 raise
-            return None  # one damaged queue must not stop the publishers
+            return None  # one corrupt queue must not stop the publishers
         if not queue.is_state_dirty:
             queue.backend.mark_dirty(queue)  # so it stays in memory while other queues are loaded
         return queue
@@ -336,8 +336,8 @@ class Queues:
                 try:
                     self._partition.check_open()
                     self._trim(queue, bytes_max)
-                except StorageError as damage:
-                    self._partition.mailboxes.report_damage(queue, damage)
+                except StorageError as corruption:
+                    self._partition.mailboxes.report_corruption(queue, corruption)
                 except Mq9Error:
                     continue  # the next leader makes room with its next message
         done(failure, NO_RESULT)

@@ -258,7 +258,7 @@ class Rows:
     ) -> Iterator[tuple[bytes, bytes, T]]:
         """Yield the address, the end of the key and the value of each stored row of this kind.
 
-        Without `address`, it reads all sessions. Damaged rows are reported and skipped.
+        Without `address`, it reads all sessions. Corrupt rows are reported and skipped.
         """
         if address:
             prefixes = [self._key(kind, address, end)]
@@ -273,7 +273,7 @@ class Rows:
                     log.error(  # noqa: TRY400  # not a bug
                         "damaged record of an MQTT session: %s; run `mq9 verify`", failure.text
                     )
-                    self._partition.on_damaged(failure)
+                    self._partition.on_corruption(failure)
                     continue
                 yield _address_in(key), key[_DIGEST_END:], value
 

@@ -57,7 +57,7 @@ class ShardSessions(PartitionPart):
             if not self._is_closed:
                 self._load(_LOAD_WORK)
         except StorageError as failure:
-            self._partition.on_damaged(failure)
+            self._partition.on_corruption(failure)
             self._host.turns.run_later("", self._load_later)  # the next slots may be intact
 
     def _sessions_of(self, address: bytes) -> SlotSessions:

@@ -1,4 +1,4 @@
-"""Damage on the disk of one broker: another broker with an intact copy serves the slot, and repairs it."""
+"""Corruption on the disk of one broker: another broker with an intact copy serves the slot, and repairs it."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ FETCH: dict[str, Any] = {
 }
 
 
-def damage(store: Store, table: Table, slot: int) -> int:
+def corrupt_rows(store: Store, table: Table, slot: int) -> int:
     """Change the last byte of every row of a slot in a table. Returns the number of rows."""
     rows = store.scan(table, *slot_range(slot), 1 << 20)
     batch = Batch()
@@ -46,7 +46,7 @@ def damage(store: Store, table: Table, slot: int) -> int:
     return len(rows)
 
 
-def damaged(directory: Path, slot: int) -> list[str]:
+def unreadable_rows(directory: Path, slot: int) -> list[str]:
     """The rows of a slot that cannot be read, in the directory of a stopped broker."""
     failures = []
     store = LmdbStore(directory)
@@ -66,7 +66,7 @@ def damaged(directory: Path, slot: int) -> list[str]:
 
 
 class ObservedMailbox:
-    """A mailbox of broker b, and the damage that its partition reports."""
+    """A mailbox of broker b, and the corruption that its partition reports."""
 
     def __init__(self, cluster: InProcessCluster, *, is_intact_elsewhere: bool) -> None:
         self.leaders: list[StubLeader] = []
@@ -99,7 +99,7 @@ def cluster() -> Iterator[InProcessCluster]:
 @pytest.mark.parametrize("node", "ab")
 @pytest.mark.parametrize("is_intact_elsewhere", [True, False])
 @pytest.mark.parametrize("table", [Table.MESSAGE, Table.MAILBOX, Table.STATE, Table.GROUP])
-def test_request_reports_damage_and_is_repeated_if_possible(
+def test_request_reports_corruption_and_is_repeated_if_possible(
     cluster: InProcessCluster, table: Table, node: str, *, is_intact_elsewhere: bool
 ) -> None:
     client = cluster[node].client()
@@ -108,7 +108,7 @@ def test_request_reports_damage_and_is_repeated_if_possible(
     client.send(mailbox.box, b"x")
     assert len(client.command(f"MSG.FETCH.{mailbox.box}", FETCH)["messages"]) == 1
     mailbox.reopen()
-    assert damage(cluster.store, table, mailbox.slot) == 1
+    assert corrupt_rows(cluster.store, table, mailbox.slot) == 1
     reply = client.command(f"MSG.FETCH.{mailbox.box}", FETCH)
     if is_intact_elsewhere:
         assert reply["code"] == "UNAVAILABLE"
@@ -119,27 +119,27 @@ def test_request_reports_damage_and_is_repeated_if_possible(
     assert {failure.code for failure in mailbox.reports} == {"DATA_DAMAGED"}
 
 
-def test_list_of_public_mailboxes_reports_damage(cluster: InProcessCluster) -> None:
+def test_list_of_public_mailboxes_reports_corruption(cluster: InProcessCluster) -> None:
     client = cluster["a"].client()
     mailbox = ObservedMailbox(cluster, is_intact_elsewhere=True)
     client.command("MAILBOX.CREATE", {"name": mailbox.box, "public": True})
     mailbox.reopen()
-    assert damage(cluster.store, Table.MAILBOX, mailbox.slot) == 1
+    assert corrupt_rows(cluster.store, Table.MAILBOX, mailbox.slot) == 1
     assert client.command("MAILBOX.LS", {})["code"] == "UNAVAILABLE"
     assert mailbox.reports
 
 
-def test_expired_mailbox_reports_damage(cluster: InProcessCluster) -> None:
+def test_expired_mailbox_reports_corruption(cluster: InProcessCluster) -> None:
     client = cluster["b"].client()
     mailbox = ObservedMailbox(cluster, is_intact_elsewhere=True)
     client.command("MAILBOX.CREATE", {"name": mailbox.box, "ttl": 1})
     mailbox.reopen()
-    assert damage(cluster.store, Table.STATE, mailbox.slot) == 1
+    assert corrupt_rows(cluster.store, Table.STATE, mailbox.slot) == 1
     cluster.advance(5)
     assert mailbox.reports
 
 
-def test_delayed_message_reports_damage_without_a_traceback(
+def test_delayed_message_reports_corruption_without_a_traceback(
     cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     client = cluster["b"].client()
@@ -147,17 +147,17 @@ def test_delayed_message_reports_damage_without_a_traceback(
     client.command("MAILBOX.CREATE", {"name": mailbox.box})
     client.send(mailbox.box, b"x", key="k")
     client.send(mailbox.box, b"y", key="k", delay=2)
-    assert damage(cluster.store, Table.KEY, mailbox.slot) == 1
+    assert corrupt_rows(cluster.store, Table.KEY, mailbox.slot) == 1
     cluster.advance(5)
     assert mailbox.reports
     assert "Traceback" not in caplog.text
 
 
-def test_subscription_reports_damage(cluster: InProcessCluster) -> None:
+def test_subscription_reports_corruption(cluster: InProcessCluster) -> None:
     mailbox = ObservedMailbox(cluster, is_intact_elsewhere=True)
     cluster["b"].client().command("MAILBOX.CREATE", {"name": mailbox.box})
     mailbox.reopen()
-    assert damage(cluster.store, Table.MAILBOX, mailbox.slot) == 1
+    assert corrupt_rows(cluster.store, Table.MAILBOX, mailbox.slot) == 1
     cluster["a"].client().subscribe(b"MAILBOX.MSG." + mailbox.box.encode())
     cluster.run()
     assert mailbox.reports
@@ -173,7 +173,7 @@ def test_broker_with_incomplete_data_lets_another_one_lead(*, is_intact: bool) -
     ShardLog(broker.store, range(SLOT, SLOT + 1)).append(batch, 1, {})
     broker.store.commit(batch)
     if not is_intact:
-        damage(broker.store, Table.SLOT, SLOT)
+        corrupt_rows(broker.store, Table.SLOT, SLOT)
     broker.start()
     broker.tick()
     assert bool(broker.replicator.leaders) is is_intact
@@ -235,7 +235,7 @@ async def wait_for_newer_epoch(cluster: Cluster, number: int, epoch: int) -> Non
 
 @pytest.mark.slow
 @pytest.mark.anyio
-async def test_damaged_broker_hands_slots_over_and_is_repaired(tmp_path: Path) -> None:
+async def test_corrupt_broker_hands_slots_over_and_is_repaired(tmp_path: Path) -> None:
     tables = [
         Table.SLOT_LOG,
         Table.SLOT,
@@ -276,7 +276,7 @@ async def test_damaged_broker_hands_slots_over_and_is_repaired(tmp_path: Path) -
             )
             is_of_shard = table in (Table.SLOT, Table.SLOT_LOG)
             assert await asyncio.to_thread(process.stop) == 0
-            damage_tables(process.data_dir, {table: shard.start if is_of_shard else slots[table]})
+            corrupt_tables(process.data_dir, {table: shard.start if is_of_shard else slots[table]})
             await asyncio.to_thread(process.start)
             await cluster.settled()
             epoch = await transfer(cluster, slots[table], "b1")
@@ -286,33 +286,34 @@ async def test_damaged_broker_hands_slots_over_and_is_repaired(tmp_path: Path) -
                 table.name
             )
             assert (await retried(client, "AGENT.REPORT", {"name": box}))["error"] == "", table.name
-            if not is_of_shard:  # damage of these is detected at the start, and repaired at once
+            # Corruption of these is detected at the start, and repaired at once.
+            if not is_of_shard:
                 await wait_for_newer_epoch(cluster, slots[table], epoch)
             await cluster.settled()
         await wait_until_equal(cluster)
         await client.close()
         assert await asyncio.to_thread(process.stop) == 0
         assert [
-            row for slot in range(cluster.slots) for row in damaged(process.data_dir, slot)
+            row for slot in range(cluster.slots) for row in unreadable_rows(process.data_dir, slot)
         ] == []
         await asyncio.to_thread(process.start)
 
 
-def damage_tables(directory: Path, slots: dict[Table, int]) -> None:
-    """Damage the rows of one table in each slot."""
+def corrupt_tables(directory: Path, slots: dict[Table, int]) -> None:
+    """Corrupt the rows of one table in each slot."""
     store = LmdbStore(directory)
     try:
         for table, slot in slots.items():
             if table is Table.META:
-                damage_counters(store, slot)
+                corrupt_counters(store, slot)
             else:
-                assert damage(store, table, slot), table.name
+                assert corrupt_rows(store, table, slot), table.name
     finally:
         store.close()
 
 
-def damage_counters(store: Store, slot: int) -> None:
-    """Damage the row without which the partition cannot be opened."""
+def corrupt_counters(store: Store, slot: int) -> None:
+    """Corrupt the row without which the partition cannot be opened."""
     key = sequence_key(slot)
     row = store.get(Table.META, key)
     assert row is not None

@@ -1,4 +1,4 @@
-"""Each kind of damage changes a file as its name says. Otherwise a run would survive faults that never happened."""
+"""Each kind of corruption changes a file as its name says. Otherwise a run would survive faults that never happened."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import Final
 
 import pytest
 
-from tests.mixed import damage
-from tests.mixed.damage import BLOCK_BYTES, Damage
+from tests.mixed import corruption
+from tests.mixed.corruption import BLOCK_BYTES, Corruption
 
 OLD: Final = b"ab\0\0\0"  # one byte for each block
 NEW: Final = b"aBC\0\0"
@@ -21,7 +21,7 @@ def whole(blocks: bytes) -> bytes:
     return b"".join(bytes([byte]) * BLOCK_BYTES for byte in blocks)
 
 
-def damaged(directory: Path, kind: Damage, seed: int) -> bytes:
+def corrupted(directory: Path, kind: Corruption, seed: int) -> bytes:
     (directory / "old").write_bytes(whole(OLD))
     (directory / "new").write_bytes(whole(NEW))
     kind(directory / "new", directory / "old", Random(seed))
@@ -29,22 +29,24 @@ def damaged(directory: Path, kind: Damage, seed: int) -> bytes:
 
 
 def test_one_bit_of_the_content_changes(tmp_path: Path, seed: int) -> None:
-    found = damaged(tmp_path, damage.changed_bit, seed)
+    found = corrupted(tmp_path, corruption.changed_bit, seed)
     assert (int.from_bytes(found) ^ int.from_bytes(whole(NEW))).bit_count() == 1
     assert found.endswith(whole(b"\0\0"))
 
 
 def test_lost_end_has_content(tmp_path: Path, seed: int) -> None:
-    found = damaged(tmp_path, damage.lost_end, seed)
+    found = corrupted(tmp_path, corruption.lost_end, seed)
     assert whole(NEW).startswith(found)
     assert len(found) < 3 * BLOCK_BYTES
 
 
 def test_lost_write_leaves_the_old_content(tmp_path: Path, seed: int) -> None:
-    assert damaged(tmp_path, damage.lost_write, seed) in map(whole, (b"abC\0\0", b"aB\0\0\0", OLD))
+    assert corrupted(tmp_path, corruption.lost_write, seed) in map(
+        whole, (b"abC\0\0", b"aB\0\0\0", OLD)
+    )
 
 
 def test_misplaced_write_replaces_another_block(tmp_path: Path, seed: int) -> None:
-    assert damaged(tmp_path, damage.misplaced_write, seed) in map(
+    assert corrupted(tmp_path, corruption.misplaced_write, seed) in map(
         whole, (b"BbC\0\0", b"abB\0\0", b"CB\0\0\0", b"aC\0\0\0")
     )

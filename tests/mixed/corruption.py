@@ -19,7 +19,7 @@ from mq9.lmdb_format.lmdb_file import DATA_FILE
 BLOCK_BYTES: Final = 4096
 HEAD_BLOCKS: Final = 2  # LMDB and the journal have their headers there
 
-Damage = Callable[[Path, Path, Random], str]
+Corruption = Callable[[Path, Path, Random], str]
 
 
 def copy_directory(source: Path, target: Path) -> None:
@@ -124,7 +124,7 @@ def missing_file(path: Path, old: Path, rng: Random) -> str:
     return "it is deleted"
 
 
-DAMAGES: Final[tuple[Damage, ...]] = (
+CORRUPTIONS: Final[tuple[Corruption, ...]] = (
     changed_bit,
     lost_end,
     lost_write,

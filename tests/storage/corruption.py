@@ -1,4 +1,4 @@
-"""Damages files, as a disk does."""
+"""Corrupts files, as a disk does."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Damaged files: the store returns no wrong data, the verification reports all damage, and restarts do not
+"""Corrupt files: the store returns no wrong data, the verification reports all corruption, and restarts do not
 crash again and again."""
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from mq9.errors import StorageError
 from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file
 from tests.storage import workload
 from tests.storage.conftest import OpenLmdb
-from tests.storage.damage import overwrite
+from tests.storage.corruption import overwrite
 from tests.storage.processes import Checker, run
 
 PAGE = 4096
@@ -101,9 +101,9 @@ def flip_bits(data: Path, pages: Path, flips: int, seed: int) -> Counter[str]:
             findings = int(verified.removeprefix("verify "))
             what = served.split(" ")[0]
             if what == "served":
-                wrong, damaged, missing = map(int, served.split(" ")[1:])
+                wrong, corrupt, missing = map(int, served.split(" ")[1:])
                 assert wrong == 0, where
-                what = "damaged" if damaged else "missing" if missing else "intact"
+                what = "damaged" if corrupt else "missing" if missing else "intact"
             assert findings or what == "intact", f"not reported: {where}"
             outcomes[what] += 1
             overwrite(pages, offset, original[offset : offset + 1])
@@ -124,7 +124,7 @@ def test_many_flipped_bits_are_reported_and_not_served(data: Path, pages: Path) 
     assert outcomes["damaged"] > LONG_FLIPS // 20
 
 
-def test_store_closes_although_a_meta_page_is_damaged(
+def test_store_closes_although_a_meta_page_is_corrupt(
     data: Path, pages: Path, open_lmdb: OpenLmdb
 ) -> None:
     """The journal has a copy, which the next start uses."""
@@ -137,7 +137,7 @@ def test_store_closes_although_a_meta_page_is_damaged(
 
 
 @pytest.mark.slow
-def test_damaged_record_is_reported_with_mailbox(
+def test_corrupt_record_is_reported_with_mailbox(
     data: Path, pages: Path, open_lmdb: OpenLmdb
 ) -> None:
     store = open_lmdb(data)
@@ -199,7 +199,7 @@ def test_zeroed_page_is_reported_with_range_and_count(
 
 
 @pytest.mark.slow
-def test_other_rows_are_read_after_a_damaged_page(
+def test_other_rows_are_read_after_a_corrupt_page(
     data: Path, pages: Path, open_lmdb: OpenLmdb
 ) -> None:
     store = open_lmdb(data)
@@ -207,12 +207,12 @@ def test_other_rows_are_read_after_a_damaged_page(
         row for row in store.scan(Table.MESSAGE, b"", workload.END, 1 << 30) if len(row[1]) < 1000
     ]
     store.close()
-    damaged = rows[len(rows) // 2][0]
-    overwrite(pages, leaf_of(pages, Table.MESSAGE, damaged) * PAGE, bytes(PAGE))
+    corrupt = rows[len(rows) // 2][0]
+    overwrite(pages, leaf_of(pages, Table.MESSAGE, corrupt) * PAGE, bytes(PAGE))
     store = open_lmdb(data)
     with pytest.raises(StorageError, match="cannot be read"):
-        store.get(Table.MESSAGE, damaged)
-    assert store.get(Table.STATE, damaged[:8]) is not None
+        store.get(Table.MESSAGE, corrupt)
+    assert store.get(Table.STATE, corrupt[:8]) is not None
 
 
 @pytest.mark.slow
@@ -268,12 +268,12 @@ def test_truncated_file_is_rejected(data: Path, pages: Path, open_lmdb: OpenLmdb
 @pytest.mark.slow
 @pytest.mark.parametrize("page", [0, 1])
 @pytest.mark.parametrize(
-    "damage", [lambda page: bytes(PAGE), lambda page: random.Random(page).randbytes(PAGE)]
+    "corruption", [lambda page: bytes(PAGE), lambda page: random.Random(page).randbytes(PAGE)]
 )
-def test_damaged_meta_page_is_rejected(
-    data: Path, pages: Path, open_lmdb: OpenLmdb, page: int, damage: Callable[[int], bytes]
+def test_corrupt_meta_page_is_rejected(
+    data: Path, pages: Path, open_lmdb: OpenLmdb, page: int, corruption: Callable[[int], bytes]
 ) -> None:
-    overwrite(pages, page * PAGE, damage(page))
+    overwrite(pages, page * PAGE, corruption(page))
     with pytest.raises(StorageError, match=f"meta page {page}") as failure:
         open_lmdb(data)
     assert failure.value.code == "DATA_DAMAGED"
@@ -299,7 +299,7 @@ def test_missing_data_file_is_reported(data: Path, pages: Path, open_lmdb: OpenL
 
 
 @pytest.mark.slow
-def test_start_after_crash_by_damage_is_rejected(
+def test_start_after_crash_by_corruption_is_rejected(
     data: Path, pages: Path, open_lmdb: OpenLmdb
 ) -> None:
     """LMDB trusts the size of a large value. A supervisor must not restart the server for ever."""
@@ -315,7 +315,7 @@ def test_start_after_crash_by_damage_is_rejected(
         # 1.8 GB: far beyond the end of the file
         overwrite(pages, match.start() + 2, struct.pack("=H", 0x7000))
     (data / DAMAGED_FOLDER / "repair").mkdir(parents=True)
-    # otherwise the first start finds the damage in so small a file
+    # otherwise the first start finds the corruption in so small a file
     (data / DAMAGED_FOLDER / "repair" / ACCEPTED_FILE).touch()
     first = run("read_all", str(data))
     assert first.returncode == -signal.SIGBUS, (
@@ -342,7 +342,7 @@ def test_start_after_sigbus_verifies_data(data: Path, pages: Path) -> None:
 
 
 @pytest.mark.slow
-def test_store_opens_after_crash_without_damage(
+def test_store_opens_after_crash_without_corruption(
     data: Path, open_lmdb: OpenLmdb, caplog: pytest.LogCaptureFixture
 ) -> None:
     (data / CRASH_FILE).write_text("Fatal Python error: Segmentation fault\n")
